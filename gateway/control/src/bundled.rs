@@ -9,8 +9,9 @@ use skiff_api::gateway::{CLASS, CONTROLLER, GROUP};
 const GATEWAY_API_CRDS: &[u8] = include_bytes!("../definitions/gateway-api.jsonl.gz");
 const TRAFFIC_POLICY_CRD: &str = include_str!("../definitions/policy.yaml");
 
-/// Returns two lists of objects as JSON. The first list contains the CRDs, and the second list
-/// contains the APIServices, the IngressClass and the GatewayClass.
+/// Returns the gateway's objects that every new cluster starts with, as two lists of JSON texts.
+/// The first list contains the CRDs, and the second list contains the APIServices, the IngressClass
+/// and the GatewayClass.
 pub fn bundled() -> Vec<Vec<String>> {
     let lines = BufReader::new(GzDecoder::new(GATEWAY_API_CRDS)).lines();
     let policy = serde_yaml::from_str::<Value>(TRAFFIC_POLICY_CRD).map(|policy| policy.to_string());

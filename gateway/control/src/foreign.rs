@@ -1,11 +1,14 @@
-//! Finds access rules among the annotations of other ingress controllers.
+//! Finds the annotations of other ingress controllers that restrict who may use a route. Such an
+//! annotation is called an access rule.
 //!
-//! Skiff applies none of these annotations. If such an annotation restricts access to a route, the
-//! route must therefore reject all requests. For Traefik, HAProxy, Kong and F5's NGINX, this file
-//! lists the harmless annotations, and every other annotation counts as an access rule. For the
-//! remaining controllers, only the known access rules count.
+//! Skiff applies none of these annotations. Ignoring an access rule would open a protected route to
+//! everyone, so such a route rejects all requests instead.
 //!
-//! Left out: the routes of the mesh.
+//! For Traefik, HAProxy, Kong and F5's NGINX, this file lists the annotations that do not restrict
+//! access, and every other annotation counts as an access rule. For the remaining controllers, only
+//! the known access rules count.
+//!
+//! The routes of the service mesh are not checked.
 
 use std::sync::Arc;
 
@@ -14,8 +17,9 @@ use skiff_gateway::table::{ConfigResult, Policy, invalid};
 
 use crate::json::Json as _;
 
-/// The annotation domains whose harmless annotations are known, each with the names of these
-/// annotations. A domain includes its subdomains.
+/// The annotations of other ingress controllers that are safe to ignore, because they do not
+/// restrict access. Each pair contains a domain, such as `haproxy.org`, and the safe names in that
+/// domain and its subdomains.
 const HARMLESS_NAMES_BY_DOMAIN: [(&str, &str); 8] = [
     ("traefik.ingress.kubernetes.io", HARMLESS_IN_TRAEFIK),
     ("haproxy.org", HARMLESS_IN_HAPROXY),
@@ -26,12 +30,13 @@ const HARMLESS_NAMES_BY_DOMAIN: [(&str, &str); 8] = [
     ("nginx.org", HARMLESS_IN_F5),
     ("nginx.com", HARMLESS_IN_F5),
 ];
-/// The annotation domains of the ingress controllers that have no list of harmless annotations. A
-/// domain includes its subdomains.
+/// The annotation domains of further ingress controllers, including their subdomains. For these
+/// domains, Skiff has no list of the annotations that are safe to ignore.
 const OTHER_CONTROLLER_DOMAINS: [&str; 2] = ["ingress.kubernetes.io", "f5.com"];
 
-// The following lists contain the harmless annotations of each controller, and `*` matches any
-// text. An annotation that is also in `ACCESS_RULE_NAMES` is never harmless.
+// The following lists contain the annotations of Traefik, HAProxy, Kong and F5's NGINX that are
+// safe to ignore, because they do not restrict access. `*` matches any text. An annotation that is
+// also in `ACCESS_RULE_NAMES` is never safe to ignore.
 const HARMLESS_IN_TRAEFIK: &str = "router.tls router.tls.certresolver router.tls.domains.* router.priority \
     router.pathmatcher router.rulesyntax router.observability.* service.* affinity app-root auth-* \
     *browser-xss-* buffering circuit-breaker-* content-* custom-* error-pages force-hsts frame-deny \
@@ -57,8 +62,9 @@ const HARMLESS_IN_F5: &str = "add-header* app-root *-realm client-body-* client-
 /// The annotations that choose the ports (Traefik's "entry points") on which a route is served.
 const ENTRY_POINT_ANNOTATIONS: &str =
     "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
-/// The ports 80 and 443, and Traefik's usual names for these ports. Any other entry point may be a
-/// private port, so choosing it counts as an access rule.
+/// The public ports 80 and 443, and Traefik's usual names for these ports. Any other port may be
+/// private. So Skiff assumes that an annotation restricts access if it chooses only other ports for
+/// a route.
 const PUBLIC_ENTRY_POINTS: &str = "80 443 web websecure web-secure http https";
 
 /// The names of the annotations that are known to restrict access, by kind of access rule.
@@ -89,15 +95,17 @@ enum AccessRuleKind {
     ClientCertificate,
     /// A condition that a request must meet, such as a certain method or header.
     Match,
-    /// A middleware, plug-in or snippet, which may do anything.
+    /// The annotation adds a middleware, a plug-in or a configuration snippet. Skiff cannot tell
+    /// whether it restricts access, or how.
     Unknown,
 }
 
-/// The kinds of access rule that Skiff itself enforces on a route.
+/// The kinds of access restriction that Skiff itself enforces on a route.
 ///
-/// Helm charts often repeat one access rule in the annotations of several controllers. So a rule
-/// that Skiff enforces replaces another controller's rule of the same kind. A cluster-wide default
-/// never replaces such a rule.
+/// Helm charts often write the same restriction several times, once for each ingress controller. So
+/// if Skiff already enforces a restriction, such as an allow list, it ignores another controller's
+/// annotation of the same kind. Restrictions that come from a cluster-wide default do not count for
+/// this.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct EnforcedAccessRules {
     pub(crate) allow_list: bool,
@@ -107,7 +115,8 @@ pub(crate) struct EnforcedAccessRules {
 }
 
 impl EnforcedAccessRules {
-    /// Adds the kinds of access rule that `policies` contain.
+    /// Returns `self`, with the flag set for each kind of access restriction that `policies`
+    /// enforce.
     pub(crate) fn with_rules_of(mut self, policies: &[Arc<Policy>]) -> Self {
         for policy in policies {
             let traffic = policy.traffic.as_deref();
@@ -137,7 +146,9 @@ pub(crate) fn is_controller_annotation(name: &str) -> bool {
         .any(|domain| is_in_domain(name, domain))
 }
 
-/// Fails if the annotation is an access rule, unless one of the `enforced` rules replaces it.
+/// Fails if another ingress controller's annotation restricts access to a route, because Skiff
+/// cannot apply the annotation. The check passes if Skiff already enforces an equivalent
+/// restriction, according to `enforced`.
 pub(crate) fn check_annotation(
     name: &str,
     value: &str,

@@ -10,10 +10,11 @@ use crate::objects::WatchedObjects;
 use crate::publish::address::Reachability;
 use crate::publish::{WritePlanner, ready_pods};
 
-/// Translates a list of objects, plans their statuses, and routes one request. Returns the outcomes
-/// of the request.
+/// Builds a routing table from a list of Kubernetes objects, computes the status of each object,
+/// and looks up one GET request in the table. Returns texts that describe what would happen to the
+/// request.
 ///
-/// The first line of `data` is the URL of the request, and the rest is the list as JSON.
+/// The first line of `data` is the URL of the request, and the rest is the list of objects as JSON.
 pub fn routes(data: &[u8]) -> Option<Vec<String>> {
     let (url, list) = std::str::from_utf8(data).ok()?.split_once('\n')?;
     let mut objects = WatchedObjects::default();

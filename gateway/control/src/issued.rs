@@ -1,5 +1,6 @@
-//! Passes the certificates that the ingress CA has issued to the proxy as soon as they arrive. No
-//! object has to be translated again for that.
+//! Passes TLS certificates from the ingress CA (the cluster's certificate authority for Ingress
+//! hosts) to the proxy as soon as they arrive. The routing table does not have to be rebuilt for a
+//! new certificate.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -21,16 +22,17 @@ pub(crate) struct HostCertificates {
 }
 
 impl HostCertificates {
-    /// Returns the one `Certificate` that represents all issued certificates in a listener. A host
-    /// without an issued certificate gets a self-signed certificate.
+    /// Returns the `Certificate` value for a TLS listener. For each host, this value serves the
+    /// certificate that the ingress CA has issued. If the CA has issued none, it serves a
+    /// self-signed certificate.
     pub(crate) fn listener_certificate(&self) -> ConfigResult<Certificate> {
         let make = || Ok(Certificate::self_signed()?.unless_issued(self.issued.clone()));
         self.certificate.get_or_init(make).clone()
     }
 
-    /// The issued certificates are split over several Secrets, called shards. If `key` refers to a
-    /// shard, this moves the data out of `object` and into the proxy. `object` is `None` if the
-    /// Secret was deleted.
+    /// The issued certificates are split over several Secrets, called shards. If `key` identifies
+    /// such a Secret, this function removes the certificates from `object`, and stores them in the
+    /// set that the proxy uses for TLS handshakes. `object` is `None` if the Secret was deleted.
     pub(crate) fn move_certificates_out_of_secret(
         &self,
         key: &ObjectKey,

@@ -17,8 +17,10 @@ use crate::json::Json as _;
 
 macro_rules! kinds {
     ($($kind:ident: $name:literal, $group:expr, $version:literal, $plural:literal;)+) => {
-        /// A kind of object that is watched. The order matters: only `Gateway` and the kinds after
-        /// it may get a status, and their statuses are written in this order.
+        /// A kind of Kubernetes object that the gateway or the mesh watches.
+        ///
+        /// The order of the variants matters. The gateway writes a status only for `Gateway` and
+        /// the kinds after it, and it writes the statuses in this order.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub(crate) enum Kind { $($kind),+ }
 
@@ -167,14 +169,16 @@ impl ObjectKey {
         self.kind == kind && (namespace.is_empty() || *self.namespace == *namespace)
     }
 
-    /// Converts the key into the form in which ReferenceGrants are checked.
+    /// Returns this object's API group, kind, namespace and name, as the type that the check of
+    /// ReferenceGrants expects.
     pub(crate) fn to_reference_object(&self) -> references::Object {
         let namespace = self.namespace.to_string();
         let name = self.name.to_string();
         references::Object { group: self.kind.group(), kind: self.kind.name(), namespace, name }
     }
 
-    /// Converts the key into the form in which the routing table records where a route comes from.
+    /// Returns this object's kind, namespace and name as a `Source`. The routing table uses a
+    /// `Source` to record which object has defined a route.
     pub(crate) fn to_route_source(&self) -> Source {
         Source {
             kind: self.kind.name(),

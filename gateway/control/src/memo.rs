@@ -1,8 +1,9 @@
-//! Caches the translation of each object (memoization), so that only changes are translated. A
-//! result is kept until an object that the translation has read changes.
+//! Caches the proxy configuration that is computed from each Kubernetes object (memoization).
+//! Computing this configuration is called translating the object. The result is kept until the
+//! object changes, or until another object that was read during the translation changes.
 //!
-//! A translation gets other objects only from a `Reader`. The reader records each read, even if the
-//! object does not exist. So nobody has to maintain a list of dependencies by hand.
+//! A translation gets other objects only from a `Reader`. The reader records each requested object,
+//! even if the object does not exist. So nobody has to maintain a list of dependencies by hand.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -21,9 +22,9 @@ use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
 
-/// Returns the hash under which a read of an object is recorded. An empty name or namespace means
-/// that a whole list was read. A hash collision is harmless, because it only causes a needless
-/// translation.
+/// Returns a hash that identifies an object on which a cached result depends. With an empty name or
+/// namespace, the hash identifies a whole list of objects. A hash collision is harmless, because it
+/// only makes the gateway compute a result again without need.
 fn hash_of_read(kind: Kind, namespace: &str, name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
 }
@@ -33,9 +34,11 @@ type ReadHashes = HashSet<u64, foldhash::fast::RandomState>;
 /// For each translated object, the Secrets and ConfigMaps that its translation did not find.
 pub(crate) type MissingReferences = BTreeMap<ObjectKey, Vec<ObjectKey>>;
 
-/// Gives one translation access to other objects, and records which objects the translation reads.
+/// Gives access to other objects while one Kubernetes object is translated into proxy
+/// configuration. It records which objects are read, so that the result can be computed again when
+/// one of them changes.
 pub(crate) struct Reader<'a> {
-    /// The object that is being translated.
+    /// The object that is being translated into proxy configuration.
     pub(crate) subject: &'a ObjectKey,
     objects: &'a WatchedObjects,
     reads: RefCell<ReadHashes>,
@@ -47,8 +50,8 @@ impl<'a> Reader<'a> {
         Self { subject, objects, reads: RefCell::default(), missing: RefCell::default() }
     }
 
-    /// Returns the gateway's settings. This read is not recorded, because every translation depends
-    /// on the settings.
+    /// Returns the gateway's settings. They are not recorded as a dependency of the current object,
+    /// because all cached results are computed again when the settings change.
     pub(crate) fn settings(&self) -> &Settings {
         &self.objects.settings
     }
@@ -76,8 +79,9 @@ impl<'a> Reader<'a> {
         objects.iter().map(|(_, object)| object.value()).collect()
     }
 
-    /// Returns the certificates of the ingress CA. They are updated in place, so this read is not
-    /// recorded.
+    /// Returns the certificates that the ingress CA has issued. They are not recorded as a
+    /// dependency of the current object, because the proxy gets new certificates without a new
+    /// routing table.
     pub(crate) fn issued_certificates(&self) -> &HostCertificates {
         &self.objects.issued
     }
@@ -114,17 +118,20 @@ impl<'a> Reader<'a> {
 /// A cache with one translation result (a "plan" of type `T`) for each object of some kinds.
 pub(crate) struct PerObjectConfigCache<T>(BTreeMap<ObjectKey, CachedObjectConfig>, PhantomData<T>);
 
-/// A plan in [`PerObjectConfigCache`] whose type is erased. As a result, the code for the map and its update is
-/// compiled only once, not once for each `T`.
+/// The cached configuration of one object, with its type erased. As a result, the code that stores
+/// and updates the cache is compiled only once, not once for each type of configuration.
 type TypeErasedPlan = Box<dyn Any + Send + Sync>;
 
-/// The cached translation of one object.
+/// The proxy configuration that was computed from one Kubernetes object, with the dependencies of
+/// that result.
 struct CachedObjectConfig {
     /// The object's creation time, in seconds since 1970.
     created: i64,
-    /// The hashes of the reads on which the plan depends.
+    /// The objects and lists of objects on which the cached result depends. Each of them is
+    /// identified by a hash from `hash_of_read`.
     reads: Box<[u64]>,
-    /// The result of the translation, or `None` if the object belongs to another controller.
+    /// The configuration that was computed from the object, or `None` if the object belongs to
+    /// another controller.
     plan: Option<TypeErasedPlan>,
 }
 
@@ -134,19 +141,22 @@ impl<T> Default for PerObjectConfigCache<T> {
     }
 }
 
-/// The state of one pass that brings all cached translations up to date.
+/// The state of one update of the cached proxy configuration. The update translates the changed
+/// Kubernetes objects again, and also the objects that depend on them.
 pub(crate) struct ConfigUpdate<'a> {
     pub(crate) objects: &'a WatchedObjects,
     pub(crate) edited: &'a BTreeSet<ObjectKey>,
-    /// The "dirty" reads, which would have a different result if they were repeated now.
+    /// The hashes of the objects and lists of objects that have changed. A cached result that
+    /// depends on one of them must be computed again.
     dirty: ReadHashes,
-    /// The objects that this pass has translated again or removed from a cache.
+    /// The objects whose configuration this update has computed again or removed from a cache.
     pub(crate) translated: Vec<ObjectKey>,
     pub(crate) missing: &'a mut MissingReferences,
 }
 
 impl<'a> ConfigUpdate<'a> {
-    /// Starts a pass. At first, only the reads of the edited objects are dirty.
+    /// Starts an update of the cached configuration. At first, only the objects in `changes.edited`
+    /// are marked as changed.
     pub(crate) fn new(
         objects: &'a WatchedObjects,
         changes: &'a ObjectChanges,
@@ -159,8 +169,8 @@ impl<'a> ConfigUpdate<'a> {
         pass
     }
 
-    /// Marks the reads of an object as dirty, and also the reads of all lists that contain the
-    /// object.
+    /// Marks an object as changed, and also every list that contains the object. The cached results
+    /// that depend on them will be computed again.
     pub(crate) fn invalidate(&mut self, key: &ObjectKey) {
         let reads = [(&*key.namespace, &*key.name), (&*key.namespace, ""), ("", "")];
         self.dirty.extend(reads.map(|(namespace, name)| hash_of_read(key.kind, namespace, name)));
@@ -168,8 +178,9 @@ impl<'a> ConfigUpdate<'a> {
 }
 
 impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
-    /// Translates each object that was edited or that depends on a dirty read. The reads of these
-    /// objects then become dirty too, so that dependent translations are repeated.
+    /// Calls `translate` again for each object that was edited, or that depends on a changed
+    /// object. Each of these objects is then marked as changed too, so that the results that depend
+    /// on it are also computed again.
     pub(crate) fn update(
         &mut self,
         pass: &mut ConfigUpdate<'_>,
@@ -185,7 +196,8 @@ impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
         self.0.get(key)?.plan.as_ref()?.downcast_ref()
     }
 
-    /// Like `get`, but records the read, so that the reader's translation depends on this plan.
+    /// Returns the cached result for `key`, like `get`. It also records the object in `reader` as a
+    /// dependency of the result that is being computed.
     pub(crate) fn get_and_record_dependency(
         &self,
         reader: &Reader<'_>,
@@ -195,8 +207,8 @@ impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
         self.get(key)
     }
 
-    /// Returns the plans of one kind and namespace, oldest first. The read is recorded, so that the
-    /// reader's translation depends on these plans.
+    /// Returns the cached results for all objects of one kind and namespace, oldest object first.
+    /// It also records this list in `reader` as a dependency of the result that is being computed.
     pub(crate) fn list_and_record_dependency(
         &self,
         reader: &Reader<'_>,
@@ -210,13 +222,16 @@ impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
         )
     }
 
-    /// Returns all plans, sorted by the age of their objects and then by name.
+    /// Returns the cached result of every object, oldest object first. Objects of the same age are
+    /// sorted by name.
     pub(crate) fn oldest_first(&self) -> Vec<(&ObjectKey, &T)> {
         cached_configs_oldest_first(self.0.iter().collect())
     }
 }
 
-/// The implementation of `Memos::update`. It is not generic, so it is compiled only once.
+/// Computes the cached configuration again for each object that was edited or whose dependencies
+/// have changed. This function is separate from the generic method `update`, so that it is compiled
+/// only once.
 fn recompute_stale_object_configs(
     memos: &mut BTreeMap<ObjectKey, CachedObjectConfig>,
     pass: &mut ConfigUpdate<'_>,

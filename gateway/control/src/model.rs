@@ -22,34 +22,40 @@ use crate::translation::{FrontendPortGroup, Warnings};
 /// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;
 
-/// The results of all translations.
+/// The proxy configuration that the gateway has computed from all Ingresses, Gateway API objects,
+/// Services and policies. The routing table is built from it.
 #[derive(Default)]
 pub(crate) struct GatewayModel {
     services: Services,
     pub(crate) policies: Policies,
     pub(crate) ingresses: Ingresses,
     pub(crate) gateway_api: GatewayApi,
-    /// All frontends, oldest first.
+    /// The groups of ports that accept traffic, oldest first. Each Gateway has one group, and all
+    /// Ingresses together have another.
     pub(crate) frontends: Vec<FrontendPortGroup>,
     pub(crate) node_ports: NodePortAssignments,
-    /// Warnings about hosts that several frontends, or the routes of several namespaces, want to
-    /// use.
+    /// Warnings about conflicts over host names. Several Gateways, or a Gateway and the Ingresses,
+    /// or the routes of several namespaces may want to use the same host name.
     pub(crate) warnings: Warnings,
-    /// The Secrets and ConfigMaps that translations did not find. The caller clears this map when
-    /// it stops waiting for them.
+    /// For each object, the Secrets and ConfigMaps that it refers to but that were not found. The
+    /// caller clears this map when it stops waiting for them to appear.
     pub(crate) missing: MissingReferences,
 }
 
-/// The positions of the sockets for one port of a frontend, as indexes into the table's sockets. A
-/// port has up to two sockets for each IP family: a private socket and a socket on the node's port.
+/// The sockets that serve one port of a Gateway or of the Ingresses, as indexes into the routing
+/// table's list of sockets.
+///
+/// A port has up to two sockets for each IP family. One socket listens on the configured port
+/// number on the node. The other, "private" socket listens on a port that the kernel picks, and
+/// receives the traffic from a Service.
 pub(crate) struct PortSockets {
     pub(crate) frontend: ObjectKey,
     pub(crate) port: Arc<Port>,
-    /// The sockets on ports that the kernel picks. The frontend's Service sends its traffic to
-    /// these sockets.
+    /// The sockets on ports that the kernel picks. The Service in front of the Gateway or the
+    /// Ingresses sends its traffic to these sockets.
     pub(crate) private: Range<usize>,
-    /// The sockets on the node's port with the same number, or the reason why that port is
-    /// unavailable.
+    /// The sockets that listen on the configured port number (such as 80) directly on the node, or
+    /// the reason why that port of the node is unavailable.
     pub(crate) node: Result<Range<usize>, PortUnavailable>,
 }
 
@@ -63,7 +69,8 @@ impl GatewayModel {
         now: i64,
     ) -> Vec<ObjectKey> {
         let mut pass = ConfigUpdate::new(objects, changes, &mut self.missing);
-        // These Services now need a backend address check, or no longer need it.
+        // The gateway checks the addresses of some Services, so that a route cannot reach the pods
+        // of another namespace. Find the Services that now need this check, or no longer need it.
         let affected_services = self.services.isolation.update_address_directory(objects, changes);
         if !changes.edited.is_empty() || !affected_services.is_empty() {
             affected_services.iter().for_each(|key| pass.invalidate(key));
@@ -77,8 +84,9 @@ impl GatewayModel {
         }
         self.services.update(objects, &changes.endpoints);
         let mut translated = pass.translated;
-        // The IngressClass sets the type of the Ingresses' Service. That Service may still exist
-        // after the last Ingress is deleted, so a change of the class always counts.
+        // Always report an edit of the IngressClass to the caller, even if no Ingress exists. The
+        // class sets the type of the Service in front of the Ingresses, and that Service may still
+        // exist after the last Ingress is deleted.
         translated.extend(changes.edited.get(&FrontendPortGroup::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
         if !translated.is_empty() {
@@ -87,8 +95,9 @@ impl GatewayModel {
         translated
     }
 
-    /// Combines the translations into frontends, and assigns the ports of the nodes. Returns the
-    /// objects that may have new warnings.
+    /// Builds one group of ports, with their routes, for each Gateway, and one for all Ingresses
+    /// together. Then it assigns the nodes' ports to these groups. Returns the objects that may
+    /// have new warnings.
     fn assemble_gateways_and_ingresses(&mut self, objects: &WatchedObjects) -> Vec<ObjectKey> {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
@@ -112,8 +121,9 @@ impl GatewayModel {
         new_warnings.chain(new_conflicts).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Reads the leader's records of which frontend owns which ports and hosts. Returns the
-    /// frontends whose record has changed.
+    /// The leading gateway pod records which ports and host names belong to each Gateway and to the
+    /// Ingresses. This function reads these records, and returns the keys of the owners whose
+    /// record has changed.
     fn read_ownership_records(
         &mut self,
         objects: &WatchedObjects,
@@ -124,8 +134,8 @@ impl GatewayModel {
             .iter()
             .chain(&self.gateway_api.closed_frontends)
             .map(|frontend| &frontend.key);
-        // Always read the record of the Ingresses, because it is needed before their frontend is
-        // built.
+        // Always read which host names the Ingresses own, even if `self.frontends` has no entry for
+        // the Ingresses yet. That information is needed to build the entry.
         let ingresses = FrontendPortGroup::ingress_key();
         self.node_ports.holders.read_records(objects, &keys.chain([&ingresses]).collect(), changed)
     }
@@ -134,9 +144,11 @@ impl GatewayModel {
         self.frontends.iter().find(|frontend| frontend.key == *key)
     }
 
-    /// Plans the routing table for the node with these `addresses`, and returns it with the
-    /// positions of each port's sockets. In the table, the sockets on the node's ports come before
-    /// the private sockets.
+    /// Builds the routing table for the node with these `addresses`. For each port, it also returns
+    /// the indexes of the port's sockets in the table.
+    ///
+    /// The table first lists the sockets on the configured port numbers, and then the sockets on
+    /// ports that the kernel picks.
     pub(crate) fn plan_table(
         &self,
         objects: &WatchedObjects,
@@ -162,7 +174,8 @@ impl GatewayModel {
         let ingresses = FrontendPortGroup::ingress_key();
         let ingresses_use_balancer =
             self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_node_ports(objects));
-        // First add the sockets on the node's ports. Frontends that share a port share its sockets.
+        // First add the sockets that listen on the configured port numbers on the node. If several
+        // Gateways, or a Gateway and the Ingresses, use the same port, they share its sockets.
         for frontend in &self.frontends {
             let wants_node_ports = frontend.wants_node_ports(objects);
             for port in &frontend.ports {
@@ -190,7 +203,8 @@ impl GatewayModel {
                 placements.push(PortSockets { frontend, port, private: 0..0, node });
             }
         }
-        // Then add the private sockets. The port number 0 lets the kernel pick a free port.
+        // Then add the sockets to which the Service in front of each Gateway, or of the Ingresses,
+        // sends its traffic. The port number 0 lets the kernel pick a free port.
         for PortSockets { frontend, port, private, .. } in &mut placements {
             *private = add_sockets(&format!("{frontend} port {}", port.number), addresses, 0, port);
         }

@@ -20,7 +20,8 @@ pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// The label of a Node that contains the node's zone.
 pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The cache of all watched objects, with a record of the changes since the last pass.
+/// The cache of all watched objects. It also collects the keys of the objects that have changed
+/// since the proxy configuration was last updated.
 #[derive(Default)]
 pub(crate) struct WatchedObjects {
     all: BTreeMap<ObjectKey, CachedObject>,
@@ -37,9 +38,11 @@ pub(crate) struct WatchedObjects {
 /// The keys of the objects that were created, changed or deleted.
 #[derive(Default)]
 pub(crate) struct ObjectChanges {
-    /// The objects with any change, even if only the status has changed.
+    /// All objects that have changed since the configuration was last updated, even if only their
+    /// `status` has changed.
     pub(crate) touched: BTreeSet<ObjectKey>,
-    /// The objects with a change outside their status.
+    /// The objects that were created or deleted, or in which a field other than `status` has
+    /// changed.
     pub(crate) edited: BTreeSet<ObjectKey>,
     /// Services whose EndpointSlices have changed.
     pub(crate) endpoints: BTreeSet<ObjectKey>,
@@ -109,7 +112,8 @@ impl WatchedObjects {
                 self.store_or_remove(ObjectKey::from_object(kind, &value), None)
             }
             Change::Listed(listed_keys) => {
-                // Remove the objects that the new list no longer contains.
+                // The API server has sent the complete list of the objects of this kind. Remove the
+                // cached objects that are not in this list, because they were deleted.
                 for key in Vec::from_iter(self.keys(kind).filter(|key| !listed_keys.contains(key)))
                 {
                     self.store_or_remove(key, None);

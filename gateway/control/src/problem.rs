@@ -1,5 +1,5 @@
-//! Problems that the translation finds in objects. They become Events, status conditions and the
-//! findings of the module `check`.
+//! Problems that the gateway finds while it turns Kubernetes objects into proxy configuration. They
+//! are reported as Events, as status conditions, and in the output of the module `check`.
 
 use std::fmt;
 
@@ -10,37 +10,39 @@ use skiff_gateway::table::{ConfigError, Source};
 pub(crate) struct Problem {
     pub(crate) reason: &'static str,
     pub(crate) message: String,
-    /// The effect on requests. The module `check` reports it for warnings about Ingresses and about
-    /// the settings.
+    /// The effect that this problem has on requests. The module `check` shows the effect for the
+    /// problems of Ingresses and of the gateway's settings.
     pub(crate) effect: Effect,
     /// If the problem is a reference to an object that does not exist, this identifies the missing
     /// object.
     pub(crate) missing: Option<Box<Source>>,
 }
 
-/// The effect that a problem or a finding has on requests.
+/// The effect that a configuration problem, or a difference from ingress-nginx, has on requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Effect {
-    /// The gateway rejects requests.
+    /// Because of the problem, the gateway rejects the affected requests.
     Closed,
     /// A part of the object has no effect.
     Ignored,
-    /// Requests get a different response.
+    /// Requests get a different response than the configuration asks for, or than ingress-nginx
+    /// would send.
     Differs,
-    /// The finding describes a step of the migration from ingress-nginx, or a difference that few
-    /// sites notice.
+    /// The message is only for information. It describes a step of the migration from
+    /// ingress-nginx, or a difference that matters to few websites.
     Note,
 }
 
 impl Problem {
-    /// Creates a problem with the effect `Differs`.
+    /// Describes a configuration problem because of which requests get a different response than
+    /// intended (`Effect::Differs`).
     pub(crate) fn new(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
         let ConfigError { message, missing, .. } = cause.into();
         Self { reason, message, effect: Effect::Differs, missing }
     }
 
-    /// Creates a problem that makes the gateway reject requests.
+    /// Describes a configuration problem because of which the gateway rejects requests.
     pub(crate) fn causing_rejected_requests(
         reason: &'static str,
         cause: impl Into<ConfigError>,
@@ -48,13 +50,13 @@ impl Problem {
         Self { effect: Effect::Closed, ..Self::new(reason, cause) }
     }
 
-    /// Creates a problem that makes the gateway ignore a part of the object.
+    /// Describes a configuration problem because of which the gateway ignores a part of an object.
     pub(crate) fn for_ignored_part(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
         Self { effect: Effect::Ignored, ..Self::new(reason, cause) }
     }
 
-    /// Returns a copy with another reason, so that the problem can also explain another status
-    /// condition.
+    /// Returns a copy of this `Problem` with a different `reason`. With it, the same error message
+    /// can appear in a second status condition.
     pub(crate) fn with_reason(&self, reason: &'static str) -> Self {
         Self { reason, ..self.clone() }
     }

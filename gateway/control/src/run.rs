@@ -38,8 +38,9 @@ const REBIND_PAUSE: Duration = Duration::from_secs(5);
 /// The time that a slow old pod gets to hand over its admin port. After this time, the gateway
 /// assumes that the old pod is unable to hand over its ports.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The longest time to wait for an admin port that is in use. It covers the old pod's whole grace
-/// period.
+/// The longest time that a new gateway pod waits for its administration port to become free. The
+/// previous gateway pod on the node may still use the port, so this time covers that pod's whole
+/// grace period.
 const ADMIN_PORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that running requests get to finish when the gateway stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,15 +86,17 @@ pub async fn run_until_moved(
     let mut shutdown = Shutdown::new(stop);
     let mut started = StartupSignal::default();
     if let Some(token) = &config.token {
-        // An old pod that cannot hand over its ports frees them only after this pod is ready. So if
-        // the admin port remains in use, let the startup probe succeed early.
+        // During an update, the old gateway pod normally hands its ports over to this new pod. If
+        // it cannot, it frees the ports only when it stops, and it stops only after this pod is
+        // ready. So if the admin port remains in use, let this pod's startup probe succeed early.
         let when_busy = || started.let_probe_succeed(config.pod.as_deref());
         tokio::select! {
             _ = shutdown.wait_for_stop_signal() => return Ok(None),
             served = open_admin_port(&proxy, admin, token, when_busy) => served?,
         }
-        // Withdraw any early signal. If the startup probe has not run yet, it now waits for the
-        // first routing table as usual.
+        // The startup probe may have been allowed to succeed while this pod waited for the admin
+        // port. Undo that, so that a probe that has not run yet waits for the first routing table
+        // as usual.
         started = StartupSignal::default();
     }
     info!(addresses = ?config.addresses, "the gateway is starting");
@@ -134,8 +137,9 @@ pub async fn run_until_moved(
             () = shutdown.wait_until_ports_may_close(awaited) => break,
             Some(batch) = batches.next() => {
                 for (kind, change) in batch {
-                    // A Secret of the ingress CA is as large as hundreds of routes, so one Secret
-                    // is enough reason to trim the heap.
+                    // After `TRIM_EVENTS` watch events, the gateway returns unused heap memory to
+                    // the operating system. One Secret counts as that many events, because a Secret
+                    // of the ingress CA is as large as hundreds of routes.
                     events_since_trim += if kind == Kind::Secret { TRIM_EVENTS } else { 1 };
                     state.objects.apply_event(kind, change);
                 }
@@ -218,23 +222,26 @@ struct GatewayState {
     model: GatewayModel,
     /// The gateway's ready pods, oldest first.
     pods: Vec<GatewayPod>,
-    /// The host ports that other pods use on this node. They are stored separately, so that they
-    /// remain known while this gateway's pod is not ready.
+    /// The host ports that other pods use on this node. They are not stored in `pods`, which lists
+    /// only ready pods, because they are also needed while this gateway's pod is not ready.
     host_ports: HostPorts,
     bound: Vec<BoundPort>,
     ingress_reach: Reachability,
     /// The time of the next attempt to listen on the ports that could not be opened.
     rebind_at: Option<Instant>,
-    /// The changes that wait for a missing Secret or ConfigMap.
+    /// Changes of Kubernetes objects that are not applied to the proxy yet, because an object
+    /// refers to a Secret or ConfigMap that has not arrived.
     delayed: Option<UnappliedChanges>,
     started: StartupSignal,
 }
 
-/// Changes that are already translated, but not yet applied to the routing table and the statuses.
+/// Changes of Kubernetes objects that are already in the `GatewayModel`, but not yet in the proxy's
+/// routing table or in the objects' statuses.
 struct UnappliedChanges {
     changes: ObjectChanges,
     translated: Vec<ObjectKey>,
-    /// The time at which the changes are applied even if a Secret or ConfigMap is still missing.
+    /// The time at which the gateway stops waiting for missing Secrets and ConfigMaps, and updates
+    /// the routing table without them.
     deadline: Instant,
 }
 
@@ -250,8 +257,9 @@ impl GatewayState {
         self.pods.iter().find(|pod| Some(&pod.name) == self.config.pod.as_ref())
     }
 
-    /// Translates the new changes, and returns all changes that are not applied yet. Returns `None`
-    /// if the changes have to wait for a missing Secret or ConfigMap.
+    /// Updates the `GatewayModel` from the Kubernetes objects that have changed. Returns all
+    /// changes that the proxy does not have yet, or `None` if they have to wait for a missing
+    /// Secret or ConfigMap.
     fn translate_changes(&mut self, now: Instant) -> Option<UnappliedChanges> {
         let changes = std::mem::take(&mut self.objects.changes);
         let translated = self.model.update(&self.objects, &changes, Timestamp::now().as_second());
@@ -277,7 +285,8 @@ impl GatewayState {
         Some(unapplied)
     }
 
-    /// Brings the proxy up to date with the changed objects, and queues the writes that they need.
+    /// Brings the proxy up to date with the changed Kubernetes objects. It also queues the affected
+    /// objects, so that their statuses, Events and Services are written to the API server.
     fn apply_object_changes_to_proxy(&mut self) {
         if !self.objects.has_listed_all_kinds() {
             return;
@@ -292,8 +301,9 @@ impl GatewayState {
         if has_changed_pods {
             self.update_ready_pods();
         }
-        // Read the host ports even if this pod is not ready yet, because the first routing table
-        // must already avoid these ports.
+        // The gateway must not listen on ports that other pods on this node use as `hostPort`. Read
+        // these ports even if the gateway's own pod is not ready yet, because the first routing
+        // table must already avoid them.
         let own_name = self.config.pod.as_deref().filter(|_| has_changed_pods);
         let new_ports = own_name.and_then(|name| host_ports_of(&self.objects, name));
         let new_ports = new_ports.filter(|ports| *ports != self.host_ports);
@@ -309,8 +319,9 @@ impl GatewayState {
             );
             self.queue_writes_of_kinds(&[Kind::BackendTlsPolicy, Kind::TrafficPolicy]);
         }
-        // The proxy now has a routing table, so let the startup probe succeed. The old pod on this
-        // node may then stop.
+        // The proxy now has a routing table, so let the startup probe succeed. During an update,
+        // the previous gateway pod on this node is stopped only after this new pod has become
+        // ready.
         self.started.let_probe_succeed(self.config.pod.as_deref());
         let has_new_address = self.model.frontends.iter().any(|frontend| {
             let service = key_of_exposing_service(&frontend.key);
@@ -342,8 +353,9 @@ impl GatewayState {
                 );
             }
         }
-        // After a LoadBalancer Service has changed, its port is freed only a moment later. So keep
-        // reporting that Service as the port's user until the next retry.
+        // A LoadBalancer Service can occupy a port of the node, and the port becomes free only a
+        // moment after that Service has changed. So if such a Service was the last reason for a
+        // busy port, keep reporting this reason until the next retry.
         let earlier_reason = |port: &Port| {
             let same_port =
                 self.bound.iter().filter(|bound| !is_retry && bound.port.number == port.number);
@@ -378,7 +390,9 @@ impl GatewayState {
         if pods == self.pods {
             return;
         }
-        // The oldest ready pod is the leader. A new leader has to check every status.
+        // The oldest ready gateway pod is the leader, which writes the statuses of Gateways, routes
+        // and Ingresses. If the leader changes, queue all these objects, so that their statuses are
+        // checked again.
         if pods.first() != self.pods.first() {
             self.queue_writes_of_kinds(Kind::ALL);
         }
@@ -390,8 +404,8 @@ impl GatewayState {
         }
     }
 
-    /// Queues the writes of all frontends, and also those of all Ingresses if their addresses have
-    /// changed.
+    /// Queues all Gateways, all ListenerSets and the IngressClass, so that their Services and
+    /// statuses are updated. It also queues all Ingresses if their addresses have changed.
     fn queue_service_and_address_updates(&mut self) {
         self.queue_writes_of_kinds(&[Kind::Gateway, Kind::ListenerSet]);
         let key = FrontendPortGroup::ingress_key();
@@ -418,7 +432,8 @@ impl GatewayState {
     fn start_writes(&mut self) {
         let Self { objects, model, pods, bound, ingress_reach, writer, config, .. } = self;
         let Some(own_pod) = pods.iter().find(|pod| Some(&pod.name) == config.pod.as_ref()) else {
-            // This pod is not ready, so it writes nothing. The work is queued again when it is ready.
+            // A gateway pod that is not ready writes nothing to the API server, so clear the queue
+            // of pending writes. The objects are queued again when the pod is ready.
             return writer.queue.clear();
         };
         let view = WritePlanner {

@@ -19,8 +19,9 @@ use crate::objects::WatchedObjects;
 
 /// Identifies a list of endpoints by its Service and port name.
 ///
-/// For manually managed endpoints, the key has two more parts: the ID of their backend address
-/// check, and the port number to use if no EndpointSlice has a port with that name.
+/// The last two parts are set only for endpoints that users manage by hand. The first is the ID of
+/// the check that keeps these endpoints from pointing to pods of another namespace. The second is
+/// the port number to use if no EndpointSlice has a port with that name.
 type EndpointListKey = (ObjectKey, String, Option<u128>, Option<u16>);
 
 /// The lists of endpoints that the routes use.
@@ -72,7 +73,8 @@ impl Services {
         Ok(upstream)
     }
 
-    /// Builds the upstream for one port of a Service, and returns it with the port's name.
+    /// Builds the `Upstream` for one port of a Service, which tells the proxy where to forward
+    /// requests. Also returns the port's name.
     fn build_upstream(
         &self,
         reader: &Reader<'_>,
@@ -105,7 +107,9 @@ impl Services {
         Ok((upstream, port_name))
     }
 
-    /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
+    /// Copies addresses from the EndpointSlices into the lists of endpoints that the routes use. It
+    /// updates the lists of the `changed` Services, and the lists that were just created and are
+    /// still empty.
     pub(crate) fn update(&mut self, objects: &WatchedObjects, changed: &BTreeSet<ObjectKey>) {
         let lists = self.lists.get_mut();
         let unfilled = self.unfilled.take();
@@ -119,9 +123,10 @@ impl Services {
             {
                 if let Some(list) = list.upgrade() {
                     let mut slices = objects.endpoint_slices_of(service);
-                    // A list without a backend address check must not get manually managed
-                    // endpoints. They are served by the next routing table, whose list has that
-                    // check.
+                    // Hand-written EndpointSlices could point to pods of another namespace. So skip
+                    // them if this list of endpoints has no check of its addresses (`fence`). The
+                    // next routing table will use a new list that has the check and includes these
+                    // slices.
                     slices.retain(|slice| fence.is_some() || is_controller_managed_slice(slice));
                     fill_endpoint_list(&list, &slices, port, *target);
                 }
@@ -195,8 +200,9 @@ pub(crate) fn find_service_port<'a>(
 /// Fills `list` with the ready endpoints of a port. If no endpoint is ready, it uses the endpoints
 /// that are terminating but still serving.
 ///
-/// If `target` is set, the slices are used even if none of them has a port called `port_name`. An
-/// unnamed port then uses the first port of each slice, and a named port uses `target`.
+/// `target` is a fallback port number for the case that no EndpointSlice has a port called
+/// `port_name`. In that case, the endpoints get the port `target`. But if `port_name` is empty,
+/// they get the first port of their slice. Without `target`, there is no fallback.
 pub(crate) fn fill_endpoint_list(
     list: &Endpoints,
     slices: &[Value],

@@ -36,18 +36,20 @@ const LONGEST_WAIT: Duration = Duration::from_secs(18);
 pub(crate) enum ShutdownWaitReason {
     /// The gateway serves no route, so no client needs it.
     Nothing,
-    /// No other gateway pod exists, but a replacement may be created in a moment.
+    /// The stopping pod is the only gateway pod. It waits briefly, because a replacement pod may be
+    /// created in a moment.
     Replacement,
-    /// The new gateway pod on this node is not ready yet, or EndpointSlices still list the stopping
-    /// pod.
+    /// The stopping gateway waits for other pods to take over its traffic. Either the new gateway
+    /// pod on this node is not ready yet, or EndpointSlices still list the stopping pod.
     Handover,
-    /// The hand-over is complete, but some nodes may not know that yet.
+    /// Other gateway pods have taken over the traffic. The stopping gateway waits for slow nodes,
+    /// which may still send connections to it.
     LateNodes,
 }
 
 impl ShutdownWaitReason {
-    /// Finds out from the objects what the gateway still has to wait for. `own_name` is the name of
-    /// the gateway's pod.
+    /// Finds out what a stopping gateway still has to wait for before it may close its ports.
+    /// `own_name` is the name of the gateway's pod.
     pub(crate) fn from_objects(
         objects: &WatchedObjects,
         model: &GatewayModel,
@@ -68,7 +70,8 @@ impl ShutdownWaitReason {
                 continue;
             }
             has_other_pods = true;
-            // A pod that is not yet scheduled may be meant for this node.
+            // Check whether this pod may be the replacement for the stopping pod. A pod that has no
+            // node yet also counts, because it may still be scheduled to the same node.
             let node = node_of(&pod);
             let may_be_successor = node.is_empty() || node == own_node;
             if may_be_successor && !conditions::is_true(conditions::of(&stored.status()), "Ready") {
@@ -93,8 +96,8 @@ impl ShutdownWaitReason {
 pub(crate) struct Shutdown {
     signal: BoxFuture<'static, ()>,
     signalled_at: Option<Instant>,
-    /// The time at which the hand-over was complete. Since then, the gateway waits only for slow
-    /// nodes to update their rules.
+    /// The time at which other gateway pods had taken over this pod's traffic. Since then, the
+    /// gateway waits only for slow nodes to update their Service rules.
     handed_over_at: Option<Instant>,
 }
 
@@ -114,10 +117,12 @@ impl Shutdown {
         *self.signalled_at.insert(Instant::now())
     }
 
-    /// Waits until the gateway may close its ports. This method is cancel-safe.
+    /// Waits for the signal to stop, and then until the gateway may close its ports. This method is
+    /// cancel-safe.
     ///
-    /// `awaited` is called only once, after the signal to stop. So call this method again whenever
-    /// the objects change.
+    /// The closure `awaited` tells what the gateway still has to wait for, and it is called only
+    /// once, after the signal. Its answer depends on the watched objects, so cancel this method and
+    /// call it again whenever they change.
     pub(crate) async fn wait_until_ports_may_close(
         &mut self,
         awaited: impl FnOnce() -> ShutdownWaitReason,

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use skiff_api::gateway::STARTUP_PROBE;
 use tracing::warn;
 
-/// The time after which one run of the probe fails. It is shorter than the probe's
-/// `timeoutSeconds`.
+/// How long one run of the startup probe waits for the gateway before it reports a failure. It is
+/// shorter than `timeoutSeconds` in the pod's spec, so that the probe ends before it is killed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts to connect. The probe has to poll, because the kernel does not
 /// announce a new socket.
@@ -49,8 +49,9 @@ pub(crate) struct StartupSignal {
 }
 
 impl StartupSignal {
-    /// Opens the socket, so that the startup probe of `pod` succeeds. It does nothing if `pod` is
-    /// `None`, because a gateway outside a pod has no probe.
+    /// Lets the startup probe of `pod` succeed, by opening the Unix socket that the probe tries to
+    /// connect to. It does nothing if `pod` is `None`, because a gateway outside a pod has no
+    /// probe.
     pub(crate) fn let_probe_succeed(&mut self, pod: Option<&str>) {
         let Some(pod) = pod else { return };
         if self.socket.is_some() {
@@ -63,12 +64,13 @@ impl StartupSignal {
     }
 }
 
-/// Waits until the gateway in `pod` has opened its socket. Returns `false` if the timeout passes
-/// first.
+/// Waits until the gateway in `pod` signals that it has started, which it does by opening a Unix
+/// socket. Returns `false` if the timeout passes first.
 fn wait_for_signal(pod: &str, timeout: Duration) -> bool {
     let began = Instant::now();
     loop {
-        // The connection succeeds although the gateway never accepts it.
+        // Try to connect to the gateway's Unix socket. The gateway never calls `accept`, but the
+        // kernel completes the connection as soon as the socket is listening.
         if socket_address(pod).and_then(|address| UnixStream::connect_addr(&address)).is_ok() {
             return true;
         }

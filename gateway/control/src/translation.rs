@@ -15,7 +15,8 @@ use crate::problem::Problem;
 use crate::services::Services;
 use crate::settings::Settings;
 
-/// The inputs of one object's translation.
+/// Everything that is needed to translate one Ingress or Gateway API object into proxy
+/// configuration.
 #[derive(Clone, Copy)]
 pub(crate) struct TranslationContext<'a> {
     pub(crate) key: &'a ObjectKey,
@@ -47,19 +48,20 @@ pub(crate) type Warnings = BTreeMap<ObjectKey, Vec<Problem>>;
 /// A group of ports that share one address. A frontend contains either the ports of one Gateway, or
 /// the ports of all Ingresses.
 pub(crate) struct FrontendPortGroup {
-    /// The key of the Gateway, or `Frontend::ingress_key` for the frontend of the Ingresses.
+    /// The key of the Gateway that these ports belong to. For the ports of the Ingresses, it is the
+    /// key from `ingress_key`.
     pub(crate) key: ObjectKey,
-    /// The object that determines the frontend's age. A free port of the nodes is given to the
-    /// oldest frontend.
+    /// The object whose creation time counts as the age of this group of ports. If several groups
+    /// want the same free port of the nodes, the oldest group gets it.
     pub(crate) oldest: ObjectKey,
     pub(crate) ports: Vec<Arc<Port>>,
-    /// The IP addresses that the user has requested for this frontend.
+    /// The IP addresses that the user has requested for this group of ports.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl FrontendPortGroup {
-    /// Returns the key of the frontend that all Ingresses share. It is the key of Skiff's
-    /// IngressClass.
+    /// Returns the key that identifies the group of ports that all Ingresses share. It is the key
+    /// of Skiff's IngressClass.
     pub(crate) fn ingress_key() -> ObjectKey {
         ObjectKey::new(Kind::IngressClass, "", CLASS)
     }
@@ -68,15 +70,16 @@ impl FrontendPortGroup {
         service_type(&objects.value(&self.key)).to_owned()
     }
 
-    /// Returns whether the frontend wants to listen directly on the ports of the nodes. A frontend
-    /// with a LoadBalancer Service does not, because a load balancer without an address pool needs
-    /// these ports itself.
+    /// Returns whether these ports should be opened directly on the nodes. That is not the case if
+    /// the user has requested IP addresses or a LoadBalancer Service. A load balancer without an
+    /// address pool needs the nodes' ports for itself.
     pub(crate) fn wants_node_ports(&self, objects: &WatchedObjects) -> bool {
         self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
     }
 }
 
-/// Returns the key of the Service that gives a frontend its address.
+/// Returns the key of the Service through which clients reach a Gateway or the Ingresses.
+/// `frontend` is the key of the Gateway, or of Skiff's IngressClass.
 pub(crate) fn key_of_exposing_service(frontend: &ObjectKey) -> ObjectKey {
     match frontend.kind {
         Kind::Gateway => {

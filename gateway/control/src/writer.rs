@@ -18,22 +18,26 @@ use crate::publish::PlannedWrite;
 /// The maximum number of objects that are written concurrently. The other objects wait in the
 /// queue.
 const MAX_CONCURRENT_WRITES: usize = 8;
-/// The maximum number of objects whose writes are planned in one iteration of the control loop. The
-/// limit ensures that new routes do not wait behind thousands of statuses.
+/// The maximum number of queued objects for which one iteration of the control loop prepares
+/// requests to the API server. With this limit, new routes do not have to wait until thousands of
+/// status updates are prepared.
 const MAX_OBJECTS_PER_BATCH: usize = 16;
 /// The number of Event names that the writer remembers, so that it sends each Event only once. If
 /// it has forgotten a name, the API server rejects the duplicate Event.
 const REMEMBERED_EVENTS: usize = 10_000;
 
-/// Keeps a queue of the objects whose writes have to be planned again, and sends these writes.
+/// Writes statuses, Events, Services and EndpointSlices to the API server. It keeps a queue of the
+/// objects for which such writes may be needed.
 pub(crate) struct ApiServerWriter {
     client: Client,
     pub(crate) queue: BTreeSet<ObjectKey>,
-    /// The objects that are being written or are postponed. Their writes cannot be planned now.
+    /// The objects for which a write to the API server is running, or that are waiting in a delay
+    /// such as a back-off. No new write starts for them.
     busy: BTreeSet<ObjectKey>,
     /// The number of consecutive failures of each object, which determines its back-off.
     failures: HashMap<ObjectKey, u32>,
-    /// The running writes. Each task returns its object, and whether all writes succeeded.
+    /// The tasks that are sending writes to the API server, one for each object. Each task returns
+    /// its object's key, and whether all writes succeeded.
     writes: JoinSet<(ObjectKey, bool)>,
     pauses: JoinSet<ObjectKey>,
     /// The names of the Events that were already sent.
@@ -53,7 +57,8 @@ impl ApiServerWriter {
         }
     }
 
-    /// Takes a batch of objects from the queue, plans their writes, and starts to send them.
+    /// Takes a batch of objects from `self.queue`. For each object, it calls `plan` to get the
+    /// necessary writes, and starts a task that sends them to the API server.
     pub(crate) fn start_next_batch(&mut self, plan: &dyn Fn(&ObjectKey) -> Vec<PlannedWrite>) {
         for _ in 0..MAX_OBJECTS_PER_BATCH {
             let Some(key) = self.next_writable_key().cloned() else { return };
@@ -62,7 +67,8 @@ impl ApiServerWriter {
             if self.sent_events.len() > REMEMBERED_EVENTS {
                 self.sent_events.clear();
             }
-            // Skip the Events that were already sent, unless this is a retry after a failure.
+            // Create each Kubernetes Event only once. If the last writes for this object failed,
+            // the Event may not have reached the API server, so keep it in that case.
             writes.retain(|write| match write {
                 PlannedWrite::Event(event) => {
                     self.sent_events.insert(meta::name(event).to_owned())
@@ -118,7 +124,8 @@ impl ApiServerWriter {
         self.postpone(key, pause);
     }
 
-    /// Returns the first queued object that is not busy, unless too many writes are running.
+    /// Returns the first queued object that is neither being written nor waiting in a delay.
+    /// Returns `None` if the maximum number of concurrent writes is reached.
     fn next_writable_key(&self) -> Option<&ObjectKey> {
         self.queue
             .iter()
@@ -127,7 +134,8 @@ impl ApiServerWriter {
     }
 }
 
-/// Sends the writes of one object in order. Returns the key, and `false` if a retry is needed.
+/// Sends `writes` to the API server in order. They all concern the object that `key` identifies.
+/// Returns `key`, together with `false` if a write failed and must be retried.
 async fn send_object_writes(
     client: Client,
     key: ObjectKey,

@@ -70,8 +70,9 @@ const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     ("auth-url", "://$", "needs a DNS record for the host of the Ingress rule"),
 ];
 
-/// Annotations that work differently from ingress-nginx only if the Ingress uses Skiff's defaults.
-/// The entries have the same form as in `ANNOTATION_NOTES`.
+/// Annotations that work differently from ingress-nginx, unless the Ingress gets the default
+/// settings of ingress-nginx (see the setting `ingress-nginx-defaults`). The entries have the same
+/// form as in `ANNOTATION_NOTES`.
 const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
     (
         "enable-cors",
@@ -90,7 +91,7 @@ pub(super) fn append_advice_to_warning(warning: &str) -> String {
     Vec::from_iter([warning].into_iter().chain(fitting.map(|(_, advice)| *advice))).join("; ")
 }
 
-/// Reports the known differences that affect one Ingress.
+/// Reports the known differences between Skiff and ingress-nginx that affect one Ingress.
 pub(super) fn report_known_differences(
     cluster: &SimulatedCluster<'_>,
     settings: &Settings,
@@ -180,8 +181,8 @@ fn describe_path_matching_difference(
     host: &str,
     path: &Value,
 ) -> Option<(Effect, &'static str)> {
-    // In ingress-nginx, one Ingress with these annotations turns all paths of its host into
-    // regular expressions.
+    // In ingress-nginx, one Ingress with the annotation `use-regex` or `rewrite-target` turns all
+    // paths of its host into regular expressions.
     let has_expressions = || {
         cluster.list(Kind::Ingress).any(|(_, ingress)| {
             paths_with_hosts(ingress).any(|(other, _)| other == host)

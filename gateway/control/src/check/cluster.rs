@@ -1,5 +1,6 @@
-//! Simulates a cluster for the check. It contains the checked objects as an API server would store
-//! them, and placeholders for the objects that are absent from the input.
+//! Simulates a cluster, to check a migration from ingress-nginx to Skiff. The cluster contains the
+//! user's objects as an API server would store them. It also contains placeholders for objects that
+//! are referred to, but that the user has not supplied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +47,8 @@ pub(super) struct TranslatedIngresses {
     pub(super) ingresses: Ingresses,
     pub(super) settings: Settings,
     pub(super) routes: Option<Arc<Routes>>,
-    /// For each TrafficPolicy, the reasons why it may not connect to its servers.
+    /// A TrafficPolicy can contain the URLs of authentication servers. For each policy, this has
+    /// one error for each URL that is forbidden without a ReferenceGrant.
     pub(super) refusals: PerObjectConfigCache<Vec<ConfigError>>,
     missing: MissingReferences,
 }
@@ -109,13 +111,15 @@ impl<'a> SimulatedCluster<'a> {
         self.objects.entry(Settings::key()).or_default().put(&["data", setting], value);
     }
 
-    /// Returns whether an object is missing from the input, but may exist in the real cluster.
+    /// Returns whether an object is not among the objects that the user has supplied for the check,
+    /// but may exist in the real cluster.
     pub(super) fn is_not_supplied_but_may_exist(&self, key: &ObjectKey) -> bool {
         !self.objects.contains_key(key) && !self.input.nonexistent.contains(&Name::from(key))
     }
 
-    /// Translates the Ingresses. Absent Services and ConfigMaps are replaced by placeholders, so
-    /// that errors about them do not hide other findings.
+    /// Builds the routes and warnings for all Ingresses. Placeholders replace the Services and
+    /// ConfigMaps that the user has not supplied, so that "not found" errors do not hide other
+    /// problems.
     pub(super) fn translate_ingresses_with_stub_objects(
         &mut self,
         report: &mut Report,
@@ -177,7 +181,8 @@ impl<'a> SimulatedCluster<'a> {
         TranslatedIngresses { ingresses, settings: objects.settings, routes, refusals, missing }
     }
 
-    /// Adds a placeholder for each Service that an Ingress uses but that is absent from the input.
+    /// An Ingress may use a Service that the user has not supplied for the check. This adds a dummy
+    /// Service with the necessary ports in place of each such Service.
     fn add_placeholder_services(&mut self, report: &mut Report) {
         let mut absent = BTreeMap::<ObjectKey, Vec<Value>>::new();
         for (key, ingress) in self.list(Kind::Ingress) {
@@ -199,9 +204,12 @@ impl<'a> SimulatedCluster<'a> {
         }
     }
 
-    /// Rewrites host names inside the cluster to the form `NAME.NAMESPACE.svc`. The translation
-    /// checks ReferenceGrants only for that form. Other forms would be checked only when the proxy
-    /// connects.
+    /// Rewrites cluster-internal host names in ExternalName Services and authentication URLs to the
+    /// form `NAME.NAMESPACE.svc`.
+    ///
+    /// A host in another namespace needs a ReferenceGrant. The gateway checks this in advance only
+    /// for names of that form. It checks other names only when the proxy connects, which never
+    /// happens in a simulated cluster.
     fn qualify_service_hosts(&mut self) {
         const AUTH_URL: &str = "/metadata/annotations/nginx.ingress.kubernetes.io~1auth-url";
         for field in ["/spec/externalName", AUTH_URL].into_iter().chain(policies::SERVER_URL_FIELDS)
@@ -222,8 +230,9 @@ impl<'a> SimulatedCluster<'a> {
     fn with_qualified_host(&self, text: &str) -> Option<String> {
         let host = text.split("://").nth(1).unwrap_or(text).split([':', '/']).next()?;
         let labels = host.trim_end_matches('.').trim_end_matches(".cluster.local").split('.');
-        // A URL with the host `example.dev` seldom means a Service in the namespace `dev`. So for a
-        // URL the Service must exist, while for a plain host name the namespace is enough.
+        // A host such as `example.dev` could be a public domain, or the Service `example` in the
+        // namespace `dev`. In a URL it is seldom a Service, so it counts as one only if that
+        // Service exists. A plain host name counts as a Service if the namespace exists.
         let is_known = |name: &str, namespace: &str| match host == text {
             true => self.objects.keys().any(|key| &*key.namespace == namespace),
             false => self.objects.contains_key(&ObjectKey::new(Kind::Service, namespace, name)),

@@ -31,7 +31,9 @@ pub(super) fn adopt_nginx_classes(cluster: &mut SimulatedCluster<'_>, report: &m
     let defined =
         cluster.list(Kind::IngressClass).filter(|(_, ingress_class)| is_nginx(ingress_class));
     let mut classes = BTreeSet::from_iter(defined.map(|(key, _)| key.clone()));
-    // Add the classes that are absent from the input, if their Ingresses mention nginx.
+    // An Ingress may use an IngressClass that the user has not supplied for the check. Assume that
+    // such a class belongs to ingress-nginx if its name or the Ingress's annotations contain
+    // "nginx".
     classes.extend(cluster.list(Kind::Ingress).filter_map(|(_, ingress)| {
         let name = ingress_class_name(ingress).filter(|name| !["nginx", CLASS].contains(name))?;
         let key = ObjectKey::new(Kind::IngressClass, "", name);
@@ -124,8 +126,9 @@ pub(super) fn simulate_copying_nginx_settings(
     report_restricted_services(cluster, report);
 }
 
-/// Reports the Services of ingress-nginx that restrict their clients. Such a restriction may be the
-/// only protection of all hosts, and Skiff's gateway does not apply it.
+/// Reports the Services in front of ingress-nginx that accept only certain clients, for example
+/// through `loadBalancerSourceRanges`. Skiff's gateway does not apply this restriction, so websites
+/// that rely on it would become open to everyone.
 fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     for (key, service) in cluster.list(Kind::Service) {
         let selector = service["spec"]["selector"].to_string();

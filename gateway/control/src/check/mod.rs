@@ -3,8 +3,10 @@
 //!
 //! The module `cluster` converts the input into the objects that a cluster would have after the
 //! migration, and `controller` reads the configuration of ingress-nginx itself. The gateway's
-//! normal translation then produces its warnings. Two more modules find the differences that cause
-//! no warning: `routing` compares translations, and `advice` lists known differences.
+//! normal code then builds routes from these objects, and reports its usual warnings.
+//!
+//! Two more modules find the differences that cause no warning: `routing` compares how sample
+//! requests are routed, and `advice` lists known differences.
 
 mod advice;
 mod cluster;
@@ -31,7 +33,8 @@ use crate::problem::Problem;
 const OTHER_CLASS_MESSAGE: &str =
     "the Ingress's class belongs to another controller, so Skiff does not serve it";
 
-/// The objects to check, and facts about the cluster that will serve them.
+/// The input for the check of a migration from ingress-nginx to Skiff. It contains the Kubernetes
+/// objects to check, and information about the cluster that will run them.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Input {
@@ -39,8 +42,8 @@ pub struct Input {
     /// set. If objects have no creation time, an earlier position in this list means an older
     /// object.
     pub objects: Vec<Value>,
-    /// The objects that are known not to exist. Any other object that is absent from the input is
-    /// assumed to exist and to be valid.
+    /// The objects that are known not to exist. If any other object is referred to but is not in
+    /// the field `objects`, the check assumes that it exists and is valid.
     pub nonexistent: BTreeSet<Name>,
     /// If set, only the Ingresses of this namespace get findings.
     pub namespace: Option<String>,
@@ -53,8 +56,8 @@ pub struct Input {
     /// Whether the objects come from a cluster that does not run Skiff, and will move to a new
     /// cluster.
     pub is_foreign: bool,
-    /// Whether the API server has refused to list the IngressClasses, so that the input may lack
-    /// some classes.
+    /// Whether the API server has refused to list the IngressClasses. If so, some existing classes
+    /// may be missing from the field `objects`.
     pub hides_classes: bool,
     /// Overrides the setting `ingress-nginx-defaults`.
     pub nginx_defaults: Option<bool>,
@@ -62,7 +65,7 @@ pub struct Input {
     pub now: i64,
 }
 
-/// The result of a check.
+/// The result of checking Ingresses for a migration from ingress-nginx to Skiff.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Report {
@@ -73,8 +76,8 @@ pub struct Report {
     pub with_own_defaults: usize,
     /// The findings, sorted by object. For each object, the most serious finding comes first.
     pub findings: BTreeSet<Finding>,
-    /// The Services, Secrets and ConfigMaps that other objects refer to, but that are absent from
-    /// the input.
+    /// The Services, Secrets and ConfigMaps that the checked objects refer to, but that are not in
+    /// [`Input::objects`].
     pub absent: BTreeSet<Name>,
 }
 
@@ -82,9 +85,9 @@ pub struct Report {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The object that causes the difference.
+    /// The object for which Skiff behaves differently from ingress-nginx.
     pub object: Name,
-    /// The effect of the difference on requests.
+    /// What happens to requests because Skiff behaves differently from ingress-nginx.
     pub effect: Effect,
     /// A short identifier in CamelCase, like the reason of an Event.
     pub reason: &'static str,
@@ -99,7 +102,7 @@ pub struct Name {
     pub kind: String,
     /// The object's namespace. It is empty for an IngressClass.
     pub namespace: String,
-    /// The name within the namespace.
+    /// The object's name (`metadata.name`).
     pub name: String,
 }
 
@@ -135,8 +138,8 @@ pub fn check(input: &Input) -> Report {
         };
         report.ingresses += 1;
         for warning in warnings {
-            // An object that is merely absent from the input may still exist in the cluster, so do
-            // not report it as missing.
+            // The user may have given only some of the cluster's objects to the check. An object
+            // that was not given may still exist, so do not report it as missing.
             let missing = warning
                 .missing
                 .as_ref()
@@ -175,10 +178,12 @@ pub fn check(input: &Input) -> Report {
     report
 }
 
-/// Returns whether the cluster that serves the objects will have no IngressClass with this name.
+/// Returns whether the IngressClass `name` will be missing from the Skiff cluster after the
+/// migration.
 fn will_lack_ingress_class(cluster: &SimulatedCluster<'_>, name: &str) -> bool {
     match cluster.objects.get(&ObjectKey::new(Kind::IngressClass, "", name)) {
-        // Traefik is part of k3s, so its IngressClass does not move to the new cluster.
+        // The objects may come from a k3s cluster, which has Traefik built in. The new Skiff
+        // cluster will not have Traefik's IngressClass.
         Some(class) => {
             cluster.input.is_foreign && class["spec"]["controller"].text().starts_with("traefik")
         }
@@ -208,7 +213,8 @@ impl Report {
         });
     }
 
-    /// Adds a warning that the gateway would publish as an Event.
+    /// Adds one of the gateway's warnings to this report, together with advice. In a running
+    /// cluster, the same warning would appear as an Event.
     fn add_warning(&mut self, key: &ObjectKey, warning: &Problem) {
         self.add_migration_finding(
             key,

@@ -16,8 +16,8 @@ use crate::memo::Reader;
 /// The fields of a TrafficPolicy that contain the URL of a server, as JSON pointers.
 pub(super) const SERVER_URL_FIELDS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/externalAuth/url"];
 
-/// Returns an error for each server of a policy that the policy may not connect to without a
-/// ReferenceGrant.
+/// Checks the URLs of the authentication servers in a TrafficPolicy. Returns an error for each URL
+/// that needs a ReferenceGrant but has none.
 pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
     Vec::from_iter(SERVER_URL_FIELDS.into_iter().filter_map(|field| {
         let (server, _) = Upstream::from_url(policy.pointer(field)?.text()).ok()?;

@@ -1,9 +1,12 @@
-//! Finds requests that Skiff routes differently from ingress-nginx, by comparing two translations.
+//! Finds requests that Skiff routes differently from ingress-nginx.
 //!
-//! Unlike Skiff, ingress-nginx does not let a namespace own a host. So this module simulates
-//! ingress-nginx by moving all Ingresses into one namespace and turning on the defaults of
-//! ingress-nginx. Then it sends sample requests that barely match or barely miss each path through
-//! both routing tables.
+//! In Skiff, a host name belongs to one namespace, which limits what Ingresses in other namespaces
+//! can do with it. ingress-nginx has no such rule. To simulate ingress-nginx, this module therefore
+//! builds a second routing table, with all Ingresses in one namespace and with the defaults of
+//! ingress-nginx.
+//!
+//! Then it looks up sample requests in both tables, and compares the results. The samples barely
+//! match or barely miss each path.
 
 use std::collections::HashSet;
 
@@ -18,8 +21,9 @@ use crate::kind::{Kind, ObjectKey};
 
 const UNKNOWN_HOST: &str = "unknown.invalid";
 const OTHER_PATH: &str = "/other-path";
-/// The namespace into which all Ingresses are moved to simulate ingress-nginx. No real namespace
-/// can have this name.
+/// ingress-nginx lets all namespaces share a host name, but Skiff does not. To get the routing of
+/// ingress-nginx for a comparison, all Ingresses are moved into this one namespace. No real
+/// namespace can have this name.
 const MERGED_NAMESPACE: &str = "*";
 
 pub(super) fn report_routing_differences_from_nginx(
@@ -53,8 +57,9 @@ pub(super) fn report_routing_differences_from_nginx(
         let Some(route) = routes[0].or(routes[1]).filter(|_| in_skiff != in_nginx) else {
             continue;
         };
-        // If the defaults of ingress-nginx do not remove the difference, its cause is that a
-        // namespace owns the host.
+        // Skiff and ingress-nginx route this request differently, so find the cause. Either Skiff's
+        // default settings differ, or the cause is Skiff's rule that a host belongs to one
+        // namespace.
         let (reason, advice) = match with_nginx_defaults == in_nginx {
             true => ("OtherDefaults", USE_NGINX_DEFAULTS_ADVICE),
             false => ("HostOwned", "move the Ingresses of this host into one namespace"),
@@ -110,8 +115,9 @@ fn describe_outcome(route: Option<&Route>) -> String {
     format!("{redirect}{verb} the rule {} of {}", route.rule, source_ingress(route))
 }
 
-/// Returns the Ingress that a route comes from, with the name that it had before the namespaces
-/// were merged.
+/// Returns the original namespace and name of the Ingress that a route comes from. The simulation
+/// of ingress-nginx moves all Ingresses into one namespace and renames them to `NAMESPACE/NAME`,
+/// and this function undoes that.
 fn source_ingress(route: &Route) -> Name {
     let namespace = &*route.source.namespace;
     let name = &*route.source.name;

@@ -16,9 +16,10 @@ use crate::translation::TranslationContext;
 #[derive(Clone, Copy)]
 pub(crate) enum BackendClient<'a> {
     Gateway(&'a Gateway),
-    /// A mesh member. The function resolves a Service and a port to an upstream.
+    /// The client is a pod in the service mesh. The variant contains a function that finds the
+    /// upstream for a Service and a port.
     ///
-    /// A mesh member connects with its own address and identity. A reference to another namespace
+    /// Such a pod connects with its own address and identity. A reference to another namespace
     /// gives it no additional access, and therefore needs no ReferenceGrant.
     Member(&'a dyn Fn(&ObjectKey, &Value) -> ConfigResult<Upstream>),
 }

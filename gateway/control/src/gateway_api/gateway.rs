@@ -1,4 +1,5 @@
-//! Translates a Gateway together with the ListenerSets that add listeners to it.
+//! Translates a Gateway object into the listeners, addresses and certificates that the proxy needs.
+//! This includes the listeners that ListenerSets add to the Gateway.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,8 @@ use crate::problem::Problem;
 use crate::references::referenced_certificate;
 use crate::translation::TranslationContext;
 
-/// The result of translating a Gateway.
+/// The checked configuration of one Gateway object: its listeners, addresses and client
+/// certificate.
 pub(crate) struct Gateway {
     /// The reason why the Gateway is not accepted, or `None` if it is accepted.
     pub(crate) refused: Option<Problem>,

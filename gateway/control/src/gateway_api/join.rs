@@ -91,9 +91,11 @@ pub(super) fn build_ports(
     [open_ports, closed_ports]
 }
 
-/// Guesses the protocol family of a listener whose protocol is unknown, so that the listener can
-/// still reject the requests for its hosts. The guess comes from another listener on the same port,
-/// or else from the port number.
+/// Guesses whether a listener with an unknown protocol should be treated as HTTP, TLS, TCP or UDP.
+/// The guess comes from another listener on the same port, or else from the port number.
+///
+/// Such a listener is invalid, but it still needs a protocol in order to reject the requests for
+/// its hosts.
 fn guess_protocol_family(gateway: &Gateway, port: u16) -> Option<ProtocolFamily> {
     let mut on_same_port = gateway.listeners.iter().filter(|listener| listener.port == port);
     let known_family = on_same_port.find_map(|listener| listener.family);
@@ -117,8 +119,9 @@ fn build_listener_routes(
         return Serves::Streams(streams.collect());
     }
     let http_routes = by_host.flat_map(|(host, rules)| {
-        // The requests of a dropped rule may go to other rules of the same namespace. If they could
-        // reach another namespace, a route that rejects them is added.
+        // An invalid rule that only forwards requests is left out, so other rules of the same
+        // namespace may get its requests. If the requests could reach another namespace, add a
+        // route that rejects them instead.
         let dropped = rules.dropped.iter().filter(move |_| {
             namespaces_by_host
                 .get(more_specific_host(host, listener))
@@ -129,16 +132,18 @@ fn build_listener_routes(
         });
         dropped.chain(&rules.http).map(move |route| (host.as_str(), route))
     });
-    // Give each host an owner, except the listener's own host name. All routes of the listener
-    // serve that name directly, and not as a fallback for a more specific host.
+    // For each host, tell the routing table which namespaces have routes for it. This limits which
+    // less specific routes may serve the host as a fallback. Skip the listener's own host name,
+    // because all routes of the listener serve that name directly.
     let owned_hosts = namespaces_by_host.iter().filter(|(host, _)| **host != listener.hostname);
     let owners = owned_hosts
         .map(|(host, keys)| (*host, keys.iter().map(|key| key.namespace.clone()).collect()));
     Serves::Http(Arc::new(Routes::new(http_routes).owned(owners)))
 }
 
-/// Finds the namespaces that have routes for each host of a listener, and adds a warning to the
-/// routes if namespaces share a host. The result is empty if all routes are in one namespace.
+/// For each host of a listener, finds the namespaces that have routes for this host. If several
+/// namespaces share a host, their routes get a warning. The result is empty if all routes are in
+/// one namespace.
 fn find_namespaces_by_host<'a>(
     listener: &'a Listener,
     routes: &[AttachedRoute<'a>],

@@ -28,7 +28,8 @@ pub(crate) struct Listener {
     /// Whether the listener requests client certificates, but also accepts clients that have no
     /// valid certificate.
     pub(crate) is_insecure: bool,
-    /// Whether the problem in `unresolved` prevents the listener from serving requests.
+    /// Whether the listener cannot serve requests because of an invalid reference, for example to a
+    /// missing certificate. The field `unresolved` describes that reference.
     is_broken: bool,
     pub(super) port: u16,
     pub(super) hostname: String,
@@ -73,8 +74,9 @@ pub(super) fn add_listeners(
     let mut conflict_free_indexes = Vec::new();
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
-        // An earlier listener blocks its host name for later owners, even if that listener has a
-        // conflict itself.
+        // Check for conflicts with the listeners of the Gateway and the ListenerSets that were
+        // added earlier. Such a listener keeps its host name reserved, even if it has a conflict
+        // itself.
         let mut earlier = listeners[..earlier_count]
             .iter()
             .filter(|other| other.conflict.is_none() || other.family == new.family);
@@ -122,8 +124,9 @@ impl Listener {
         };
         let section = if owner == scope.key { name } else { "" };
         let mut policies = scope.policies.traffic_plans_for(scope.reader, scope.key, section);
-        // A TCP or UDP listener uses only policies with address lists. Otherwise, a mistake in a
-        // policy for HTTP would close unrelated ports, such as the port of a database.
+        // An invalid TrafficPolicy makes a listener reject all traffic. So a TCP or UDP listener
+        // keeps only the policies that allow or deny IP addresses. Otherwise, a mistake in a policy
+        // for HTTP would also block unrelated ports, such as the port of a database.
         policies.retain(|plan| plan.lists_addresses || !matches!(protocol, "TCP" | "UDP"));
         let mut listener = Self {
             owner: owner.clone(),

@@ -33,8 +33,9 @@ pub(super) struct GatewayApi {
     pub(super) attached_route_counts: HashMap<ObjectKey, Vec<usize>>,
     /// For each BackendTLSPolicy, the Gateways that have a route to the policy's target.
     pub(super) backend_tls_ancestors: HashMap<ObjectKey, BTreeSet<ObjectKey>>,
-    /// The Gateways' ports that have no valid listener. These ports reject all requests, but they
-    /// still claim their hosts, so that no other frontend receives the requests.
+    /// For each Gateway, the ports that have no valid listener. These ports reject all requests.
+    /// Their host names remain reserved, so that no other Gateway or Ingress receives these
+    /// requests.
     pub(super) closed_frontends: Vec<FrontendPortGroup>,
 }
 
@@ -57,8 +58,8 @@ impl GatewayApi {
         });
     }
 
-    /// Combines the translated routes with their Gateways. Returns a frontend for each Gateway that
-    /// has a valid listener.
+    /// Combines the routes with the Gateways to which they are attached. Returns the group of ports
+    /// of each Gateway that has a valid listener.
     pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<FrontendPortGroup> {
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
@@ -91,8 +92,9 @@ impl GatewayApi {
                     allowed.filter(|route| route.rules.rejection_reason().is_none()).count()
                 });
             self.attached_route_counts.insert(key.clone(), accepted_counts.collect());
-            // If the Gateway requests an unusable address, all its listeners reject requests, but
-            // they still claim their hosts.
+            // If the Gateway requests an unusable address, all its listeners reject requests. Their
+            // host names remain reserved, so that no other Gateway or Ingress receives these
+            // requests.
             let addresses = gateway.addresses.clone().unwrap_or_default();
             let [open, closed] = join::build_ports(gateway, &routes, warnings).map(|ports| {
                 let oldest = key.clone();
@@ -106,9 +108,11 @@ impl GatewayApi {
         frontends
     }
 
-    /// Returns whether `gateway` reserves the host `pattern` against `namespace`, even without a
-    /// route. This is the case if each listener for the pattern allows routes only from the
-    /// listener's own namespace, and that namespace is not `namespace`.
+    /// Returns whether `gateway` forbids `namespace` to use the host name `pattern`, even if the
+    /// Gateway has no route for that host.
+    ///
+    /// This is the case if every listener for that host belongs to another namespace, and allows
+    /// routes only from its own namespace.
     pub(super) fn forbids_host_to_namespace(
         &self,
         gateway: &ObjectKey,

@@ -32,13 +32,16 @@ pub(crate) struct ParentAttachment {
 /// on the Gateway's client certificate.
 #[derive(Default)]
 pub(crate) struct RouteRules {
-    /// The problem of the first reference that cannot be resolved.
+    /// The error for the route's first reference, such as a `backendRef`, that cannot be resolved.
+    /// It is reported in the condition `ResolvedRefs`.
     pub(crate) unresolved: Option<Problem>,
-    /// The problem of the first invalid rule. Such a rule is dropped, or rejects its requests.
+    /// The error for the first invalid entry in the route's `spec.rules`. An invalid rule is left
+    /// out of the routing table, or rejects its requests.
     pub(crate) invalid: Option<Problem>,
     pub(crate) http: Vec<Arc<Route>>,
-    /// Routes that reject the requests of dropped rules that have no access rules. These routes are
-    /// used only on hosts where the requests could otherwise reach another namespace.
+    /// Replacements for the invalid rules that only forward requests. Each replacement rejects the
+    /// requests of its rule. It is used only on hosts where these requests could otherwise reach
+    /// another namespace.
     pub(super) dropped: Vec<Arc<Route>>,
     pub(super) has_valid_rule: bool,
     /// Whether a backend of the route is in another namespace than the route.
@@ -48,8 +51,8 @@ pub(crate) struct RouteRules {
 }
 
 impl RouteRules {
-    /// Returns the reason why the route is not accepted, if it has no valid rule. Such a route
-    /// still claims its hosts.
+    /// Returns the error of the route's first invalid rule, if the route has no valid rule at all.
+    /// Such a route is not accepted, but its host names remain reserved for it.
     pub(crate) fn rejection_reason(&self) -> Option<&Problem> {
         self.invalid.as_ref().filter(|_| !self.has_valid_rule)
     }
@@ -81,7 +84,8 @@ pub(super) fn plan_attachments(
             continue;
         };
         let earlier_parents = || parents.iter().filter(|parent| parent.gateway == key);
-        // Parents that lead to the same Gateway share the translated rules.
+        // Several entries of `parentRefs` may lead to the same Gateway. Translate the route's rules
+        // only for the first of them, and reuse the result.
         let rules = match earlier_parents().next() {
             Some(parent) => parent.rules.clone(),
             None => Arc::new(rules::plan_rules(scope, BackendClient::Gateway(gateway), spec)),
@@ -113,8 +117,11 @@ pub(super) fn plan_attachments(
     parents
 }
 
-/// Finds the listeners of `owner` to which a parent reference attaches the route. Returns the index
-/// of each listener with the route's host names that match it.
+/// Finds the listeners to which one entry of a route's `parentRefs` attaches the route. `owner` is
+/// the Gateway or ListenerSet that the entry refers to.
+///
+/// Each pair in the result contains a listener's index, and the route's host names that match this
+/// listener.
 fn select_listeners(
     scope: TranslationContext<'_>,
     gateway: &Gateway,
@@ -152,8 +159,9 @@ fn select_listeners(
     if hosts.is_empty() {
         hosts.push(String::new());
     }
-    // A listener receives only requests for its own host name. A route's wider host pattern can
-    // therefore be kept unchanged.
+    // For each listener, keep the route's host names that overlap with the listener's host name. A
+    // wider pattern such as `*.example.com` does not have to be narrowed, because the listener
+    // receives only requests for its own host name.
     let attached = Vec::from_iter(listeners.into_iter().filter_map(|(index, listener)| {
         let mut matching_hosts = hosts.clone();
         matching_hosts.retain(|host| {

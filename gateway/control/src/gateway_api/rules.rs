@@ -52,8 +52,9 @@ pub(crate) fn plan_rules(
 
 /// Replaces an invalid rule by a route that rejects the rule's requests.
 ///
-/// If the rule only forwards requests, it cannot be an access rule, so other rules may serve its
-/// requests. The replacement then rejects only the requests that no other rule matches.
+/// A rule with filters or policies may restrict access, so its requests must not fall through to
+/// other rules. But if the rule only forwards requests, other rules may safely serve them. In that
+/// case, the replacement rejects only the requests that no other rule matches.
 fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error: String) {
     builder.record_invalid_rule(&error);
     let has_only_plain_backends = !route.backends.is_empty()
@@ -74,8 +75,9 @@ fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error:
     builder.rules.http.push(Arc::new(route));
 }
 
-/// Translates a rule of an HTTPRoute or GRPCRoute, and appends its mistakes to `errors`. If there
-/// are mistakes, the result matches at least all requests that the rule could have meant.
+/// Translates a rule of an HTTPRoute or GRPCRoute into a `Route`, and appends the rule's errors to
+/// `errors`. An invalid match condition is left out or replaced by a wider condition. So the result
+/// still matches every request that the rule was written for.
 fn translate_http_rule(
     builder: &mut RulesBuilder<'_>,
     index: usize,
@@ -193,8 +195,9 @@ fn grpc_path_match(spec: &Value) -> ConfigResult<PathMatch> {
                 let mut pattern =
                     Pattern::whole(&(segment_regex(service)? + &segment_regex(method)?))?;
                 if !is_regex {
-                    // The length decides the precedence. A match for only a method must rank below
-                    // every match for a service, and above the prefix `/`.
+                    // The rule names a gRPC method, but no service. Longer path patterns take
+                    // precedence, so set an artificial length. It ranks this rule below every rule
+                    // that names a service, and above the prefix `/`.
                     pattern.length = 2;
                 }
                 PathMatch::Regex(pattern)

@@ -29,8 +29,9 @@ pub(super) fn read_access_annotations(
     let scope = annotations.scope;
     let mut policy = read_limits(annotations);
     let mut authentication = None;
-    // ingress-nginx has one status setting for connection limits and one for rate limits, but a
-    // policy has a single status for both. The setting for rate limits is used if there are any.
+    // Choose the HTTP status code for requests that exceed a limit. ingress-nginx has one setting
+    // for connection limits and another for rate limits, but a `Policy` has only one code. So use
+    // the setting for rate limits if the Ingress has a rate limit.
     let status_setting = if policy.rate_limits.is_empty() {
         "limit-conn-status-code"
     } else {
@@ -122,7 +123,8 @@ fn read_address_ranges<const N: usize>(
     annotations: &mut Annotations<'_>,
     names: [&str; N],
 ) -> ConfigResult<Vec<IpNet>> {
-    // Read all these annotations, because an access annotation that stays unread makes the Ingress
+    // Call `text` for all names, although only one value is used, because this call marks an
+    // annotation as handled. An unhandled annotation that restricts access would make the Ingress
     // reject all requests.
     let texts = names.map(|name| Some((name, annotations.text(name)?)));
     let Some((name, text)) = texts.into_iter().flatten().next() else {

@@ -31,8 +31,9 @@ const OLD_PREFIX: &str = "ingress.kubernetes.io/";
 /// every route of the Ingress.
 const MAX_VALUE_BYTES: usize = 4096;
 
-/// The spellings of false that Go's `ParseBool` accepts. For any other value of
-/// `enable-global-auth`, even `off`, ingress-nginx keeps the authentication on.
+/// The spellings of false that Go's `ParseBool` accepts. In ingress-nginx, only these values of the
+/// annotation `enable-global-auth` disable the global authentication. The value `off` is not one of
+/// them.
 const FALSE_IN_GO: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
 
 /// The annotations that Skiff ignores without a warning. Some of them only tune nginx. An entry
@@ -46,19 +47,21 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
     session-cookie-conditional-samesite-none=false affinity-canary-behavior=sticky \
     enable-modsecurity=false enable-owasp-core-rules=false enable-global-auth limit-rate=0";
 
-/// The annotations that are access rules. If one of them is turned on and no code has read it, the
-/// Ingress rejects all requests.
+/// Annotations that restrict access to an Ingress. If such an annotation is turned on but Skiff has
+/// not applied it, the Ingress rejects all requests, so that it is not left unprotected.
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
     blacklist basic-auth-secret auth-type auth-url";
 
-/// The access annotations that an empty value turns off. Skiff warns about such an empty value.
+/// Annotations that restrict who may use an Ingress, but that have no effect if their value is
+/// empty. Skiff warns about such an empty value.
 const OFF_IF_EMPTY: &str =
     "whitelist-source-range denylist-source-range auth-type auth-url auth-tls-secret";
 
 /// The annotations of one Ingress, with the warnings that reading them has produced.
 pub(super) struct Annotations<'a> {
     pub(super) scope: TranslationContext<'a>,
-    /// The values of the annotations that were not read yet, by name including the prefix.
+    /// The annotations that Skiff has not handled yet, as a map from the full name to the value.
+    /// The method `text` removes an annotation from this map.
     unread: BTreeMap<&'a str, &'a str>,
     defaults: AnnotationDefaults<'a>,
     pub(super) dialect: IngressDefaults,
@@ -67,8 +70,9 @@ pub(super) struct Annotations<'a> {
 }
 
 impl<'a> Annotations<'a> {
-    /// Collects the annotations of an Ingress. For an annotation that is missing, the default comes
-    /// from the gateway's settings or from the dialect.
+    /// Collects the annotations of an Ingress. For a missing annotation, the default comes from the
+    /// gateway's settings. Otherwise, `dialect` chooses between Skiff's defaults and those of
+    /// ingress-nginx.
     pub(super) fn from_ingress(
         scope: TranslationContext<'a>,
         ingress: &'a Value,
@@ -122,14 +126,19 @@ impl<'a> Annotations<'a> {
         self.unread.values().map(|value| value.len().min(MAX_VALUE_BYTES)).sum()
     }
 
-    /// Returns whether the annotation is set with the old prefix, and not with the current prefix.
+    /// Returns whether the annotation is set with the old prefix `ingress.kubernetes.io/`, and not
+    /// with `nginx.ingress.kubernetes.io/`.
     pub(super) fn is_set_only_without_nginx_prefix(&self, name: &str) -> bool {
         let has = |prefix| self.unread.contains_key(&*format!("{prefix}{name}"));
         has(OLD_PREFIX) && !has(NGINX_PREFIX)
     }
 
-    /// Returns the annotation's value, and marks the annotation as read. Returns the default if the
-    /// annotation is missing, empty, already read, or overridden by global authentication.
+    /// Returns the annotation's value, and marks the annotation as handled, so that it causes no
+    /// warning.
+    ///
+    /// The default is returned instead if the annotation is missing or empty, or if an earlier call
+    /// has already returned it. The same happens if the cluster-wide `global-auth-*` settings
+    /// override the annotation.
     pub(super) fn text(&mut self, name: &str) -> Option<&'a str> {
         let Some(text) = self.peek(name).filter(|_| !self.is_set_by_global_auth(name)) else {
             return self.defaults.default_value(name, self.dialect);
@@ -140,8 +149,8 @@ impl<'a> Annotations<'a> {
         Some(text)
     }
 
-    /// Returns the annotation's value without marking the annotation as read. Defaults are not
-    /// used.
+    /// Returns the annotation's value, without using a default. Unlike `text`, this does not mark
+    /// the annotation as handled, so Skiff may still warn that it has no effect.
     pub(super) fn peek(&self, name: &str) -> Option<&'a str> {
         lookup_annotation(&self.unread, name)
     }
@@ -170,7 +179,8 @@ impl<'a> Annotations<'a> {
     ) -> Option<T> {
         self.checked(name, &mut convert).unwrap_or_else(|error| {
             self.ignore_invalid_value(error);
-            // The annotation is now marked as read, so the second call converts the default.
+            // Fall back to the default. The first call of `checked` has consumed the invalid value,
+            // so calling it again converts the annotation's default.
             self.checked(name, convert).ok()?
         })
     }
@@ -200,22 +210,23 @@ impl<'a> Annotations<'a> {
         self.warnings.push(Problem::for_ignored_part(reasons::ANNOTATION_IGNORED, message));
     }
 
-    /// Returns whether the annotation is present but empty. This happens when a template has no
-    /// value to fill in.
+    /// Returns whether the annotation `name` is present but has an empty value. This happens, for
+    /// example, when a Helm template has no value to fill in.
     pub(super) fn is_blank(&self, name: &str) -> bool {
         let has = |prefix: &&str| self.unread.contains_key(&*format!("{prefix}{name}"));
         self.peek(name).is_none() && [NGINX_PREFIX, OLD_PREFIX].iter().any(has)
     }
 
-    /// Returns which address lists and authentication methods the Ingress itself configures. Only
-    /// unread annotations are considered.
+    /// Returns which address lists and authentication methods the Ingress's own annotations
+    /// configure. It does not see annotations that the method `text` has already consumed.
     pub(super) fn configured_access_rules(&self) -> EnforcedAccessRules {
         let defaults = self.defaults;
         let has = |name| self.peek(name).is_some();
         let has_default = |name| defaults.default_value(name, self.dialect).is_some();
         let has_login = has("auth-type") || has("auth-url");
-        // With `satisfy: any`, a client that passes a default access rule from the settings skips
-        // the Ingress's own access rules. Those rules then do not count as enforced.
+        // With `satisfy: any`, a client has to pass only one access check. So a client that passes
+        // a cluster-wide default check can skip the Ingress's own checks. In that case, report the
+        // Ingress's own checks as not enforced.
         let satisfies_any = self.peek("satisfy") == Some("any");
         let lists_are_enforced = !(satisfies_any && has_default("auth-url"));
         let bypassing_defaults = ["allowlist-source-range", "whitelist-source-range", "auth-url"];
@@ -227,9 +238,11 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    /// Returns an error for each access annotation that Skiff does not enforce, and marks these
-    /// annotations as read. Another controller's annotation is no error if `enforced_rules` has an
-    /// access rule of the same kind.
+    /// Returns an error for each annotation that restricts access but that Skiff has not applied.
+    /// These annotations are removed from `unread`, so that they get no second warning.
+    ///
+    /// An annotation of another ingress controller is not an error if Skiff enforces the same kind
+    /// of restriction, according to `enforced_rules`.
     pub(super) fn take_errors_for_unenforced_annotations(
         &mut self,
         enforced_rules: EnforcedAccessRules,
@@ -280,8 +293,9 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Creates the variables from the compiler that has compiled the Ingress's snippets, and
-    /// therefore knows which variables they set.
+    /// Creates the set of nginx variables that annotation values can use. `compiler` must already
+    /// have compiled the Ingress's nginx configuration snippets, so that it knows the variables
+    /// that they set.
     pub(super) fn new(compiler: Compiler) -> Self {
         Self { compiler, needs_snippet: Cell::new(false) }
     }
@@ -296,8 +310,9 @@ impl Variables {
         Ok(Template::parse(text).or_else(with_snippet)?)
     }
 
-    /// Adds an empty snippet to `route` if a template uses variables whose values are available
-    /// only in routes that have a snippet.
+    /// The proxy computes some nginx variables only for routes that have an nginx configuration
+    /// snippet. If an annotation uses such a variable, this adds an empty snippet to `route`, so
+    /// that the variable gets a value.
     pub(super) fn add_empty_nginx_snippet_if_needed(&self, route: &mut Route) {
         if self.needs_snippet.get() {
             let mut policy = Policy { name: "variables".to_owned(), ..Policy::default() };

@@ -1,8 +1,9 @@
-//! Translates the Ingress annotations for passwords and `satisfy`, and exempts the paths that need
-//! no authentication.
+//! Translates the Ingress annotations for password authentication, and the annotation `satisfy`,
+//! which says whether a client must pass all access checks or only one. It also exempts the paths
+//! that need no authentication.
 //!
-//! Passwords and external authentication are kept in a separate policy. A path can therefore be
-//! exempt from authentication and still keep its limits.
+//! Authentication is stored in its own `Policy`, separately from rate limits and size limits. So a
+//! path can be exempt from authentication and still keep these limits.
 
 use std::sync::Arc;
 
@@ -18,9 +19,11 @@ use crate::problem::Effect;
 use crate::settings::comma_separated_items;
 use crate::translation::TranslationContext;
 
-/// The authentication settings of an Ingress. They are adapted to each path of the Ingress.
+/// The authentication settings of an Ingress. They can differ between its paths, for example
+/// because some paths need no authentication.
 pub(super) struct Authentication {
-    /// The authentication policy in the template route, which is copied for each path.
+    /// The authentication policy with which the route of every path starts. A path that needs
+    /// different settings replaces it with its own policy.
     shared_policy: Arc<Policy>,
     access: Access,
     server: Option<AuthServer>,
@@ -28,9 +31,12 @@ pub(super) struct Authentication {
 }
 
 impl Authentication {
-    /// Reads the authentication annotations, and adds their policy to `route`. Returns `None` if
-    /// the Ingress has no authentication. With `satisfy: any`, the address lists move from `limits`
-    /// into the new policy.
+    /// Reads the authentication annotations, and adds a policy for them to `route`. Returns `None`
+    /// if the Ingress has no authentication.
+    ///
+    /// With `satisfy: any`, a client needs either an allowed IP address or valid credentials. One
+    /// policy must then check both, so the lists of allowed and denied addresses are moved from
+    /// `limits` into the new policy.
     pub(super) fn from_annotations(
         annotations: &mut Annotations<'_>,
         limits: &mut Policy,
@@ -66,13 +72,15 @@ impl Authentication {
         Ok(Some(Self { shared_policy: shared, access, server, exempt_paths: open_paths }))
     }
 
-    /// Returns whether the authentication works only for rules with an exact host. This is the case
-    /// if the host of `auth-url` is `$host`.
+    /// Returns whether the annotation `auth-url` has the variable `$host` as its host. Such a URL
+    /// works only for Ingress rules that have a host name without a wildcard.
     pub(super) fn needs_exact_host(&self) -> bool {
         self.server.as_ref().and_then(AuthServer::split_at_host_variable).is_some()
     }
 
-    /// Adapts the authentication policy of `route` to the host and the path of an Ingress rule.
+    /// Adjusts the authentication policy of `route` for one host and path of an Ingress. It removes
+    /// the authentication if the path is exempt. Otherwise, it fills in `$host` in `auth-url`, and
+    /// gives the path its own cache of authentication responses.
     pub(super) fn adapt_auth_policy_to_path(
         &self,
         scope: TranslationContext<'_>,
@@ -83,8 +91,9 @@ impl Authentication {
         let auth_policy =
             route.policies.iter_mut().find(|policy| Arc::ptr_eq(policy, &self.shared_policy));
         let Some(auth_policy) = auth_policy else { return Ok(()) };
-        // The exemption depends on the rule's path, not on the request's path. A rule for `/`
-        // therefore requires authentication even for requests below an exempt path.
+        // Some paths need no authentication (the setting `no-auth-locations`). They are compared
+        // with the path of the Ingress rule, not with the path of the request. So a rule for `/`
+        // requires authentication for all its requests.
         if self.exempt_paths.iter().any(|exempt| path.starts_with(exempt)) {
             let Addresses { allow, deny, .. } = self.access.satisfy_any.clone().unwrap_or_default();
             let name = format!("no-auth-locations of {}", scope.key);
@@ -103,8 +112,9 @@ impl Authentication {
         if let Some(external) = &mut access.external
             && let Some(server) = &self.server
         {
-            // If the authentication service sets `Authorization`, its value replaces the client's
-            // password, so the header must not be removed.
+            // With basic authentication, the `Authorization` header contains the client's password,
+            // so it is removed before the request is forwarded. But keep the header if the external
+            // authentication service sets it, because it then contains that service's value.
             keeps_authorization_header |=
                 external.service.response_headers.contains(&AUTHORIZATION);
             if server.adapt_subrequest(scope, external, host)? {
@@ -119,8 +129,9 @@ impl Authentication {
     }
 }
 
-/// Builds a snippet that removes these headers from the client's request, in all spellings. The
-/// snippet runs before a TrafficPolicy adds its own headers. `Authorization` is not removed.
+/// Builds nginx directives that remove the headers `names` from the client's request, however the
+/// client spells the names. The directives run before a TrafficPolicy adds its own headers.
+/// `Authorization` is not removed.
 fn header_clearing_snippet(names: &[HeaderName]) -> Option<Arc<Snippet>> {
     let line =
         |name: &HeaderName| Directive::new(&["more_clear_input_headers", &format!("{name}:")]);

@@ -23,8 +23,9 @@ pub(super) struct Canary {
 impl Canary {
     /// Reads the canary annotations. Returns `None` if the Ingress is not a canary.
     pub(super) fn from_annotations(annotations: &mut Annotations<'_>) -> Option<Self> {
-        // An invalid value counts as true. A canary has no access rules of its own, so serving it
-        // as a normal Ingress would expose its backend.
+        // The annotation `canary` marks an Ingress that only takes a share of another Ingress's
+        // requests. If its value is invalid, treat it as true. Such an Ingress has no access
+        // restrictions of its own, so serving it as a normal Ingress would expose its backend.
         let value = annotations.text("canary")?;
         if means_no(value) {
             return None;

@@ -2,11 +2,13 @@
 //!
 //! As in ingress-nginx, the host of a rule gets the Secret of the `tls` entry that lists the host.
 //! Otherwise, it gets the Secret of the first entry whose certificate is valid for the host. If
-//! several Ingresses offer a certificate, the oldest Ingress wins.
+//! several Ingresses have a certificate for the host, the oldest Ingress wins.
 //!
-//! Skiff's dialect also serves a certificate that is not valid for its listed host, and
-//! certificates for hosts that have no rule. No other namespace can replace a certificate of the
-//! host's owner.
+//! An Ingress that does not use the defaults of ingress-nginx gets two more cases. Its certificate
+//! is served even if it is not valid for the listed host, and even if the host has no rule.
+//!
+//! Each host belongs to one namespace. Other namespaces cannot replace that namespace's certificate
+//! for the host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,10 +47,12 @@ pub(super) struct IngressTls {
     /// The certificate that the setting `default-ssl-certificate` refers to.
     default: PerObjectConfigCache<ConfigResult<Arc<LoadedCertificate>>>,
     served: Vec<(String, Arc<LoadedCertificate>)>,
-    /// The hosts for which the certificate of a wider host pattern is not valid. They get the
-    /// default certificate, or a certificate from the ingress CA.
+    /// The hosts that have no certificate of their own, and for which a wildcard or catch-all
+    /// certificate would be used although it is not valid for them. They get the default
+    /// certificate, or a certificate from the ingress CA, instead.
     uncovered_hosts: Vec<String>,
-    /// A placeholder for the certificates that the ingress CA issues.
+    /// The fallback for hosts without a configured certificate. During a TLS handshake, this value
+    /// selects the certificate that the ingress CA has issued for the requested host.
     issued: Option<Certificate>,
     server: Option<Arc<ServerTls>>,
 }
@@ -74,7 +78,8 @@ pub(super) fn read_tls_entries(
     }
     for host in &mut plan.hosts {
         let listing_host = entries.iter().filter(|entry| entry.hosts.contains(&host.name));
-        // Entries that list the host are tried before the other entries.
+        // Search the entries of `spec.tls` for a certificate that is valid for this host. Try the
+        // entries that list the host first.
         let candidates = listing_host.clone().chain(&entries);
         let covering = candidates
             .flat_map(|entry| &entry.loaded)
@@ -163,7 +168,8 @@ impl IngressTls {
             self.uncovered_hosts = uncovered;
             self.served =
                 chosen.iter().map(|(&host, &loaded)| (host.to_owned(), loaded.clone())).collect();
-            // The empty host stands for all other hosts.
+            // Add a fallback certificate under the empty host name, unless that name already has a
+            // certificate. The empty name matches every host that has no entry of its own.
             let catch_all = (!chosen.contains_key("")).then(String::new);
             let fallback_hosts = self.uncovered_hosts.iter().cloned().chain(catch_all);
             let fallbacks = fallback_hosts.filter_map(|host| Some((host, fallback?.clone())));
@@ -196,8 +202,8 @@ fn choose_certificates<'a>(
     sites: &IngressesByHost<'a>,
     conflicts: &mut Conflicts,
 ) -> CertificatesByHost<'a> {
-    // An offer consists of a host, an Ingress, the certificate that the Ingress offers for the
-    // host, and whether the Ingress has routes on that host.
+    // Collect the candidate certificates. Each tuple contains a host, an Ingress, the certificate
+    // that this Ingress has for the host, and whether the Ingress has routes on the host.
     let mut offers: Vec<(&'a str, &'a ObjectKey, &'a Arc<LoadedCertificate>, bool)> = Vec::new();
     for (name, site) in sites.iter() {
         for member in &site.members {
@@ -220,16 +226,17 @@ fn choose_certificates<'a>(
         !name.is_empty()
             && site_of(name).is_some_and(|site| !site.host_belongs_to_namespace_of(key))
     };
-    // The first offer for a host wins. Wildcards come first, then the offers of a host's owner, and
-    // then certificates that are valid for their host.
+    // Sort the candidate certificates, because the first candidate for a host wins. Wildcard hosts
+    // come first. Next, prefer the namespace that the host belongs to, and then certificates that
+    // are valid for their host.
     offers.sort_by_cached_key(|&(name, key, loaded, _)| {
         (!name.starts_with('*'), is_guest(name, key), !loaded.is_valid_for(name))
     });
     let mut chosen = CertificatesByHost::new();
     for (name, key, offered, has_routes) in offers {
         let owner = site_of(name).map(Site::owner_ingress);
-        // If another namespace has a wildcard certificate for the host, only the host's owner may
-        // override that certificate.
+        // Each host belongs to one namespace. If a wildcard certificate from a different namespace
+        // already covers the host, only the namespace that the host belongs to may override it.
         let wider =
             (owner.is_none() || is_guest(name, key)).then_some(name).and_then(covering_wildcard);
         let wider = wider.and_then(|wider| chosen.get(wider.as_str()).copied());
@@ -251,8 +258,9 @@ fn choose_certificates<'a>(
     chosen
 }
 
-/// Restores the default certificate on each host for which it is valid, if the chosen certificate
-/// comes from a namespace that does not own the host.
+/// Each host belongs to one namespace. If the chosen certificate of a host comes from a different
+/// namespace, this replaces it with the default certificate. It does so only if the default
+/// certificate is valid for the host.
 fn restore_default_certificate<'a>(
     default: &'a Arc<LoadedCertificate>,
     sites: &IngressesByHost<'a>,
@@ -269,9 +277,11 @@ fn restore_default_certificate<'a>(
     chosen.extend(restored);
 }
 
-/// Returns the hosts that have no certificate, and that would get a certificate which is not valid
-/// for them. That certificate belongs to a wildcard several labels above the host, or to an Ingress
-/// without a host.
+/// Returns the hosts that would inherit a certificate that is not valid for them.
+///
+/// A host without its own certificate inherits one from a wildcard, or from an Ingress without a
+/// host. For example, `a.b.example.com` would inherit the certificate for `*.example.com`, which
+/// does not cover it.
 fn find_hosts_inheriting_invalid_certificate<'a>(
     hosts: impl Iterator<Item = &'a str>,
     chosen: &CertificatesByHost<'_>,

@@ -1,5 +1,7 @@
-//! Translates the CORS annotations of an Ingress. Skiff's dialect uses the CORS filter of the
-//! Gateway API. The nginx dialect uses directives that behave like those of ingress-nginx.
+//! Translates the CORS annotations of an Ingress.
+//!
+//! An Ingress with Skiff's defaults uses the same CORS filter as the Gateway API. An Ingress with
+//! the defaults of ingress-nginx uses nginx directives that behave like ingress-nginx.
 
 use skiff_gateway::table::Cors;
 use skiff_gateway::table::snippet::Directive;

@@ -1,5 +1,6 @@
 //! Provides the default values of annotations that an Ingress does not set. A default comes from
-//! the gateway's settings, or from the dialect of the Ingress.
+//! the gateway's settings. Otherwise, it depends on whether the Ingress uses Skiff's defaults or
+//! those of ingress-nginx.
 
 use crate::settings::{IngressDefaults, Settings};
 
@@ -16,8 +17,9 @@ const EXTERNAL_AUTH: &str = "auth-url auth-method auth-signin auth-signin-redire
     auth-response-headers auth-request-redirect auth-snippet auth-cache-key auth-cache-duration \
     auth-always-set-cookie";
 
-/// The source of defaults for one Ingress. It contains the gateway's settings, and the properties
-/// of the Ingress that disable some defaults.
+/// Looks up the default values for the annotations that one Ingress does not set. The values come
+/// from the gateway's settings. The boolean fields describe the Ingress, and decide which of these
+/// settings apply to it.
 #[derive(Clone, Copy)]
 pub(super) struct AnnotationDefaults<'a> {
     pub(super) settings: &'a Settings,
@@ -32,8 +34,9 @@ impl<'a> AnnotationDefaults<'a> {
         match name {
             _ if self.is_set_by_global_auth(name) => self.settings.text(&format!("global-{name}")),
             "allowlist-source-range" | "whitelist-source-range" if !self.has_allowlist => value,
-            // An Ingress with `ssl-passthrough` gets no default body limit, because any limit would
-            // turn the passthrough off.
+            // With `ssl-passthrough`, the gateway does not decrypt requests, so it cannot limit
+            // their size. Skiff turns the passthrough off if there is a limit. So such an Ingress
+            // gets no default limit.
             "proxy-body-size" if !self.passes_tls => {
                 value.or((dialect == IngressDefaults::Nginx).then_some("1m"))
             }
@@ -41,8 +44,9 @@ impl<'a> AnnotationDefaults<'a> {
         }
     }
 
-    /// Returns whether a global setting overrides the annotation `name`. Global authentication is
-    /// configured only by the settings, so that no annotation can change a part of it.
+    /// Returns whether the value of the annotation `name` comes from a cluster-wide `global-auth-*`
+    /// setting instead of the Ingress. If an Ingress uses the cluster-wide authentication, it must
+    /// not be able to change any part of it.
     pub(super) fn is_set_by_global_auth(self, name: &str) -> bool {
         self.uses_global_auth && EXTERNAL_AUTH.split(' ').any(|global| global == name)
     }

@@ -13,8 +13,9 @@ use crate::settings::IngressDefaults;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Reads the annotations, and sets the time-outs of `route`. The other settings become the route's
-/// last policy, so that a TrafficPolicy can override them.
+/// Reads the annotations for time-outs, load balancing, failover and buffering. The time-outs are
+/// set directly on `route`. The rest goes into a `Policy` at the end of `route.policies`, so that a
+/// TrafficPolicy can override it.
 pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route: &mut Route) {
     let is_nginx = annotations.dialect == IngressDefaults::Nginx;
     let [connect, read, send] = ["connect", "read", "send"].map(|step| {
@@ -23,7 +24,8 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         seconds.map(|seconds| Duration::from_secs(seconds.get().into()))
     });
     route.timeouts.connect = connect;
-    // In Skiff's dialect, the longer of the read and send time-outs applies to both directions.
+    // Unless the Ingress uses the defaults of ingress-nginx, the longer of the read and send
+    // time-outs applies to both directions.
     route.timeouts.idle = read.or(Some(DEFAULT_TIMEOUT)).max(send.filter(|_| !is_nginx));
 
     let mut delivery = Delivery::default();
@@ -36,8 +38,9 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         || delivery.balance.is_some()
         || delivery.failover.is_some()
     {
-        // All Ingresses can use the same name for this policy, because it rejects no requests and
-        // has no counters.
+        // Put the settings for buffering, load balancing and failover into a new `Policy`. Its name
+        // need not be unique for each Ingress, because this policy rejects no requests and has no
+        // counters.
         let mut policy = Policy { name: "backend annotations".to_owned(), ..Policy::default() };
         policy.traffic_mut().delivery = delivery;
         route.policies.push(Arc::new(policy));

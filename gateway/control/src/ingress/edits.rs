@@ -1,8 +1,9 @@
-//! Translates the annotations and settings that edit requests and responses: snippets, headers,
-//! HSTS, error pages and mirrors.
+//! Translates the annotations and settings that modify requests and responses: nginx configuration
+//! snippets, headers, HSTS, error pages and mirroring.
 //!
 //! If ingress-nginx turns an annotation or setting into an nginx directive, Skiff creates the same
-//! directive. However, a value cannot inject an additional directive.
+//! directive. Each value stays inside its own directive, so a user cannot add further directives
+//! through a value that contains `;`.
 
 use std::sync::Arc;
 
@@ -19,10 +20,12 @@ use crate::references::resolve_permitted_reference;
 use crate::settings::{IngressDefaults, comma_separated_items};
 use crate::translation::TranslationContext;
 
-/// The edits of requests and responses that an Ingress's annotations and the settings specify.
+/// The changes that the proxy makes to the requests and responses of one Ingress, such as added
+/// headers. They come from the Ingress's annotations and from the gateway's ConfigMap.
 #[derive(Default)]
 pub(super) struct PlannedEdits {
-    /// The edits that apply only to the routes of this Ingress.
+    /// The changes to requests and responses that apply only to the routes of this Ingress, not to
+    /// whole hosts.
     pub(super) route_edits: Edits,
     /// The text and the compiled form of the annotation `server-snippet`, which applies to whole
     /// hosts.
@@ -38,8 +41,9 @@ struct EditsBuilder<'a, 'b> {
     planned: PlannedEdits,
 }
 
-/// Reads all annotations and settings that edit requests and responses. The directives in `cors`
-/// run before the user's directives.
+/// Reads all annotations and settings that modify requests and responses. `cors` contains the nginx
+/// directives that were generated for the CORS annotations. They run before the directives in the
+/// user's snippets.
 pub(super) fn plan_request_and_response_edits(
     annotations: &mut Annotations<'_>,
     cors: &[Directive],
@@ -128,7 +132,9 @@ impl EditsBuilder<'_, '_> {
             ("proxy-cookie-path", path.map(str::to_owned)),
         ] {
             let Some(arguments) = arguments else { continue };
-            // The arguments may contain quotes, but they must not add a second directive.
+            // Parse the annotation's value as the arguments of an nginx directive, because it may
+            // contain quotes. A value with `;` could inject another directive, so accept the result
+            // only if it is exactly one directive.
             match Directive::parse(&format!("{} {arguments}", name.replace('-', "_"))) {
                 Ok(directives) if directives.len() == 1 => {
                     self.add_location_directives(&format!("annotation {name}"), &directives)
@@ -154,8 +160,9 @@ impl EditsBuilder<'_, '_> {
             );
             self.planned.errors.push(error);
         }
-        // A forbidden `server-snippet` may contain access rules for other Ingresses on the same
-        // host. It is therefore replaced by a snippet that rejects all requests.
+        // The setting `allow-snippet-annotations` can forbid snippets. But a `server-snippet` may
+        // restrict access to the whole host, including other Ingresses, so it is not safe to ignore
+        // it. Replace it with a snippet that rejects all requests.
         let server_text = server.map(|text| if is_forbidden { "return 503;" } else { text });
         let location = location.filter(|_| !is_forbidden);
         let [global_server, server, location, global_location] = [
@@ -206,7 +213,9 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// Converts each entry of the ConfigMap `key` into a directive that sets a header.
+    /// Reads the ConfigMap that `key` identifies, whose entries are header names with their values.
+    /// Converts each entry into an nginx directive (a configuration statement) that sets this
+    /// header.
     fn read_headers_from_config_map(
         &self,
         key: &ObjectKey,
@@ -278,9 +287,9 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// Turns the compiler's notes into at most two warnings: one for the lines that cause requests
-    /// to be rejected, and one for the ignored lines. The notes are combined because a snippet may
-    /// have hundreds of lines.
+    /// Reports the lines of nginx configuration that Skiff could not compile. It creates at most
+    /// two warnings: one for the lines that cause requests to be rejected, and one for the ignored
+    /// lines. The lines are combined because there may be hundreds of them.
     fn report_unsupported_nginx_directives(&mut self, origin: &str) {
         let notes = std::mem::take(&mut self.compiler.notes);
         let [closing, ignored] = [true, false].map(|closes| {

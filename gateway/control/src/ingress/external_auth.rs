@@ -120,9 +120,9 @@ impl AuthServer {
         let url = url_with_host.as_ref().unwrap_or(&self.url);
         let (upstream, target) =
             Upstream::trusting(url, self.ca_pem.clone()).within(ERROR_CONTEXT)?;
-        // The global `auth-url` is chosen by the administrator, so it needs no backend address
-        // check. If that URL contains `$host`, however, the Ingress chooses the server, so the
-        // check is needed.
+        // Check that the URL does not lead to pods of another namespace without permission. The
+        // global `auth-url` is exempt, because the administrator chooses it. But if that URL
+        // contains `$host`, the Ingress chooses the server, so the check is needed.
         if !self.is_global || url_with_host.is_some() {
             scope
                 .services
@@ -149,8 +149,10 @@ fn read_ca_certificate(annotations: &Annotations<'_>) -> ConfigResult<Option<Vec
     pem.within(format_args!("annotation {CA_ANNOTATION}"))
 }
 
-/// Reads the additional headers of the request to the authentication service. The service may base
-/// its decision on these headers, so an error makes the Ingress reject all requests.
+/// Reads the extra headers that the gateway sends to the authentication service.
+///
+/// If they cannot be read, this returns an error, and the Ingress rejects all requests. Without
+/// these headers, the service might admit a client that it should reject.
 fn read_subrequest_headers(
     annotations: &mut Annotations<'_>,
 ) -> ConfigResult<Vec<(HeaderName, Text)>> {
@@ -166,8 +168,9 @@ fn read_subrequest_headers(
     let is_global = annotations.is_set_by_global_auth("auth-url");
     annotations.checked("auth-proxy-set-headers", |name| {
         if is_global {
-            // An Ingress must not set headers for the global authentication service, because that
-            // service trusts the headers that describe the request.
+            // Ignore this annotation if the Ingress uses the cluster-wide authentication service.
+            // That service trusts the headers that describe the client's request, so an Ingress
+            // must not be able to set them.
             return Ok(());
         }
         for (name, value) in

@@ -1,8 +1,11 @@
 //! Combines all Ingresses that use one host into the routes of that host.
 //!
-//! If two Ingresses have the same path, the Ingress in the namespace that owns the host wins.
-//! Otherwise, the older Ingress wins. A setting for a whole host applies to the Ingresses in the
-//! same namespace. Only the owner's access rules and TLS settings apply to all namespaces.
+//! Each host belongs to one namespace. If two Ingresses have the same path, an Ingress in that
+//! namespace is preferred. If this does not decide the conflict, the older Ingress wins.
+//!
+//! Some settings of an Ingress apply to a whole host. They normally affect only the Ingresses in
+//! the same namespace. But the access restrictions and TLS settings of the namespace that the host
+//! belongs to affect all namespaces.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,24 +24,28 @@ use crate::kind::ObjectKey;
 use crate::problem::{Effect, Problem};
 use crate::settings::IngressDefaults;
 
-/// A path that is served on a host, together with the final route for that host.
+/// One path of an Ingress that is served on a host. `route` starts as the path's own route, and
+/// then gets the host-wide settings and any canary backend.
 struct ServedPath<'a> {
     member: IngressOnHost<'a>,
     path: &'a IngressPath,
     route: Arc<Route>,
-    /// Whether another namespace has won this path on a wildcard host or the empty host. The route
-    /// is then used only as a fallback for more specific hosts that its namespace owns.
+    /// Whether the route is only a fallback. This happens on a wildcard host or the empty host, if
+    /// another namespace already serves the same path there. The route is then used only for more
+    /// specific hosts that belong to its own namespace.
     is_reserve: bool,
 }
 
-/// Builds the routes of all hosts. Each host gets at least one route, so that the Ingresses still
-/// claim the host on a port that they share with Gateways.
+/// Builds the routes of all hosts.
+///
+/// Each host gets at least one route, even if that route matches nothing. This keeps the host
+/// reserved for the Ingresses if they share a port with Gateways.
 pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflicts) -> Routes {
     let mut routes = Vec::new();
     let mut reserves = Vec::new();
     for (host, site) in sites.iter() {
-        // This is the fast path for the usual case of one simple Ingress on the host. It matters
-        // because every change rebuilds the routes of all hosts.
+        // Usually a host has only one simple Ingress, whose routes can be used unchanged. This
+        // shortcut saves time, because this loop runs for all hosts whenever anything changes.
         if let [only] = &site.members[..]
             && only.host.is_final
         {
@@ -73,8 +80,9 @@ pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflict
 /// Builds the listener for `ssl-passthrough` on a host, or returns `None` if the host has no
 /// passthrough.
 ///
-/// Passthrough affects the whole host. Therefore, only the oldest Ingress of the host's owner can
-/// turn it on, and only if no other Ingress in that namespace has an access rule on the host.
+/// Passthrough affects the whole host. So only the oldest Ingress in the namespace that the host
+/// belongs to can turn it on. It stays off if another Ingress in that namespace restricts access on
+/// the host.
 pub(super) fn passthrough_listener(
     host: &str,
     site: &Site<'_>,
@@ -139,10 +147,12 @@ pub(super) fn passthrough_listener(
     listener
 }
 
-/// Returns whether an Ingress has an access rule for HTTPS requests to its host.
+/// Returns whether an Ingress restricts access to its host for HTTPS requests. If it does,
+/// `ssl-passthrough` is turned off for the host, because it would bypass the restriction.
 ///
-/// Paths for ACME challenges do not count. cert-manager's temporary Ingress for a challenge has an
-/// address list, which must not turn passthrough off at each certificate renewal.
+/// Paths for ACME challenges do not count. At each certificate renewal, cert-manager creates a
+/// temporary Ingress with a list of allowed IP addresses, and that Ingress must not turn the
+/// passthrough off.
 fn has_access_rule(IngressOnHost { plan, host, .. }: &IngressOnHost<'_>) -> bool {
     let is_protected = |path: &IngressPath| {
         !matches!(path.role, IngressPathKind::Implied | IngressPathKind::Broken)
@@ -201,8 +211,9 @@ fn choose_served_paths<'a>(
                     Effect::Differs,
                     format!("is served by {older}, whose namespace owns the host"),
                 ),
-                // ingress-nginx also prefers the older Ingress, so this is only a note.
-                // `check::routing` finds the cases in which the two differ.
+                // ingress-nginx also prefers the older Ingress, so report this conflict only as
+                // information (`Effect::Note`). `check::routing` finds the cases in which Skiff and
+                // ingress-nginx route a request differently.
                 false => (
                     Effect::Note,
                     format!("is served by the older {older} instead of this Ingress"),
@@ -228,10 +239,11 @@ fn choose_served_paths<'a>(
     served
 }
 
-/// Returns whether two paths conflict. The paths must be equal apart from a final `/` or `*`.
+/// Returns whether two Ingress paths conflict. The caller passes only paths that are equal except
+/// for a final `/` or `*`, such as `/a` and `/a/`.
 ///
-/// Within one namespace, such a difference makes them separate paths. Between namespaces it usually
-/// does not, so that a namespace cannot take over another namespace's path.
+/// In one namespace, `/a` and `/a/` are separate paths. In different namespaces they usually
+/// conflict, so that one namespace cannot take over the path of another.
 fn paths_conflict(
     (old_key, old): (&ObjectKey, &IngressPath),
     (key, new): (&ObjectKey, &IngressPath),
@@ -246,9 +258,11 @@ fn paths_conflict(
     }
 }
 
-/// Imitates ingress-nginx, where one regular expression or rewrite turns all paths of the host into
-/// regular expressions. Also warns about paths that look like regular expressions but are matched
-/// as text.
+/// In ingress-nginx, one Ingress with `use-regex` or `rewrite-target` turns all paths of its host
+/// into regular expressions. This function does the same within a namespace, for the Ingresses that
+/// use the defaults of ingress-nginx.
+///
+/// It also warns about paths that look like regular expressions but are matched as plain text.
 fn apply_regex_to_all_paths(
     host: &str,
     site: &Site<'_>,
@@ -291,7 +305,9 @@ fn apply_host_wide_settings(host: &str, site: &Site<'_>, served: &mut [ServedPat
         }
     }
     for ServedPath { member, route, path, .. } in served {
-        // The empty host, which stands for rules without a host, has no owner.
+        // A route also gets the host-wide settings of the namespace that the host belongs to. The
+        // empty host (for rules without a host) belongs to no namespace, so there only the route's
+        // own namespace counts.
         let owner = if host.is_empty() { member.key } else { site.owner_ingress() };
         let relevant_namespaces = [&owner.namespace, &member.key.namespace];
         for (&(namespace, policy_key), &policy) in &policies {
@@ -323,8 +339,9 @@ fn add_canary_backends_to_routes(
     for member in &site.members {
         let Some(canary) = &member.plan.canary else { continue };
         for path in member.host.paths.iter().filter(|path| !path.route.backends.is_empty()) {
-            // The main Ingress must be in the canary's namespace. Otherwise, a canary could take
-            // the traffic of any namespace.
+            // A canary Ingress takes a share of the requests of a normal ("main") Ingress with the
+            // same host and path. Look for the main Ingress only in the canary's namespace, so that
+            // a canary cannot take the traffic of other namespaces.
             let main = served.iter_mut().find(|main| {
                 main.member.key.namespace == member.key.namespace
                     && !main.route.backends.is_empty()

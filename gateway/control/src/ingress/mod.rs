@@ -51,8 +51,8 @@ pub(super) struct Ingresses {
     /// `resourceVersion` at the time of the move.
     pub(super) released: HashMap<ObjectKey, Box<str>>,
     tls: IngressTls,
-    /// Whether Gateways share the address of the Ingresses' frontend. If they do, the frontend must
-    /// exist even if there is no Ingress.
+    /// Whether some Gateways share the IP address of the Ingresses. If they do, the Ingresses'
+    /// ports and Service must exist even if there is no Ingress.
     is_address_shared: bool,
 }
 
@@ -88,8 +88,8 @@ impl Ingresses {
         Some(self.plans.get(key)?.warnings.iter().chain(conflicts).cloned().collect())
     }
 
-    /// Combines all translated Ingresses into one frontend. Returns `None` if there is no Ingress
-    /// and no Gateway shares the frontend's address.
+    /// Combines the routes and certificates of all Ingresses into the configuration of the ports 80
+    /// and 443. Returns `None` if there is no Ingress and no Gateway shares the Ingresses' address.
     pub(super) fn assemble_http_and_https_ports(
         &mut self,
         holders: &mut PortAndHostAssignments,

@@ -38,8 +38,8 @@ pub(super) fn client_certificate_policy(annotations: &mut Annotations<'_>) -> Op
 /// Removes the check of client certificates from `route` if `path` is for ACME challenges, because
 /// those requests use plain HTTP.
 pub(super) fn exempt_acme_challenge(path: &str, route: &mut Arc<Route>) {
-    // Only the `auth-tls-*` annotations create policies that check client certificates, so no other
-    // policy is removed.
+    // Remove every policy that checks client certificates. This cannot remove an unrelated policy,
+    // because only the `auth-tls-*` annotations create such policies.
     let checks_certificate = |policy: &Arc<Policy>| {
         policy.traffic.iter().any(|traffic| traffic.access.client_certificate.is_some())
     };
@@ -92,8 +92,8 @@ pub(super) fn read_backend_tls(annotations: &mut Annotations<'_>) -> ConfigResul
         annotations.checked("proxy-ssl-secret", |name| secret_in_same_namespace(scope, name))?;
     let name = annotations.text("proxy-ssl-name");
     let sends_name = annotations.flag("proxy-ssl-server-name").unwrap_or(true);
-    // The depth is read but not used. A backend's certificate chain may have any depth that its
-    // certificate authorities allow.
+    // Accept the annotation for the maximum length of a backend's certificate chain, but ignore its
+    // value. The chain may be as long as its certificate authorities allow.
     annotations.parsed::<u32>("proxy-ssl-verify-depth");
     annotations.with("proxy-ssl-protocols", |text| {
         text.find("TLSv1.2").ok_or_else(|| {

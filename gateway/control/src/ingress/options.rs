@@ -20,12 +20,14 @@ use crate::settings::IngressDefaults;
 /// The settings that all paths of an Ingress share.
 #[derive(Default)]
 pub(super) struct IngressOptions {
-    /// The template route, which is copied for each path. It has no matches and no backends.
+    /// A route that has the settings from the annotations, but no matches and no backends yet. The
+    /// route for each path of the Ingress starts as a copy of it.
     pub(super) route: Route,
     pub(super) enforced_rules: EnforcedAccessRules,
     pub(super) authentication: Option<Authentication>,
-    /// The policies that also apply to the other Ingresses on the same hosts. Each has a key that
-    /// identifies equivalent policies.
+    /// The policies that apply to whole hosts, and so also to the other Ingresses on these hosts.
+    /// Each policy is paired with a string, which is equal for policies that have the same effect,
+    /// so that duplicates can be skipped.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) uses_regex: bool,
     /// Whether HTTP requests are redirected to HTTPS. `None` means that only the hosts with TLS are
@@ -53,8 +55,9 @@ impl IngressOptions {
         options.route.source = scope.key.to_route_source();
         let traffic_policies = scope.policies.traffic_policies_for(scope.reader, scope.key, "");
         if is_canary {
-            // A canary gets only its TrafficPolicies. The module `join` later compares them with
-            // the policies of the main Ingress.
+            // A canary Ingress uses the settings of the main Ingress whose traffic it shares, so
+            // skip the remaining annotations. Keep only its TrafficPolicies, so that the module
+            // `join` can check that the main Ingress has them too.
             options.enforced_rules =
                 EnforcedAccessRules::default().with_rules_of(&traffic_policies);
             options.route.policies = traffic_policies;
@@ -68,8 +71,8 @@ impl IngressOptions {
             (Some(cors), IngressDefaults::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),
         }
-        // Read the edits before the remaining annotations, because those can use variables that the
-        // snippets declare.
+        // Read the nginx snippets, and the other annotations that modify requests and responses,
+        // first. The remaining annotations can use variables that the snippets declare.
         let planned = edits::plan_request_and_response_edits(annotations, &cors_lines);
         options.authentication = access::read_access_annotations(annotations, &mut options.route);
         if let Some(policy) = mutual_tls::client_certificate_policy(annotations) {
@@ -96,8 +99,9 @@ impl IngressOptions {
         options
     }
 
-    /// Adds the planned edits to the route as policies. If an access rule cannot be enforced, the
-    /// route rejects all requests.
+    /// Adds the changes to requests and responses in `planned`, such as headers and nginx snippets,
+    /// to the route as policies. If the Ingress has an access restriction that Skiff cannot
+    /// enforce, this also makes the route reject all requests.
     fn add_request_and_response_edits(
         &mut self,
         annotations: &mut Annotations<'_>,
@@ -105,8 +109,9 @@ impl IngressOptions {
     ) {
         let scope = annotations.scope;
         let policy = |name: &str, edits: Edits| {
-            // Two routes count as equally strict if their policies have the same names. A policy
-            // that can reject requests therefore needs a name that is unique to its Ingress.
+            // Elsewhere, the gateway compares the names of policies to decide whether two routes
+            // have the same access restrictions. So a policy that can reject requests needs a name
+            // that is unique to its Ingress.
             let name = if edits.may_refuse() {
                 format!("{name} of {}", scope.key)
             } else {
@@ -167,8 +172,9 @@ impl IngressOptions {
         let has_old_prefix = annotations.is_set_only_without_nginx_prefix("rewrite-target");
         let variables = annotations.variables.clone();
         let rewrite = annotations.with("rewrite-target", |target| {
-            // In the versions of ingress-nginx that used the old annotation prefix, the target
-            // replaced only the matched part of the path.
+            // Old versions of ingress-nginx used the prefix `ingress.kubernetes.io/`. In those
+            // versions, the value of `rewrite-target` replaced only the matched part of the path,
+            // so do the same here.
             if has_old_prefix && !self.uses_regex && !target.contains('$') {
                 return Ok(Filter::RewritePath(PathRewrite::Prefix(target.to_owned())));
             }

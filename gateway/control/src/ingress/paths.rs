@@ -1,10 +1,11 @@
-//! Decides which requests a path of an Ingress matches, in Skiff's dialect and in the nginx
-//! dialect.
+//! Decides which requests a path of an Ingress matches. The answer depends on whether the Ingress
+//! uses Skiff's defaults or those of ingress-nginx.
 //!
-//! A path with an access rule also matches the requests that its author may have meant. Otherwise,
-//! those requests would go to an unprotected route on the same host. For example, a protected
-//! `ImplementationSpecific` path `/admin` also matches `/admin.php`. If a protected path looks like
-//! a regular expression, it is also matched as one, even without `use-regex`.
+//! A path with restricted access is matched more widely, in case its author wanted to protect more
+//! requests. Otherwise, those requests would go to an unprotected route on the same host. For
+//! example, a protected `ImplementationSpecific` path `/admin` also matches `/admin.php`. If a
+//! protected path looks like a regular expression, it is also matched as one, even without
+//! `use-regex`.
 
 use std::sync::{Arc, OnceLock};
 
@@ -23,7 +24,8 @@ pub(super) struct IngressPath {
     regex_route: OnceLock<Arc<Route>>,
 }
 
-/// The way in which a path is matched, or the purpose for which Skiff has added the path.
+/// The kind of an `IngressPath`. The first four variants are paths from the Ingress's rules, and
+/// say how requests are matched. The other variants are paths that Skiff adds itself.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum IngressPathKind {
     Exact,
@@ -33,14 +35,15 @@ pub(super) enum IngressPathKind {
     Regex,
     /// The route for all other paths: a default backend, or the redirect of `from-to-www-redirect`.
     Default,
-    /// Replaces a path that has an access rule but cannot be served. It rejects all requests for
-    /// that path.
+    /// A protected path that Skiff cannot serve, for example because it is an invalid regular
+    /// expression. All requests for the path are rejected.
     Closed,
-    /// Replaces a path that has no access rule and cannot be served. It rejects requests only if
-    /// several namespaces share the host.
+    /// An unprotected path that Skiff cannot serve. It is normally left out. But if several
+    /// namespaces share the host, its requests are rejected, so that they do not reach another
+    /// namespace.
     Broken,
-    /// A response that nginx gives without a rule, such as a 404. An explicit rule for the same
-    /// path takes precedence.
+    /// A path that is not written in the Ingress, but for which nginx would send a response itself,
+    /// such as a 404. If an Ingress lists the same path, that path takes precedence.
     Implied,
 }
 
@@ -68,15 +71,18 @@ impl IngressPath {
         ) && looks_like_regex(&self.text)
     }
 
-    /// Returns the route to use on a host where ingress-nginx treats all paths as regular
-    /// expressions. An exact path without an access rule stays exact, so that `/health` does not
-    /// expose `/health-admin`.
+    /// In ingress-nginx, one Ingress with `use-regex` turns all paths of its host into regular
+    /// expressions. This returns the path's route for such a host.
+    ///
+    /// An exact path without access restrictions stays exact, so that `/health` does not expose
+    /// `/health-admin`.
     pub(super) fn route_for_regex_host(&self) -> &Arc<Route> {
         self.regex_route.get_or_init(|| {
             let text = self.text.clone();
             let expressions = match self.role {
-                // Also add the path with a final slash. Longer expressions take precedence, and the
-                // extra character puts `/api` before `/(.*)`.
+                // If several regular expressions match a request, the longest wins. So also add the
+                // prefix with a final slash. For example, `/api/` is as long as `/(.*)`, while
+                // `/api` is shorter and would lose.
                 IngressPathKind::Prefix if !text.ends_with('/') => vec![format!("{text}/"), text],
                 IngressPathKind::Prefix | IngressPathKind::Specific => vec![text],
                 IngressPathKind::Exact if self.route.is_guarded() || looks_like_regex(&text) => {
@@ -118,8 +124,9 @@ pub(super) fn build_path_matches(
         _ => vec![by_segments()],
     };
     if (has_access_rule || is_nginx) && looks_like_regex(text) {
-        // The expression must be valid even without an access rule, because another Ingress on the
-        // host can turn all paths into regular expressions.
+        // Always check that the path is a valid regular expression, although only a protected path
+        // is matched as one here. Another Ingress on the same host can later turn all paths into
+        // regular expressions.
         let pattern = Pattern::start(text)?;
         paths.extend(has_access_rule.then_some(PathMatch::Regex(pattern)));
     }

@@ -28,7 +28,8 @@ pub(super) type Conflicts = BTreeMap<ObjectKey, Vec<Problem>>;
 #[derive(Default)]
 pub(super) struct IngressesByHost<'a> {
     all: Vec<(&'a str, Site<'a>)>,
-    /// For each host, the index of its site in `all`. The key omits the `*` of a wildcard.
+    /// For each host name, the index of the entry in `all` that lists its Ingresses. The key omits
+    /// the `*` of a wildcard.
     positions: HashMap<&'a str, usize, foldhash::fast::RandomState>,
     /// Whether any host is a wildcard or empty.
     pub(super) has_wildcard_or_empty_host: bool,
@@ -43,7 +44,7 @@ pub(super) struct Site<'a> {
     pub(super) members: Vec<IngressOnHost<'a>>,
 }
 
-/// One Ingress on one host.
+/// The part of an Ingress that concerns one of its host names, together with the Ingress itself.
 #[derive(Clone, Copy)]
 pub(super) struct IngressOnHost<'a> {
     pub(super) key: &'a ObjectKey,
@@ -62,8 +63,8 @@ impl<'a> IngressesByHost<'a> {
         Some(&self.all[*self.positions.get(host.trim_start_matches('*'))?].1)
     }
 
-    /// Returns the site of the wildcard that covers `host`, such as `*.example.com` for
-    /// `www.example.com`.
+    /// Returns the Ingresses that use the wildcard host which covers `host`, such as
+    /// `*.example.com` for `www.example.com`.
     pub(super) fn ingresses_of_covering_wildcard(&self, host: &str) -> Option<&Site<'a>> {
         self.get(&host[host.find('.')?..])
     }
@@ -80,7 +81,8 @@ impl<'a> IngressesByHost<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// Returns the oldest Ingress of the namespace that owns the host.
+    /// Several namespaces may have Ingresses for this host, but only one of them controls the
+    /// host-wide settings. This returns the oldest Ingress of that namespace.
     pub(super) fn owner_ingress(&self) -> &'a ObjectKey {
         self.members[0].key
     }
@@ -89,7 +91,7 @@ impl<'a> Site<'a> {
         self.owner_ingress().namespace == key.namespace
     }
 
-    /// Returns whether an Ingress outside the owner's namespace uses the host.
+    /// Returns whether Ingresses from more than one namespace use this host.
     pub(super) fn has_other_namespaces(&self) -> bool {
         self.members[1..].iter().any(|member| !self.host_belongs_to_namespace_of(member.key))
     }
@@ -202,8 +204,9 @@ fn add_host_alias<'a>(
     if others.first().is_some_and(|other| other.host.name == requester.host.name) {
         return Ok(());
     }
-    // As in ingress-nginx, a rule for the same host name takes precedence over the alias. The
-    // exception is a rule of another namespace whose claim to the name is newer.
+    // Another Ingress may have a rule for the host name that `server-alias` requests. As in
+    // ingress-nginx, that rule wins. But it loses if it is in another namespace, and that namespace
+    // began to use the name later.
     let rank = |member: &IngressOnHost<'_>| {
         (holders.rank_namespace(alias, &member.key.namespace), member.age_rank)
     };

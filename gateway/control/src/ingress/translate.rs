@@ -30,8 +30,8 @@ use crate::translation::TranslationContext;
 /// may need a quarter of a megabyte of memory.
 const MAX_EXPRESSIONS: usize = 500;
 
-/// The limit for the size of an Ingress's annotations multiplied by the number of its routes. Each
-/// route contains a copy of the annotations.
+/// Each route of an Ingress contains a copy of the Ingress's annotations. This is the limit for the
+/// total size of all these copies.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// The result of translating one Ingress, before it is combined with other Ingresses.
@@ -41,9 +41,11 @@ pub(super) struct IngressPlan {
     pub(super) hosts: Vec<HostPlan>,
     /// The certificates that this Ingress provides for hosts on which it has no routes.
     pub(super) spare_certificates: Vec<(String, Arc<LoadedCertificate>)>,
-    /// The policies of this Ingress that also apply to the other Ingresses on the same hosts. Each
-    /// policy has a key. Policies with the same key are equivalent, so a route needs only one of
-    /// them.
+    /// The policies of this Ingress that apply to whole hosts, and so also to other Ingresses on
+    /// these hosts.
+    ///
+    /// Each policy is paired with a string that is used to skip duplicates. Two policies with the
+    /// same string have the same effect.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) canary: Option<Box<Canary>>,
     /// Whether `ssl-passthrough` is on. TLS connections for the Ingress's hosts are then forwarded,
@@ -60,22 +62,24 @@ pub(super) struct IngressPlan {
 #[derive(Default)]
 pub(super) struct HostPlan {
     pub(super) name: String,
-    /// Whether the Ingress has a rule for this host. If not, the host is either the one from which
-    /// `from-to-www-redirect` redirects, or the empty host of a default backend.
+    /// Whether this host appears in the Ingress's `spec.rules`. There are two other ways to get a
+    /// host: `from-to-www-redirect` adds the host with or without `www.`, and a default backend
+    /// adds the empty host.
     pub(super) has_rule: bool,
     pub(super) aliases: Vec<String>,
     pub(super) has_tls: bool,
     pub(super) certificate: Option<Arc<LoadedCertificate>>,
     pub(super) uses_regex: bool,
-    /// Whether the paths can be served without further processing if no other Ingress uses the
-    /// host.
+    /// Whether the routes in `paths` can go into the routing table unchanged, provided that no
+    /// other Ingress uses this host.
     pub(super) is_final: bool,
     pub(super) paths: Vec<IngressPath>,
 }
 
 impl IngressPlan {
-    /// Returns whether the module `join` would leave the paths of `host` unchanged if no other
-    /// Ingress used the host.
+    /// Returns whether the routes of `host` can go into the routing table unchanged, provided that
+    /// no other Ingress uses the host. This is false for special cases such as canaries, host-wide
+    /// policies and duplicate paths.
     fn is_ready_to_serve(&self, host: &HostPlan) -> bool {
         let ordinary_paths = host.paths.iter().filter(|path| {
             path.role != IngressPathKind::Broken && !path.is_regex_matched_literally()
@@ -216,8 +220,9 @@ impl IngressPlanBuilder<'_> {
     fn list_hosts(&self, rules: &PathsByHost<'_>, mut aliases: Vec<String>) -> Vec<HostPlan> {
         let mut hosts = Vec::with_capacity(rules.len());
         for &name in rules.keys() {
-            // The first named host gets all aliases. If several servers have the same name, nginx
-            // also uses only the first server.
+            // Give the extra host names from the annotation `server-alias` only to the first host
+            // that is not empty. nginx behaves in the same way: if several servers have the same
+            // name, it uses only the first.
             let aliases = if name.is_empty() { Vec::new() } else { std::mem::take(&mut aliases) };
             hosts.push(HostPlan {
                 name: name.to_owned(),
@@ -230,7 +235,8 @@ impl IngressPlanBuilder<'_> {
                 hosts.push(HostPlan { name: toggle_www(name), ..HostPlan::default() });
             }
         }
-        // The default backend cannot serve unknown hosts if `auth-url` needs the host of a rule.
+        // If `auth-url` contains `$host`, that variable is replaced by the host of an Ingress rule.
+        // Unknown hosts have no rule, so the default backend cannot serve them in that case.
         let needs_exact_host =
             self.options.authentication.as_ref().is_some_and(|auth| auth.needs_exact_host());
         let serves_unknown_hosts =
@@ -286,7 +292,8 @@ impl IngressPlanBuilder<'_> {
         let is_nginx = self.plan.dialect == IngressDefaults::Nginx;
         // If `rewrite-target` equals the path, ingress-nginx does not rewrite the request at all.
         let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
-        // A rewrite turns the path into a regular expression, unless ingress-nginx would skip it.
+        // The annotation `rewrite-target` normally turns the path into a regular expression. In
+        // ingress-nginx, that does not happen if the target equals the path and `use-regex` is off.
         let skips_regex = is_nginx
             && is_unchanged
             && self.raw_annotation("use-regex").and_then(parse_flag) != Some(true);
@@ -341,9 +348,10 @@ impl IngressPlanBuilder<'_> {
 
     /// Adds the route for all requests that no path of the host matches.
     ///
-    /// If there is no default backend, ingress-nginx applies the annotations and then responds
-    /// with 404. In Skiff's dialect, such a request usually continues to a wildcard host or to the
-    /// rules without a host.
+    /// Without a default backend, ingress-nginx applies the annotations and then responds with 404.
+    /// Skiff does the same for an Ingress that uses the defaults of ingress-nginx. For other
+    /// Ingresses, such a request usually continues to a wildcard host or to the rules without a
+    /// host.
     fn add_catch_all_route(&mut self, host: &mut HostPlan) -> ConfigResult<()> {
         let backend =
             self.ingress["spec"].get("defaultBackend").filter(|backend| backend.is_object());
@@ -368,8 +376,8 @@ impl IngressPlanBuilder<'_> {
         Ok(())
     }
 
-    /// Adds a route that rejects the requests of a path that cannot be served, so that they do not
-    /// reach another route. Also records a warning.
+    /// Handles an Ingress path that Skiff cannot serve because of `error`. It records a warning,
+    /// and adds a route that rejects the path's requests, so that they do not reach another route.
     fn add_rejecting_path(&mut self, host: &mut HostPlan, text: &str, error: ConfigError) {
         let refusal = Filter::Refuse(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
         let (role, problem) = if self.options.route.is_guarded() {
@@ -411,8 +419,9 @@ impl IngressPlanBuilder<'_> {
         let unenforced =
             backend.and_then(|backend| self.find_unenforced_annotation_on_service(backend));
         if unenforced.is_some() {
-            // Remove the backend as well. If this is a canary, the main Ingress copies the canary's
-            // backend, but not the filter that rejects requests.
+            // This route will reject all requests through a filter, but remove its backend as well.
+            // If the Ingress is a canary, its backend is later added to the main Ingress's route
+            // without that filter, and would then be unprotected.
             route.backends.clear();
         }
         let authentication = self.options.authentication.as_ref();
@@ -427,8 +436,9 @@ impl IngressPlanBuilder<'_> {
         Ok(route)
     }
 
-    /// Returns an error if the backend's Service has an access annotation of another controller
-    /// that Skiff does not enforce.
+    /// Some other ingress controllers read access restrictions from the annotations of a Service.
+    /// This returns an error if the backend's Service has such an annotation, and Skiff enforces no
+    /// equivalent restriction.
     fn find_unenforced_annotation_on_service(&self, backend: &Value) -> Option<ConfigError> {
         let name = backend["service"]["name"].as_str()?;
         let key = ObjectKey::new(Kind::Service, &self.scope.key.namespace, name);

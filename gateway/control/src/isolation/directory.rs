@@ -23,8 +23,8 @@ use crate::objects::WatchedObjects;
 #[derive(Default)]
 pub(super) struct AddressDirectory {
     services: BTreeMap<ObjectKey, ServiceAddresses>,
-    /// The addresses that belong to nodes. They are read from Node objects and from the gateway's
-    /// pods, so a key refers to one of these two kinds.
+    /// The addresses that belong to nodes. The map's key identifies the object from which the
+    /// addresses were read, which is a Node or one of the gateway's pods.
     nodes: BTreeMap<ObjectKey, NodeAddresses>,
 }
 
@@ -38,7 +38,8 @@ pub(super) struct ServiceAddresses {
     /// The Service's cluster IPs, load balancer addresses and external IPs, each with every port.
     virtual_ips: Vec<SocketAddr>,
     node_ports: Vec<u16>,
-    /// The endpoints that are known to be in the Service's namespace.
+    /// The addresses and ports of the Service's endpoints that are certainly pods of the Service's
+    /// own namespace.
     pods: Vec<SocketAddr>,
     /// The manually managed endpoints, which may point anywhere.
     manual_endpoints: Vec<SocketAddr>,
@@ -50,8 +51,8 @@ pub(super) struct NodeAddresses {
     pod_ranges: Vec<IpNet>,
     /// The host ports on the node, each with the namespace of the pod that uses the port.
     host_ports: Vec<(u16, String)>,
-    /// The addresses of pods that a Service lists as endpoints without selecting them, by
-    /// namespace. These pods may run on any node.
+    /// For each namespace, the addresses of its pods that appear only as hand-written endpoints of
+    /// a Service, not through a selector. These pods may run on any node.
     unselected_pods: BTreeMap<String, HashSet<IpAddr>>,
 }
 
@@ -65,8 +66,9 @@ pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
     meta::label(slice, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
 }
 
-/// Returns whether this is a public Service of the gateway. Such a Service needs no ReferenceGrant,
-/// because its routes are published anyway and their access rules still apply.
+/// Returns whether the gateway has created this Service to expose its routes outside the cluster.
+/// Connecting to such a Service needs no ReferenceGrant, because the routes are public anyway and
+/// their access restrictions still apply.
 pub(super) fn is_public_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
         && !has_selector(service)
@@ -96,8 +98,9 @@ impl AddressDirectory {
         self.services.get(service).is_some_and(|service| !service.manual_endpoints.is_empty())
     }
 
-    /// Fails with an explanation if the address `to` leads to pods that `permissions` do not allow.
-    /// `is_local` says whether the address belongs to this node.
+    /// Checks whether a route with these `permissions` may connect to the address `to`. Fails with
+    /// an explanation if the address leads to pods of another namespace, and no ReferenceGrant
+    /// allows that. `is_local` says whether the address belongs to this node.
     pub(super) fn check_connection_is_permitted(
         &self,
         permissions: &BackendPermissions,
@@ -105,9 +108,9 @@ impl AddressDirectory {
         is_local: bool,
     ) -> ConfigResult<()> {
         for (key, service) in self.check_address_owners(permissions, to, is_local)? {
-            // The kernel forwards the connection to the Service's manually managed endpoints, so
-            // check them too. A grant for a Service also covers the pods of that Service's
-            // namespace.
+            // The address belongs to this Service, whose hand-written endpoints may point anywhere.
+            // The kernel forwards the connection to these endpoints, so check them too. A route
+            // that may use the Service may also reach the pods in the Service's namespace.
             let from = permissions.from.iter().chain((!service.is_public_gateway).then_some(key));
             let indirect_permissions = BackendPermissions {
                 from: from.cloned().collect(),
@@ -120,8 +123,9 @@ impl AddressDirectory {
         Ok(())
     }
 
-    /// Fails unless every namespace that uses the address `to` allows the connection. Returns the
-    /// Services that have this address as a virtual IP or a node port.
+    /// Finds the namespaces whose pods or Services are reachable at the address `to`, and fails
+    /// unless `permissions` allow a connection to each of them. Returns the Services that have this
+    /// address as a virtual IP or a node port.
     fn check_address_owners(
         &self,
         permissions: &BackendPermissions,
@@ -159,8 +163,9 @@ impl AddressDirectory {
                 owners.push(whole_namespace(namespace));
             }
         }
-        // A manually managed endpoint does not prove which namespace a pod is in. But if that
-        // namespace is known, a ReferenceGrant for the endpoint's Service is sufficient.
+        // Anybody can write any address into an endpoint by hand, so such an endpoint does not show
+        // which namespace the pod is in. But if the pod is already known to be in the namespace of
+        // the endpoint's Service, also accept a ReferenceGrant for that Service.
         for (key, _) in
             self.services.iter().filter(|(_, service)| service.manual_endpoints.contains(&to))
         {
@@ -168,8 +173,9 @@ impl AddressDirectory {
                 owners.push(key.clone());
             }
         }
-        // Reject unknown pods before the exposed Services are added as owners, because anybody can
-        // list a pod's address in the `externalIPs` of a Service.
+        // Reject the address of a pod whose namespace is unknown. Do this before considering the
+        // Services that have the address as a virtual IP, because anybody can list a pod's address
+        // in the `externalIPs` of a Service.
         if is_pod && owners.is_empty() {
             return Err(invalid!(
                 "{ip} is the address of a pod whose namespace is unknown; create a Service that \
@@ -187,7 +193,8 @@ impl AddressDirectory {
             }
         }
 
-        // A namespace allows the connection if at least one of its owners may be reached.
+        // `owners` lists the Services behind the address, and several of them may be in one
+        // namespace. For each namespace, permission to use one of these Services is enough.
         let namespace_allows = |owner: &ObjectKey| {
             owners.iter().any(|other| {
                 other.namespace == owner.namespace && permissions.allows_service(other)

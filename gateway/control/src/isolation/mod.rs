@@ -2,11 +2,12 @@
 //! through a host name or an IP address.
 //!
 //! NetworkPolicies cannot do this, because they cannot tell for which route the gateway connects.
-//! So every backend whose address a user chooses gets a check, which is a `Fence`. Such backends
-//! are ExternalName Services, URLs, and manually managed EndpointSlices.
+//! So the gateway itself checks every backend whose address a user chooses. Such backends are
+//! ExternalName Services, URLs, and hand-written EndpointSlices.
 //!
-//! The check compares the route's ReferenceGrants with the `directory` of the cluster's addresses.
-//! The proxy runs it before each connection. Addresses outside the cluster are always allowed.
+//! The proxy runs the check (a `Fence`) before each connection. First, the module `directory` finds
+//! the namespace that the address belongs to. If that is another namespace, the route needs a
+//! ReferenceGrant. Addresses outside the cluster are always allowed.
 
 mod directory;
 #[cfg(test)]
@@ -28,24 +29,27 @@ use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::{ObjectChanges, WatchedObjects};
 
-/// Creates backend address checks. It owns the directory of the cluster's addresses, which it
-/// shares with the checks that run in the proxy's threads.
+/// Creates the checks that keep a route from connecting to the pods of another namespace. It owns a
+/// table that says which namespace each cluster address belongs to. The checks run in the proxy's
+/// threads, and share this table.
 #[derive(Default)]
 pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 
-/// The facts that decide which Services one object may connect to.
+/// The namespaces and ReferenceGrants that decide which Services a route, an Ingress or a policy
+/// may connect to.
 struct BackendPermissions {
-    /// The object that connects, followed by the Services through which it connects. These keys
-    /// contain only the kind and the namespace, and their names are empty.
+    /// The objects whose permissions apply. The first is the route, Ingress or policy that has the
+    /// backend. The others are the Services through which the connection passes. Only the kind and
+    /// the namespace of each object are stored, and its name is empty.
     from: Vec<ObjectKey>,
-    /// The namespace and the spec of each ReferenceGrant that grants something to a namespace in
-    /// `from`.
+    /// The ReferenceGrants whose `spec.from` mentions the namespace of one of the objects in
+    /// `self.from`. Each pair contains the ReferenceGrant's own namespace and its spec.
     grants: Vec<(String, Value)>,
 }
 
 impl NamespaceIsolation {
-    /// Updates the directory of addresses. Returns the Services that got their first manually
-    /// managed endpoint, or lost their last such endpoint.
+    /// Updates the table that says which Service or node each cluster address belongs to. Returns
+    /// the Services that got their first hand-written endpoint, or lost their last such endpoint.
     pub(crate) fn update_address_directory(
         &self,
         objects: &WatchedObjects,
@@ -64,8 +68,9 @@ impl NamespaceIsolation {
         self.0.read().has_manual_endpoints(service)
     }
 
-    /// Returns the backend address check for the endpoints of `service`. It enforces the
-    /// permissions of the object that `reader` translates.
+    /// Returns a check that keeps the endpoints of `service` from leading to pods of other
+    /// namespaces without a ReferenceGrant. It uses the permissions of the route or Ingress in
+    /// `reader.subject`.
     pub(crate) fn cross_namespace_check_for_service(
         &self,
         reader: &Reader<'_>,
@@ -74,7 +79,9 @@ impl NamespaceIsolation {
         self.build_cross_namespace_check(BackendPermissions::new(reader, Some(service)))
     }
 
-    /// Adds a backend address check to the upstream of a URL, or of the ExternalName Service `via`.
+    /// Adds a check to `upstream` that keeps it from connecting to pods of other namespaces without
+    /// a ReferenceGrant. If the upstream's address comes from an ExternalName Service, `via` is
+    /// that Service.
     ///
     /// Fails if the host name already shows that a ReferenceGrant is missing, so that the object's
     /// status or Events can report the problem.
@@ -108,10 +115,12 @@ impl NamespaceIsolation {
         let directory = self.0.clone();
         let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
-            // Node ports are also reachable at local addresses that the Node object does not list,
-            // so test whether the address is local. Binding is not enough, because
-            // `ip_nonlocal_bind` allows any address. But only a socket with a local address can
-            // connect to itself.
+            // Find out whether the address belongs to this machine, because node ports are also
+            // reachable at local addresses that the Node object does not list.
+            //
+            // The test binds a UDP socket to the address, and connects the socket to itself. That
+            // works only for a local address. Binding alone would prove nothing, because the sysctl
+            // `ip_nonlocal_bind` allows binding to any address.
             let bound = UdpSocket::bind((address.ip(), 0));
             let is_local = bound.and_then(|socket| socket.connect(socket.local_addr()?)).is_ok();
             directory
@@ -149,8 +158,8 @@ impl BackendPermissions {
         })
     }
 
-    /// Says which ReferenceGrant the user must create. The caller puts the address in front of this
-    /// text.
+    /// Returns the end of an error message that says which ReferenceGrant the user must create. The
+    /// caller starts the message with the backend address to which the connection is forbidden.
     fn missing_grant_message(&self, to: &ObjectKey) -> String {
         let from = &self.from[0];
         let target =

@@ -1,12 +1,12 @@
-//! Makes the gateway a member of the mesh, so that it uses mutual TLS for backends that are mesh
-//! members.
+//! Makes the gateway a member of the service mesh, so that it uses mutual TLS for backends that are
+//! in the mesh.
 //!
-//! The gateway has a mesh certificate and a directory of pods only while the mesh runs. Before any
-//! member starts, the controller announces the mesh in an annotation of a namespace that the
-//! gateway already watches.
+//! For this, the gateway needs a mesh certificate and a list of all pods. It keeps them only while
+//! the mesh runs. It learns that the mesh runs from an annotation on its own namespace, which the
+//! mesh's controller sets before any pod joins the mesh.
 //!
-//! Only a pod with the gateway's ServiceAccount gets that certificate, and so only such a pod can
-//! reach the members as the gateway.
+//! Only a pod with the gateway's ServiceAccount gets that certificate. So no other pod can pretend
+//! to be the gateway.
 
 mod addresses;
 
@@ -37,7 +37,8 @@ pub(crate) struct Membership {
     client: Client,
     /// Whether the gateway's namespace has the annotation that says that the mesh runs.
     is_announced: bool,
-    /// The dialler and its background tasks, while the gateway is a member.
+    /// The connector that opens connections to backends through the service mesh, and its
+    /// background tasks. It is `None` while the gateway is not in the mesh.
     joined: Option<(MeshDialler, JoinSet<()>)>,
 }
 
@@ -46,12 +47,13 @@ impl Membership {
         Self { client, is_announced: false, joined: None }
     }
 
-    /// Applies the changes of `objects`. If the mesh has just started, this joins it and returns a
-    /// future for the new dialler, which opens the connections to backends.
+    /// Updates the gateway's view of the service mesh from the changes in `objects`. If the mesh
+    /// has just started, the gateway joins it. The result is then a future for the new `Dialler`,
+    /// which opens the connections to backends.
     ///
-    /// The old routing table must remain in use until that future completes. The new dialler would
-    /// reject all pods until it has the list of pods, and the old dialler would send plain text to
-    /// new members.
+    /// The caller must keep the old routing table until that future completes. Before then, neither
+    /// `Dialler` could serve new routes. The new one rejects all pods until it has the list of
+    /// pods, and the old one sends plain text to pods that have joined the mesh.
     pub(crate) fn apply_changes_and_join_mesh_if_started(
         &mut self,
         objects: &WatchedObjects,
@@ -69,12 +71,14 @@ impl Membership {
         (self.is_announced && self.joined.is_none()).then(|| self.join_mesh(objects))
     }
 
-    /// Waits until the mesh has stopped, and then leaves it. This method is cancel-safe.
+    /// Waits until the service mesh has stopped, and then ends the gateway's membership in it. This
+    /// method is cancel-safe.
     pub(crate) async fn leave_mesh_when_it_stops(&mut self) {
         let Some((member, _)) = &self.joined else { return std::future::pending().await };
         let mut changes = member.directory.changes();
-        // Also wait until no pod is a member, because `kubectl replace` of the namespace removes
-        // the annotation for a moment.
+        // An annotation on the gateway's namespace says that the mesh runs. `kubectl replace` of
+        // the namespace removes that annotation for a moment, so also wait until no pod is in the
+        // mesh any more.
         while self.is_announced || member.directory.all().iter().any(|pod| pod.is_member) {
             _ = changes.changed().await;
         }
@@ -117,8 +121,11 @@ impl Dial for MeshDialler {
         Dialler::PROCESS.socket(to)
     }
 
-    /// Replaces a cluster IP with one of its endpoints, unless no endpoint needs mutual TLS. If the
-    /// kernel picked the endpoint, the gateway would not know which identity to expect.
+    /// If `to` is a cluster IP and any of its endpoints needs mutual TLS, this picks one of the
+    /// endpoints. Otherwise, it returns `to` unchanged.
+    ///
+    /// Normally the kernel picks the endpoint of a cluster IP. But for mutual TLS, the gateway must
+    /// know the pod in advance, so that it can verify the pod's identity.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
         let endpoints = self.addresses.borrow().endpoints_behind(to);
         let is_plain = |endpoint: &SocketAddr| matches!(self.identity(*endpoint), Ok(None));

@@ -34,11 +34,12 @@ struct ExternalAddress {
     router: Arc<PortRouter>,
     /// The client addresses that a load balancer accepts. `None` means all clients.
     sources: Option<Vec<IpNet>>,
-    /// Whether this is an external IP of a Service in the namespace of a `skiff user` account.
+    /// Whether the address comes from `externalIPs` of a Service in a namespace that `skiff user`
+    /// has created for a user.
     ///
-    /// If another Service has the same address, the other Service wins. If a node has the address,
-    /// the mesh leaves the traffic to that node's proxy, because only that proxy knows which ports
-    /// the node serves.
+    /// Such an address is ignored if another Service has the same address. It is also ignored if it
+    /// is a node's address. That node then handles the traffic itself, because only it knows which
+    /// of its ports are in use.
     has_low_priority: bool,
 }
 
@@ -65,8 +66,11 @@ impl NodeAddresses {
 }
 
 impl ServiceAddressIndex {
-    /// Adds the ports of a Service. If several Services with the same priority have the same
-    /// external address, the Service that was added first keeps the address.
+    /// Adds the addresses and ports of a Service to the index.
+    ///
+    /// If several Services have the same external address, the Service that was added first keeps
+    /// it. But the `externalIPs` of a Service in a `skiff user` namespace lose against all other
+    /// addresses.
     pub(super) fn add_service(
         &mut self,
         service: &MeshService,
@@ -102,9 +106,11 @@ impl ServiceAddressIndex {
         }
     }
 
-    /// Adds a node. Call this after all Services were added, because it also removes the external
-    /// addresses that lie in the node's pod range. Anybody can list a pod's address in
-    /// `externalIPs`.
+    /// Adds a node's addresses to the index.
+    ///
+    /// Anybody can list a pod's address in a Service's `externalIPs`, to take over that pod's
+    /// traffic. So this method also removes the external addresses that lie in the node's pod
+    /// range. Call it after all Services were added.
     pub(super) fn add_node(&mut self, node: &NodeAddresses) {
         self.nodes.extend(&node.addresses);
         self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
@@ -118,8 +124,9 @@ impl ServiceAddressIndex {
         self.cluster_ips.contains_key(&ip)
     }
 
-    /// Returns the router for the address `to` and the kind of that address. Returns `None` if no
-    /// Service has the address, or if its load balancer does not accept the client.
+    /// Finds the Service port behind the address `to`. Returns the port's `PortRouter`, which
+    /// chooses its routes, and whether `to` is a cluster IP or an external address. Returns `None`
+    /// if no Service has the address, or if its load balancer does not accept the client.
     pub(super) fn find_router(
         &self,
         client: &Workload,
@@ -141,7 +148,9 @@ impl ServiceAddressIndex {
         is_admitted.then_some((router, AddressKind::new(to.ip(), true)))
     }
 
-    /// Returns the node ports and external addresses that lead to mesh members or that have routes.
+    /// Returns the node ports and external addresses whose connections must be redirected to the
+    /// mesh proxy. That is necessary if the Service's port has mesh routes, or if one of its
+    /// endpoints is a pod in the mesh.
     pub(super) fn external_addresses_to_capture(&self, directory: &Directory) -> Vec<SocketAddr> {
         let is_member = |endpoint: &Endpoint| match endpoint.address {
             Address::Ip(address) => directory.get(address.ip()).is_some_and(|pod| pod.is_member),
@@ -160,8 +169,8 @@ impl ServiceAddressIndex {
         let served = candidates.filter(|(address, router)| {
             router.endpoints_for(AddressKind::new(address.ip(), true)).is_some()
         });
-        // Sort the addresses, because the caller compares this list with the list in the previous
-        // table.
+        // Sort the addresses, so that the caller can compare this list with the result of the last
+        // call to detect changes.
         BTreeSet::from_iter(served.map(|(address, _)| address)).into_iter().collect()
     }
 
@@ -173,7 +182,8 @@ impl ServiceAddressIndex {
         dead_ends.map(|(address, _)| address).collect()
     }
 
-    /// Iterates over the TCP ports of all cluster IPs, each with its router.
+    /// Iterates over every combination of a cluster IP and one of its TCP ports. Each comes with
+    /// the `PortRouter` that chooses the routes for that port.
     pub(super) fn cluster_ip_ports(&self) -> impl Iterator<Item = (SocketAddr, &Arc<PortRouter>)> {
         self.cluster_ips.iter().flat_map(|(ip, routers)| {
             routers.iter().map(|router| (SocketAddr::new(*ip, router.port.number), router))

@@ -1,5 +1,5 @@
-//! Defines attachments, which are the routes of one object on one port of a Service. Both the
-//! routes of the Gateway API and Istio's VirtualServices are translated into attachments.
+//! Defines [`RouteAttachment`], which contains the routing rules that one object adds to one port
+//! of a Service. The object is a Gateway API route or an Istio VirtualService.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ pub(crate) type Selector = BTreeMap<String, String>;
 pub(crate) struct RouteAttachment {
     pub(crate) service: ObjectKey,
     pub(crate) port: u16,
-    /// The precedence of this attachment. If several attachments apply to a client, only those with
-    /// the lowest rank are used.
+    /// The precedence of these routes, where a lower number wins. If several objects have routes
+    /// for the same client and port, only the routes with the lowest number are used.
     pub(crate) rank: u8,
     /// The namespaces of the clients to which the routes apply. An empty list means all namespaces.
     pub(crate) namespaces: Vec<String>,
@@ -33,13 +33,16 @@ pub(crate) struct RouteAttachment {
 }
 
 impl RouteAttachment {
-    /// The rank of a consumer route. Such a route is in the client's namespace, and applies to a
-    /// Service of another namespace.
+    /// The precedence of a consumer route, which is in the client's namespace and applies to a
+    /// Service of another namespace. A lower number wins, so it overrides the Service's own routes.
     pub(crate) const CONSUMER_RANK: u8 = 0;
-    /// The rank of a producer route, which is in the same namespace as its Service.
+    /// The precedence of a route that is in the same namespace as its Service. The Gateway API
+    /// calls this a producer route. A lower number wins, so routes in the client's namespace
+    /// override it.
     pub(crate) const PRODUCER_RANK: u8 = 1;
 
-    /// Creates an attachment that has no routes yet, and that applies to all pods in `namespaces`.
+    /// Creates an empty set of routes for one port of `service`. It applies to all client pods in
+    /// `namespaces`.
     pub(crate) fn new(service: &ObjectKey, port: u16, rank: u8, namespaces: Vec<String>) -> Self {
         Self {
             service: service.clone(),

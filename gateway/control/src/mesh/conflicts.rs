@@ -12,12 +12,16 @@ use super::route::ParentService;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::PerObjectConfigCache;
 
-/// The routes that have lost all ports of one parent to another kind of route. The key is the
-/// losing route with the parent's index in `parentRefs`, and the value is the winning route.
+/// The routes that are not used for one of their parent Services, because routes of another kind
+/// take precedence on all their ports.
+///
+/// The key is the unused route, with the Service's index in its `parentRefs`. The value is the
+/// route that takes precedence.
 pub(super) type RouteConflicts = BTreeMap<(ObjectKey, usize), ObjectKey>;
 
-/// Returns the attachments that win their ports, and the conflicts of the other routes. For each
-/// port, the attachment of the oldest route comes first.
+/// Decides which routes are used on each port of each Service, because a port can have only one
+/// kind of route. Returns the routes that are used, with the oldest route of each port first. Also
+/// returns the routes that are not used because of a conflict.
 pub(super) fn resolve_route_conflicts(
     routes: &PerObjectConfigCache<Vec<ParentService>>,
 ) -> (Vec<&Arc<RouteAttachment>>, RouteConflicts) {

@@ -1,9 +1,11 @@
 //! Chooses the endpoints that the mesh members on this node use for a port of a Service.
 //!
 //! The node's Service rules would choose the same endpoints, so a pod still reaches the same
-//! servers after it joins the mesh. Unlike the gateway, the mesh needs no backend address check
-//! between namespaces. Each connection starts in the client's own pod, so the client's
-//! NetworkPolicies apply.
+//! servers after it joins the mesh.
+//!
+//! Unlike the gateway, the mesh does not have to check whether an endpoint belongs to another
+//! namespace. Each connection starts in the client's own pod, so the client's NetworkPolicies
+//! apply.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,15 +83,16 @@ impl EndpointLists {
                      type ExternalName; refer to {other} directly"
                 ))
             }
-            // The DNS name would resolve only to a cluster IP, but mutual TLS needs the address of
-            // a pod. So use the endpoints of the other Service.
+            // The `externalName` points to a Service inside the cluster, so use the endpoints of
+            // that Service. DNS would return only its cluster IP, but mutual TLS needs the address
+            // of a pod.
             Some(other) => self.resolve_upstream(reader, &other, &number.into(), subset),
             None => Ok(upstream_for_service(key, number, external_host_endpoints(address))),
         }
     }
 
-    /// Returns the list of endpoints for `selection`. If no route uses that list yet, it is created
-    /// empty.
+    /// Returns the list of those endpoints of `service` that match the filter `selection`. If no
+    /// route uses that list yet, it is created empty.
     pub(super) fn get_or_create_list(
         &self,
         service: &ObjectKey,
@@ -112,7 +115,9 @@ impl EndpointLists {
             .map(|(service, _)| service.clone())
     }
 
-    /// Fills the new lists of endpoints, and refills the lists of the `changed` Services.
+    /// Copies addresses from the EndpointSlices into the lists of endpoints that the routes use. It
+    /// updates the lists of the `changed` Services, and the lists that were just created and are
+    /// still empty.
     pub(super) fn update(
         &mut self,
         objects: &WatchedObjects,
@@ -176,9 +181,11 @@ impl EndpointFilter {
     }
 }
 
-/// Returns the endpoint for an external host name. Its address check rejects addresses that are
-/// local to the client, so that the owner of a route cannot send a client's requests back to the
-/// client.
+/// Returns a list of endpoints that contains only an external host name.
+///
+/// The proxy refuses to connect if the name resolves to a loopback, link-local or unspecified
+/// address. Otherwise, the author of a route could send a client's requests back into the client's
+/// own pod.
 fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
     let endpoints = Endpoints::single(address);
     endpoints.restrict(Fence::new("outside the pod", |to| {

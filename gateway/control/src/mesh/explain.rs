@@ -1,5 +1,5 @@
-//! Explains how the mesh would handle a call, without sending a packet. It uses the same
-//! translation and the same access rules as the running mesh.
+//! Explains how the service mesh would handle a call, without sending a packet. It builds the
+//! routing table and checks access with the same code as the running mesh.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -21,13 +21,15 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
 
-/// Explains calls from a snapshot of the mesh, as one node sees it.
+/// Explains how the service mesh on one node would route a call between pods, and whether it would
+/// allow the call. It works with a copy of the cluster's objects from one moment.
 pub struct Explainer {
     pub(super) directory: Directory,
     pub(super) table: Arc<Table>,
 }
 
-/// The routes that a client's call may take.
+/// The result of [`Explainer::route`]. It describes the routing rules that may apply when a client
+/// pod calls a Service, and the servers to which they lead.
 #[derive(Debug, Default)]
 pub struct Routing {
     /// A description of each routing rule.
@@ -37,8 +39,10 @@ pub struct Routing {
 }
 
 impl Explainer {
-    /// Builds a snapshot from `pods` and from the other objects, which it reads with `get`. The
-    /// function `get` fetches a path from the API server, and must return `null` for a 404.
+    /// Builds the mesh's routing table for `node` from `pods` and from the cluster's other objects,
+    /// which it reads with `get`.
+    ///
+    /// The function `get` fetches a path from the API server, and must return `null` for a 404.
     pub async fn read<E, F: Future<Output = Result<Value, E>>>(
         node: &str,
         pods: &[Value],
@@ -46,8 +50,8 @@ impl Explainer {
     ) -> Result<Self, E> {
         let directory = Directory::default();
         let mut objects = WatchedObjects::default();
-        // Mark the directory as listed first, because it drops pods that arrive before its first
-        // list.
+        // The cache of pods (`directory`) ignores pods until it has received a complete list. So
+        // send it an empty list first, and then add the pods.
         directory.apply(Change::Listed([].into()));
         pods.iter().for_each(|pod| directory.apply(Change::Put(pod.clone())));
         for &kind in ALWAYS_WATCHED_KINDS.iter().chain(Kind::ISTIO) {
@@ -59,7 +63,8 @@ impl Explainer {
         let mut model = MeshModel::new(node, directory.clone());
         let changes = std::mem::take(&mut objects.changes);
         model.update(&objects, changes, true);
-        // Fetch only the ConfigMaps that the first translation has asked for, and translate again.
+        // The first call of `model.update` had no ConfigMaps, and has recorded the ones that it
+        // needs. Fetch only these ConfigMaps, and update the model again.
         for key in model.missing.values().flatten().filter(|key| key.kind == Kind::ConfigMap) {
             let path = format!("/api/v1/namespaces/{}/configmaps/{}", key.namespace, key.name);
             objects.apply_event(key.kind, Change::Put(get(path).await?));

@@ -1,10 +1,13 @@
-//! The mesh's control plane. It gives the mesh proxy of a node its routing [`Table`], and writes
-//! statuses.
+//! The service mesh's control plane. It builds the routing [`Table`] for the mesh proxy of one
+//! node, and writes the statuses of routes and policies.
 //!
-//! The module `service` translates each Service. `route` translates each route that has a Service
-//! as its parent into an `attachment`. `model` combines these results into one `port_router` for
-//! each port, and `addresses` finds the router for a connection's original destination. The lists
-//! in `endpoints` are updated in place, without a new table.
+//! - `service` reads the ports of each Service.
+//! - `route` reads the routes that have a Service as their parent, and `attachment` defines the
+//!   result.
+//! - `model` combines the Services and the routes into the table.
+//! - `port_router` chooses the routes for a client that calls one port of a Service.
+//! - `addresses` finds the Service and port behind the address that a client connects to.
+//! - `endpoints` keeps the lists of endpoints up to date, without building a new table.
 //!
 //! If no API server is reachable, the mesh proxy keeps using the last table.
 

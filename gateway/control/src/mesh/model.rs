@@ -25,7 +25,8 @@ use crate::translation::TranslationContext;
 /// The label that marks the namespace of an account that `skiff user` has created.
 const USER_LABEL: &str = "skiff.dev/user";
 
-/// The results of all translations for one node.
+/// The service mesh's configuration for one node, which is computed from Services, routes and
+/// policies. It includes the current routing table.
 #[derive(Default)]
 pub(super) struct MeshModel {
     locality: ClientLocality,
@@ -33,7 +34,8 @@ pub(super) struct MeshModel {
     nodes: HashMap<ObjectKey, NodeAddresses>,
     /// The namespaces that belong to `skiff user` accounts.
     user_namespaces: HashSet<Arc<str>>,
-    /// Provides the backend address checks for the servers that policies connect to.
+    /// A policy can name servers, such as an authentication service. This field provides the checks
+    /// that keep such connections from reaching the pods of other namespaces.
     checked_services: Services,
     lists: EndpointLists,
     pub(super) policies: Policies,
@@ -45,8 +47,8 @@ pub(super) struct MeshModel {
     /// The current routing table. Each change replaces the `Arc`, so callers can detect changes by
     /// comparing pointers.
     pub(super) table: Arc<Table>,
-    /// The Secrets and ConfigMaps that translations did not find. The caller clears this map when
-    /// it stops waiting for them.
+    /// For each object, the Secrets and ConfigMaps that it refers to but that were not found. The
+    /// caller clears this map when it stops waiting for them to appear.
     pub(super) missing: MissingReferences,
 }
 
@@ -56,7 +58,8 @@ impl MeshModel {
         Self { locality, directory, ..Self::default() }
     }
 
-    /// Applies the changes of the objects and of the directory of pods. Returns the objects whose
+    /// Updates the mesh's configuration and routing table after objects have changed.
+    /// `has_new_pods` says whether the cache of pods has changed too. Returns the objects whose
     /// status may be out of date.
     pub(super) fn update(
         &mut self,
@@ -68,8 +71,9 @@ impl MeshModel {
         let mut translated = self.update_config_from_changed_objects(objects, &changes);
         let have_user_namespaces_changed =
             self.update_namespaces_of_user_accounts(objects, &changes);
-        // Even a change of a Service's status counts, because the status contains the addresses of
-        // the load balancer.
+        // Find out whether the table's addresses must be rebuilt. That is necessary even if only
+        // the status of a Service has changed, because the status contains the addresses of the
+        // load balancer.
         let have_addresses_changed = self.update_nodes(objects, &mut changes)
             || have_user_namespaces_changed
             || changes.touched.iter().any(|key| key.kind == Kind::Service);
@@ -89,9 +93,9 @@ impl MeshModel {
         if extra != self.table.extra || refused != self.table.refused {
             self.table = Arc::new(Table { extra, refused, ..Table::clone(&self.table) });
         }
-        // A policy's status reports its missing target routes, but the policy's translation does
-        // not read these routes. So a change of any route may make the status of any policy
-        // outdated.
+        // If any route has changed, check the status of every TrafficPolicy again. A policy's
+        // status reports its missing target routes, but the cache does not record which routes each
+        // policy depends on.
         if translated.iter().any(|key| Kind::MESH_ROUTES.contains(&key.kind)) {
             translated.extend(objects.keys(Kind::TrafficPolicy));
         }
@@ -99,7 +103,8 @@ impl MeshModel {
         translated
     }
 
-    /// Translates the edited objects and those that depend on them, and returns their keys.
+    /// Computes the mesh configuration again for the edited objects, and for the objects that
+    /// depend on them. Returns the keys of all these objects.
     fn update_config_from_changed_objects(
         &mut self,
         objects: &WatchedObjects,

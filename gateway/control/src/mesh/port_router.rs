@@ -17,19 +17,22 @@ use crate::services::upstream_for_service;
 pub(super) struct PortRouter {
     service: ObjectKey,
     pub(super) port: Arc<ServicePort>,
-    /// The attachments of this port, oldest first.
+    /// The routing rules for this port, with one entry for each route object, oldest first.
     attachments: Vec<Arc<RouteAttachment>>,
-    /// A cache of the destinations that were already built for clients.
+    /// A cache of the results of `destination_for_client`. Clients with the same routes and the
+    /// same kind of address share one result.
     built: Mutex<Vec<(DestinationCacheKey, Arc<Destination>)>>,
 }
 
-/// The key in a router's cache of destinations. It consists of the kind of address that the client
-/// has dialled, and the indexes of the attachments that apply to the client.
+/// The key in a `PortRouter`'s cache. The first part says what kind of address the client has
+/// connected to. The second part lists the routes that apply to the client, as indexes into
+/// `PortRouter::attachments`.
 type DestinationCacheKey = (AddressKind, Vec<usize>);
 
 impl PortRouter {
-    /// Creates a router. If the `previous` router has the same port and the same attachments, it is
-    /// returned instead, so that its cache is kept.
+    /// Creates the router for one port of a Service, with the routes in `attachments`. If the
+    /// `previous` router has the same port and the same routes, it is returned instead, so that its
+    /// cache is kept.
     pub(super) fn new(
         service: &ObjectKey,
         port: &Arc<ServicePort>,
@@ -50,14 +53,16 @@ impl PortRouter {
         })
     }
 
-    /// Returns the routes and policies for a connection of `client`. Returns `None` if the Service
-    /// does not have the IP family of `kind`.
+    /// Returns the routes and policies for a connection of `client`. `kind` describes the address
+    /// that the client has connected to. Returns `None` if the Service does not have that address's
+    /// IP family (IPv4 or IPv6).
     pub(super) fn destination_for_client(
         &self,
         client: &Workload,
         kind: AddressKind,
     ) -> Option<Arc<Destination>> {
-        // Of the attachments that apply to the client, use only those with the lowest rank.
+        // Find the routes that apply to this client. Of these, use only the routes with the highest
+        // precedence, which is the lowest `rank`.
         let applicable = self
             .attachments
             .iter()

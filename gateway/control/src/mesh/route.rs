@@ -26,7 +26,8 @@ use crate::problem::Problem;
 use crate::services::{cluster_ips, find_service_port, tcp_ports};
 use crate::translation::TranslationContext;
 
-/// The translation of a route for one of its parent Services.
+/// The result of applying a route, such as an HTTPRoute, to one of the Services in its
+/// `parentRefs`.
 pub(super) struct ParentService {
     /// The index of the Service in the route's `parentRefs`.
     pub(super) index: usize,
@@ -134,8 +135,10 @@ fn attach_route_to_port(
     }
 }
 
-/// Translates the rules of a route as the gateway does, and adds the policies of the backends to
-/// the HTTP routes. For a TCPRoute, the policies of the backends are returned separately instead.
+/// Converts the `spec.rules` of a Gateway API route into routes of the mesh proxy.
+///
+/// A backend Service can have its own policies. For HTTP, they are added to each route that uses
+/// the backend. For a TCPRoute, they are returned as the second value instead.
 fn plan_rules(
     scope: TranslationContext<'_>,
     lists: &EndpointLists,

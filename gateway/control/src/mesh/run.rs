@@ -78,7 +78,8 @@ pub async fn run(
     };
     let mut events_since_trim = 0_usize;
     loop {
-        // Every arm is cancel-safe.
+        // Wait for the next event. `select!` drops the futures of the other branches, which loses
+        // nothing because all of them are cancel-safe.
         tokio::select! {
             Some(first) = state.watches.next() => {
                 let more = std::iter::from_fn(|| state.watches.next().now_or_never().flatten());
@@ -152,7 +153,9 @@ impl MeshState {
         let stale = self.model.update(&self.objects, changes, has_new_pods);
         self.queue_writes_if_leader(stale);
 
-        // A missing ConfigMap may be about to arrive on its own watch, so delay the table briefly.
+        // If an object refers to a missing ConfigMap, wait briefly before sending the new routing
+        // table to the proxy. ConfigMaps have their own watch, so the ConfigMap may be about to
+        // arrive.
         let now = Instant::now();
         let until = delayed_until.unwrap_or_else(|| skiff_clock::after(now, MISSING_DATA_TIMEOUT));
         if now < until
@@ -168,8 +171,9 @@ impl MeshState {
         });
     }
 
-    /// Finds out whether this process is the leader. If so, queues the writes of the `stale`
-    /// objects.
+    /// Finds out whether this mesh proxy is the leader, which alone writes to the API server. If
+    /// so, it queues the routes and policies in `stale`, so that their statuses and Events are
+    /// updated.
     fn queue_writes_if_leader(&mut self, mut stale: Vec<ObjectKey>) {
         let was_leader = self.is_leader;
         self.is_leader = self

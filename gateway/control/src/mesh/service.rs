@@ -34,20 +34,23 @@ pub(super) struct ServicePort {
     pub(super) app_protocol: AppProtocol,
     /// The policies that apply on the client's side, with the most specific policy first.
     pub(super) policies: Vec<Arc<Policy>>,
-    /// The settings of a DestinationRule. They apply to the clients to which no route applies.
+    /// The settings from the Service's Istio DestinationRule. They are used for a client that has
+    /// no route for this port, and so connects directly to the Service's endpoints.
     pub(super) unrouted: Option<Arc<Policy>>,
-    /// For each kind of address, the endpoints that are used if no route applies to a connection.
+    /// The endpoints that get a connection if no route applies to it. There is one list for each
+    /// `AddressKind`: for IPv4 or IPv6, and for the cluster IP or an external address.
     pub(super) endpoints: Vec<(AddressKind, Arc<Endpoints>)>,
     /// The `targetPort`, which is the number or the name of the port in the pods.
     target: Value,
 }
 
-/// The kind of address that a client has dialled. It determines which endpoints may be used.
+/// Describes the Service address that a client has connected to: IPv4 or IPv6, and cluster IP or
+/// external address. This determines which of the Service's endpoints may be used.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct AddressKind {
     pub(super) is_ipv6: bool,
-    /// Whether the address is a node port or an external address instead of a cluster IP. In that
-    /// case `internalTrafficPolicy` does not apply.
+    /// Whether the client has connected to a node port or an external address, instead of the
+    /// cluster IP. The Service's `internalTrafficPolicy` does not apply to such connections.
     pub(super) is_external: bool,
 }
 
@@ -76,8 +79,9 @@ pub(super) fn plan_mesh_service(
         let endpoints = kinds.clone().map(|kind| {
             let mut selection = EndpointFilter::for_service_port(spec, port);
             selection.is_local &= !kind.is_external;
-            // Set the family only for a dual-stack Service, as routes do. Routes then share the
-            // list of the first IP family, including its statistics of load and failures.
+            // Filter the endpoints by IP family only if the Service is dual-stack. Routes build
+            // their filter in the same way, and equal filters share one list of endpoints. So
+            // routes and direct connections also share the statistics of load and failures.
             selection.family =
                 (cluster_ips.len() > 1).then_some(if kind.is_ipv6 { "IPv6" } else { "IPv4" });
             (kind, lists.get_or_create_list(key, selection))

@@ -66,11 +66,11 @@ pub(super) fn plan_status_and_event_writes(
     status.into_iter().chain(plan_warning_events(NAME, key, &object, &warnings, now)).collect()
 }
 
-/// Returns whether a policy's target route is missing, while the policy's status does not report a
-/// problem yet.
+/// Returns whether a TrafficPolicy targets a route that does not exist, and the policy's status
+/// does not show `Accepted: False` yet.
 ///
-/// The mesh then reports the missing route, because the cluster may have no gateway that would do
-/// so. If a gateway runs, the status that the gateway writes takes precedence.
+/// Normally the gateway writes this status. But the cluster may have no gateway, so the mesh writes
+/// it in this case. If a gateway runs, the gateway's status takes precedence.
 fn must_report_missing_target_route(
     objects: &WatchedObjects,
     plan: &TrafficPolicyPlan,
@@ -82,8 +82,11 @@ fn must_report_missing_target_route(
         && !conditions::has(conditions::of(observed), "Accepted", "False")
 }
 
-/// Returns a warning about a policy that targets a route of the mesh, if one is needed. The warning
-/// becomes an Event, because the gateway may own the policy's status.
+/// Returns a warning if a TrafficPolicy targets a route of the mesh, and is either invalid or can
+/// be bypassed by clients.
+///
+/// The warning becomes an Event instead of a status condition, because the policy's status may be
+/// written by the gateway and not by the mesh.
 fn route_policy_warning(model: &MeshModel, plan: &TrafficPolicyPlan) -> Option<Problem> {
     let is_attached =
         |key: &&ObjectKey| model.routes.get(key).is_some_and(|parents| !parents.is_empty());

@@ -30,7 +30,8 @@ impl Table {
     /// Returns the routes that apply when `client` connects to the address `to` of a Service.
     /// Returns `None` for any other address.
     ///
-    /// Later tables return the same `Arc` as long as the port and its routes do not change.
+    /// As long as the Service's port and its routes do not change, the result is the same `Arc`,
+    /// even after this `Table` has been replaced by a newer version.
     pub fn outbound(&self, client: &Workload, to: SocketAddr) -> Option<Arc<Destination>> {
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let (router, kind) = self.addresses.find_router(client, to)?;
@@ -73,8 +74,9 @@ impl Table {
         policies
     }
 
-    /// Returns the ports of a pod that may have special access rules. All other ports of the pod
-    /// share the same rules.
+    /// Returns the ports of a pod that a policy may select by name or by number, so that their
+    /// access rules can differ from those of the whole pod. All other ports of the pod share the
+    /// same rules.
     pub fn guarded_ports(&self, pod: &Workload) -> BTreeSet<u16> {
         let named = pod.ports.iter().map(|(_, number)| *number);
         named
@@ -89,8 +91,8 @@ impl Table {
         self.addresses.tunnel_ends.contains(&ip)
     }
 
-    /// Returns the node ports and external addresses that lead to mesh members. Connections to
-    /// these addresses have to be captured too.
+    /// Returns the node ports and external addresses that lead to pods in the mesh. Connections to
+    /// these addresses must be redirected to the mesh proxy, like connections to cluster IPs.
     pub fn extra_addresses(&self) -> &[SocketAddr] {
         &self.extra
     }

@@ -20,8 +20,9 @@ const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCE
     ALREADY_EXISTS PERMISSION_DENIED RESOURCE_EXHAUSTED FAILED_PRECONDITION ABORTED OUT_OF_RANGE \
     UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED";
 
-/// Returns the filters that a rule applies to the requests that `matched` selects. Mirrors are not
-/// included.
+/// Builds the filters for one HTTP rule of a VirtualService: header changes, CORS, redirects and
+/// rewrites. `matched` is the entry of the rule's `match` list for which the filters are built. The
+/// filters that copy requests to a second server (`mirror`) are not included.
 pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
     let mut filters = plan_header_filters(&rule["headers"])?;
     filters.extend(rule.get("corsPolicy").map(cors_filter));
@@ -79,8 +80,9 @@ pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value,
     single.into_iter().chain(listed).map(|(to, percent)| (to, percent.unwrap_or(100.)))
 }
 
-/// Returns a policy for the actions that a filter cannot express, such as faults and direct
-/// responses. Returns `None` if the rule needs no policy.
+/// Returns a `Policy` for those actions of a VirtualService's HTTP rule that have no variant in
+/// `Filter`, such as fault injection and direct responses. Returns `None` if the rule needs no
+/// policy.
 pub(super) fn plan_fault_and_direct_response_policy(
     name: String,
     rule: &Value,

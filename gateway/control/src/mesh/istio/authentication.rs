@@ -67,11 +67,12 @@ pub(super) fn plan_peer_authentication(
     }
 }
 
-/// Returns the policy that requires mutual TLS, if the mode of the pod's port is `STRICT`.
+/// Returns the policy that requires mutual TLS, if a PeerAuthentication sets the mutual TLS mode of
+/// the pod's port to `STRICT`.
 ///
-/// The mode of the workload takes precedence over the mode of the namespace, which takes precedence
-/// over the mode of the whole mesh. On each of these levels, only the first matching entry of
-/// `all_modes` is used.
+/// A PeerAuthentication can apply to selected pods, to a whole namespace, or to the whole mesh.
+/// These three scopes are tried in this order, until one of them sets a mode. In each scope, only
+/// the first matching entry of `all_modes` is used.
 pub(super) fn strict_policy_for_port(
     all_modes: &[Arc<MutualTlsModes>],
     pod: &Workload,

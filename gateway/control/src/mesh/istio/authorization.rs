@@ -12,8 +12,9 @@ use super::targets::AccessPolicyForSelectedPods;
 use crate::json::Json as _;
 use crate::memo::Reader;
 
-/// The three names of one condition: the name of its field, the name of the negated field, and its
-/// key in `when`.
+/// The three ways to write one condition in an Istio AuthorizationPolicy: as a field
+/// (`principals`), as the opposite field (`notPrincipals`), and as a `key` in a rule's `when` list
+/// (`source.principal`).
 type ConditionNames = (&'static str, &'static str, &'static str);
 
 const SOURCE_CONDITIONS: &[ConditionNames] = &[
@@ -106,7 +107,8 @@ impl RuleTranslator<'_> {
         Rule::All(parts)
     }
 
-    /// Translates one `source` or `operation`, all of whose conditions must be true.
+    /// Translates one `from[].source` or `to[].operation` in a rule of an AuthorizationPolicy. The
+    /// result matches only if all conditions in that entry are true.
     fn translate_condition_group(
         &mut self,
         spec: &Value,

@@ -1,9 +1,10 @@
 //! Builds the CRDs of Istio's kinds, and finds the fields of an object that the mesh does not
-//! support.
+//! support. Both tasks use the file `definitions/istio.yaml`, which lists the supported fields and
+//! their types.
 //!
-//! Both tasks use the "shapes" in `definitions/istio.yaml`, which list the supported fields. The
-//! CRDs tell the API server to keep unknown fields. If it pruned a misspelt `principals`, the
-//! remaining rule would allow everybody.
+//! The CRDs tell the API server to keep unknown fields, so that the mesh can notice them. For
+//! example, the field `principals` limits a rule to certain clients. If it were misspelt and the
+//! API server removed it, the rule would allow everybody.
 
 use std::sync::LazyLock;
 
@@ -13,8 +14,9 @@ use super::fields::ROOT_NAMESPACE;
 use crate::json::Json as _;
 use crate::kind::Kind;
 
-/// The key and value of the label that marks an Istio CRD whose objects the mesh applies. The
-/// GatewayClass `istio` that Skiff creates has this label too.
+/// The key and value of the label that marks an Istio CRD as handled by Skiff's mesh. The mesh
+/// reads the objects of a CRD only if the CRD has this label. The GatewayClass `istio` that Skiff
+/// creates has this label too.
 pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
 
 /// The text at the end of each CRD's description, by which Skiff recognises its own CRDs. The label
@@ -31,9 +33,11 @@ pub fn definitions() -> Vec<Value> {
     Kind::ISTIO.iter().copied().map(build_crd).collect()
 }
 
-/// Returns the root namespace and the GatewayClass `istio`, which Istio's tutorials expect to
-/// exist. The root namespace must also exist so that no tenant can create it and write rules for
-/// the whole mesh.
+/// Returns the namespace `istio-system` and the GatewayClass `istio`, which Istio's tutorials
+/// expect to exist.
+///
+/// Objects in `istio-system` apply to the whole mesh. So that namespace must also exist to keep
+/// ordinary users from creating it for themselves.
 pub fn companions() -> [Value; 2] {
     let class = json!({
         "apiVersion": Kind::GatewayClass.api_version(),

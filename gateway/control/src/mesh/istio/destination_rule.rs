@@ -57,8 +57,10 @@ pub(super) fn plan_destination_rule(
 }
 
 impl<'a> ServiceDestinationRules<'a> {
-    /// Finds the rules with the most specific host for `service`. It searches the namespace of the
-    /// object that is being translated, then the Service's namespace, and then the root namespace.
+    /// Finds the DestinationRules with the most specific host for `service`.
+    ///
+    /// It uses the first of these namespaces that has a matching DestinationRule: the namespace of
+    /// `reader.subject`, the Service's namespace, and `istio-system`.
     pub(super) fn find_for_service(
         all: &'a PerObjectConfigCache<ConfigWithWarnings<DestinationRule>>,
         reader: &Reader<'_>,
@@ -79,18 +81,19 @@ impl<'a> ServiceDestinationRules<'a> {
         Self(namespaces.into_iter().find_map(narrowest).unwrap_or_default())
     }
 
-    /// Returns the labels of a subset's pods, or `None` if no rule defines the subset. An empty
+    /// A subset is a named group of a Service's pods, which a DestinationRule defines by labels.
+    /// This returns the labels of `subset`, or `None` if no DestinationRule defines it. An empty
     /// name selects all pods.
     pub(super) fn subset_selector(&self, subset: &str) -> Option<Selector> {
         let found = self.find_subset(subset).map(|(_, spec)| parse_selector(&spec["labels"]));
         found.or(subset.is_empty().then(Selector::new))
     }
 
-    /// Returns the policy for one port and subset, or `None` if the rules have no settings for
-    /// them.
+    /// Builds the policy for one port of the Service and one subset (a named group of its pods),
+    /// from the `trafficPolicy` of the DestinationRules. Returns `None` if no settings apply.
     ///
-    /// The settings of a port replace the general settings completely. The settings of a subset
-    /// replace only the sections that they contain.
+    /// An entry in `portLevelSettings` replaces the general settings completely. A subset's own
+    /// `trafficPolicy` replaces only the fields that it contains, such as `loadBalancer`.
     pub(crate) fn policy_for_subset(&self, port: u16, subset: &str) -> Option<Arc<Policy>> {
         let mut specs = self.0.iter().map(|(key, rule)| (*key, &rule.spec));
         let general = specs.find(|(_, spec)| !spec["trafficPolicy"].is_null());
@@ -109,8 +112,9 @@ impl<'a> ServiceDestinationRules<'a> {
         Some(Arc::new(compile_traffic_policy(name?.to_string(), &settings)))
     }
 
-    /// Returns one policy that applies only to the backend `upstream` of a route. It contains the
-    /// settings of the DestinationRules, followed by `native`, the settings of TrafficPolicies.
+    /// Combines all settings for one backend of a route into a policy that applies only to
+    /// `upstream`. The settings from Istio's DestinationRules come first. They are followed by the
+    /// policies in `native`, which come from Skiff's own TrafficPolicies.
     pub(crate) fn policy_for_upstream(
         &self,
         upstream: &Upstream,
@@ -177,8 +181,8 @@ fn compile_traffic_policy(name: String, settings: &Value) -> Policy {
     delivery.retry_budget_percent = settings
         .get("retryBudget")
         .map(|budget| budget["percent"].as_f64().unwrap_or(20.).ceil() as u32);
-    // Make the policy invalid instead of ignoring this mode. Otherwise the mesh would send plain
-    // text where the user wants encryption.
+    // The mesh does not support the TLS modes `SIMPLE` and `MUTUAL`, so make the policy invalid. If
+    // `tls.mode` were ignored, the mesh would send plain text where the user wants encryption.
     if let mode @ ("SIMPLE" | "MUTUAL") = settings["tls"]["mode"].text() {
         policy.invalid = Some(format!("tls.mode {mode} is not supported, only ISTIO_MUTUAL"));
     }

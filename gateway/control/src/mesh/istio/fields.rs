@@ -1,4 +1,5 @@
-//! Parses the values that several of Istio's kinds use, and collects the warnings about an object.
+//! Parses the fields that several of Istio's kinds have in common, such as host names, durations
+//! and `exportTo`. It also collects the warnings about an Istio object.
 
 use std::time::Duration;
 
@@ -19,8 +20,11 @@ const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Collects the warnings about one Istio object during its translation.
 pub(super) struct WarningCollector {
-    /// The paths of the object's unknown fields. Once a field is reported, the second value is the
-    /// path of the enclosing part for which it was reported.
+    /// The object's fields that the mesh does not know. Each pair contains:
+    ///
+    /// - the path of the field, such as `spec.http[0].delegate`;
+    /// - the `path` with which `report_unknown_fields` has reported the field, or `None` if it is
+    ///   not reported yet.
     unknown: Vec<(String, Option<String>)>,
     problems: Vec<Problem>,
 }
@@ -31,8 +35,9 @@ impl WarningCollector {
         Self { unknown: unknown.collect(), problems: Vec::new() }
     }
 
-    /// Reports the unknown fields at and below `path`, and returns whether there are any. Fields
-    /// that were already reported for a different path are skipped.
+    /// Adds a warning for each unknown field in the part of the object at `path`, such as
+    /// `spec.http[0]`. Returns whether there are any such fields. It skips the fields that an
+    /// earlier call with a different `path` has already reported.
     pub(super) fn report_unknown_fields(&mut self, path: &str, consequence: &str) -> bool {
         let found = Vec::from_iter(self.unknown.iter_mut().filter_map(|(field, part)| {
             let belongs_to_path =
@@ -90,8 +95,8 @@ impl HostPattern {
         Some(Self { namespace: namespace.into(), name: if name == "*" { "" } else { name }.into() })
     }
 
-    /// Parses a host in the object that is being translated. Adds a warning unless the host has a
-    /// wildcard or refers to a Service with a cluster IP.
+    /// Parses a host name in an Istio object. If the host is not a Service with a cluster IP, this
+    /// adds the warning `HostNotFound`. Wildcard hosts are not checked.
     pub(super) fn parse_and_warn_if_missing(
         reader: &Reader<'_>,
         field: &str,
@@ -134,10 +139,11 @@ impl HostPattern {
     }
 }
 
-/// Returns the namespaces of the clients to which the object `key` applies when they call Services
-/// in `namespace`. `None` means all namespaces.
+/// Returns the namespaces whose client pods are affected by the Istio object `key`, when they call
+/// a Service in `namespace`. `None` means all namespaces.
 ///
-/// Except in the root namespace, an object cannot affect the calls between two other namespaces.
+/// If the object is in the Service's namespace or in `istio-system`, its `exportTo` decides.
+/// Otherwise, it can affect only the clients in its own namespace.
 pub(super) fn client_namespaces(
     key: &ObjectKey,
     spec: &Value,
@@ -153,7 +159,8 @@ pub(super) fn client_namespaces(
     if own_namespace == namespace || own_namespace == ROOT_NAMESPACE {
         return (!is_public).then_some(names);
     }
-    // The Services are in another namespace, so the object can affect only its own clients.
+    // The Istio object is not in the Service's namespace, so it may affect only the client pods in
+    // the object's own namespace.
     let is_exported_to_self = is_public || names.iter().any(|name| name == own_namespace);
     Some(Vec::from_iter(is_exported_to_self.then(|| own_namespace.into())))
 }

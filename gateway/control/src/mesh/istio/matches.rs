@@ -14,12 +14,14 @@ use skiff_gateway::table::{
 
 use crate::json::Json as _;
 
-/// The HTTP methods that are tested when a match gives the method as a prefix or a regular
-/// expression.
+/// The standard HTTP methods. A VirtualService may select methods by a prefix or a regular
+/// expression. That pattern is then compared with each method in this list.
 const METHODS: &str = "GET HEAD POST PUT PATCH DELETE OPTIONS TRACE CONNECT";
 
-/// Translates one match of a rule into one `Match` for each HTTP method that it selects. If the
-/// path is a `prefix`, the rest of a request's path is captured as the group `$1`.
+/// Translates one entry in the `match` list of a VirtualService's HTTP rule. It returns one `Match`
+/// of the routing table for each HTTP method that the entry selects.
+///
+/// If the entry has `uri.prefix`, the rest of a request's path is captured as the group `$1`.
 pub(super) fn plan_http_match(spec: &Value, position: usize) -> ConfigResult<Vec<Match>> {
     let mut path = match spec.get("uri") {
         Some(uri) if spec["ignoreUriCase"] == true && uri["regex"].is_null() => {

@@ -58,7 +58,8 @@ pub(crate) struct IstioAccessRules {
 }
 
 struct ConfigWithWarnings<T> {
-    /// The result of the translation, or `None` if the object has no effect.
+    /// The mesh configuration that was computed from the Istio object, or `None` if the object has
+    /// no effect.
     result: Option<Arc<T>>,
     warnings: Vec<Problem>,
 }
@@ -126,9 +127,10 @@ impl TranslatedIstioObjects {
         );
     }
 
-    /// Returns the attachments of the VirtualServices that are in effect. If several
-    /// VirtualServices of a namespace match one Service, the most specific host wins, and then the
-    /// oldest object.
+    /// Returns the routes that the VirtualServices define for each port of each Service.
+    ///
+    /// If several VirtualServices of a namespace match one Service, only one of them is used. The
+    /// VirtualService with the most specific host wins, and then the oldest.
     pub(crate) fn attachments(&self) -> impl Iterator<Item = &Arc<RouteAttachment>> {
         let mut winners = BTreeMap::new();
         for (key, claims) in self.routes.results_oldest_first() {
@@ -158,7 +160,8 @@ impl TranslatedIstioObjects {
         }
     }
 
-    /// Returns the warnings about an object, including a conflict with an older object.
+    /// Returns the warnings about an Istio object. One of them may say that a field is ignored,
+    /// because an older object in the same namespace configures the same Service or pods.
     pub(crate) fn warnings(&self, key: &ObjectKey) -> Vec<Problem> {
         match key.kind {
             Kind::VirtualService => {
@@ -197,8 +200,9 @@ impl IstioAccessRules {
         self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
     }
 
-    /// Returns the policies whose access rules apply to a pod's port. None of these policies sets
-    /// the mutual TLS mode to permissive.
+    /// Returns the policies from Istio's security objects that apply to one port of a pod. If the
+    /// port requires mutual TLS, the result includes a policy that enforces this. The permissive
+    /// mode adds no policy.
     pub(crate) fn policies_for_port(&self, pod: &Workload, port: u16) -> Vec<Arc<Policy>> {
         let strict = authentication::strict_policy_for_port(&self.modes, pod, port);
         let covering = self.guards.iter().filter_map(|guard| guard.policy_for_pod(pod));
@@ -224,9 +228,12 @@ impl<T: Send + Sync + 'static> PerObjectConfigCache<ConfigWithWarnings<T>> {
         self.oldest_first().into_iter().filter_map(|(key, plan)| Some((key, plan.result.as_ref()?)))
     }
 
-    /// Returns the warnings about an object, and adds a warning if an older object in the same
-    /// namespace overrides it. `overridden_field` compares the object with an older one, and
-    /// returns the field that is overridden.
+    /// Returns the warnings about an Istio object. It adds one more warning if an older object in
+    /// the same namespace takes precedence.
+    ///
+    /// To find that out, it calls `overridden_field(object, older_object)` for each older object.
+    /// That function returns the name of the field that is ignored, or `None` if the two objects do
+    /// not conflict.
     fn warnings_including_override_by_older_object(
         &self,
         key: &ObjectKey,

@@ -27,14 +27,21 @@ pub(super) struct AccessPolicyForSelectedPods {
     namespace: Option<Arc<str>>,
     selectors: Vec<Selector>,
     policy: Arc<Policy>,
-    /// The policy for the pods that are not selected. It is set if the object is meant for an Istio
-    /// ingress gateway, and it makes these pods refuse Skiff's gateway.
+    /// A policy that rejects requests from Skiff's gateway. It applies to the pods that `selectors`
+    /// do not match.
+    ///
+    /// It is set only if the Istio object selects an Istio ingress gateway. The mesh cannot enforce
+    /// the object at Skiff's gateway, so the pods behind the gateway would otherwise be
+    /// unprotected.
     behind_gateway: Option<Arc<Policy>>,
 }
 
 impl AccessPolicyForSelectedPods {
-    /// Combines `policy` with the pods that `spec` selects. These pods refuse everything if
-    /// `policy` is `None`, or if `spec` has an unknown field that was not reported yet.
+    /// Combines `policy` with the pods that the Istio object's `spec` selects.
+    ///
+    /// If the object cannot be enforced, these pods reject all connections and requests instead.
+    /// That is the case if `policy` is `None`, or if `spec` has an unknown field that the caller
+    /// has not already handled with a warning.
     pub(super) fn new(
         reader: &Reader<'_>,
         spec: &Value,
@@ -92,8 +99,9 @@ fn selects_istio_gateway(labels: &Value) -> bool {
         || names.iter().any(|name| labels[name].is_string())
 }
 
-/// Returns the selectors of the protected pods, or `None` if the pods of one target cannot be
-/// determined.
+/// Returns the label selectors of the pods to which an Istio policy applies. They come from
+/// `spec.selector`, and from the Services in `spec.targetRefs`. Returns `None` if the pods for an
+/// entry of `targetRefs` cannot be determined.
 fn target_pod_selectors(
     reader: &Reader<'_>,
     spec: &Value,

@@ -1,7 +1,8 @@
-//! Translates RequestAuthentications.
+//! Translates Istio's RequestAuthentications into mesh policies that verify JSON Web Tokens.
 //!
 //! An application may trust a token or a header because it assumes that the mesh has verified it.
-//! So if the mesh does not support a field, the selected pods refuse everything.
+//! So if a RequestAuthentication has a field that the mesh does not support, the selected pods
+//! reject all connections and requests.
 
 use std::sync::Arc;
 
