@@ -153,7 +153,8 @@ pub(super) fn object_in_same_namespace(
     let (namespace, name) = text.split_once('/').unwrap_or((&scope.key.namespace, text));
     if *namespace != *scope.key.namespace {
         return Err(invalid!(
-            "{} {text} is in another namespace than the Ingress; copy it to {}",
+            "{} {text} is in another namespace than the Ingress; copy it to {}, which is the \
+             Ingress's namespace, and refer to the copy",
             kind.name(),
             scope.key.namespace
         ));

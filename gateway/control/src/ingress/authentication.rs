@@ -45,7 +45,9 @@ impl Authentication {
         let scope = annotations.scope;
         let satisfies_any = annotations.with("satisfy", |text| match text {
             "any" | "all" => Ok(text == "any"),
-            _ => Err(invalid!("{text:?} is neither any nor all")),
+            _ => Err(invalid!(
+                "{text:?} is neither any nor all, which are the only two allowed values"
+            )),
         });
         let external = external_auth::read_external_auth(annotations);
         let basic_auth = read_basic_auth(annotations)?;

@@ -88,8 +88,8 @@ fn parse_failover_conditions(text: &str) -> ConfigResult<Failover> {
             (_, Some(Ok(code @ (403 | 404 | 429 | 500 | 502..=504)))) => failover.codes.push(code),
             _ => {
                 return Err(invalid!(
-                    "{word:?} is not a known condition; use for example error, timeout or \
-                     http_503"
+                    "{word:?} is not a known condition for retrying on another pod; use for \
+                     example error, timeout or http_503"
                 ));
             }
         }

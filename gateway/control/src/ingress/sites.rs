@@ -196,7 +196,8 @@ fn add_host_alias<'a>(
     let Some(site) = sites.get(&requester.host.name) else { return Ok(()) };
     if !site.host_belongs_to_namespace_of(requester.key) {
         return Err(invalid!(
-            "the original host belongs to the namespace of {}",
+            "the alias is for a host of this Ingress, but the original host belongs to the \
+             namespace of {}",
             site.owner_ingress()
         ));
     }

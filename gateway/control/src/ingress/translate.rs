@@ -404,8 +404,8 @@ impl IngressPlanBuilder<'_> {
     ) -> ConfigResult<Route> {
         if self.path_count >= self.max_paths {
             return Err(invalid!(
-                "annotations of this size allow at most {} paths in one Ingress; split the \
-                 Ingress",
+                "each path needs a copy of the Ingress's annotations, so annotations of this \
+                 size allow at most {} paths in one Ingress; split the Ingress",
                 self.max_paths
             ));
         }

@@ -195,8 +195,9 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
         };
         if is_link_local || to.ip().is_loopback() || to.ip().is_unspecified() {
             return Err(format!(
-                "cannot connect to {to}, because that address is local to the client; correct \
-                 the Service's externalName"
+                "cannot connect to {to}, because that address is local to the client (it is a \
+                 loopback, link-local or unspecified address); correct the Service's \
+                 externalName"
             ));
         }
         Ok(())
