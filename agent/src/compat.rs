@@ -9,7 +9,7 @@ pub use crate::pod::restart_policy as restart;
 pub(crate) mod probe_http {
     use std::time::Duration;
 
-    use crate::probe::http::{Answer, GetErrorCause, Request, get_following_redirects};
+    use crate::probe::http::{Answer, HttpGetErrorCause, Request, get_following_redirects};
 
     /// Sends the request, follows redirects and reads the response, all within `timeout`.
     pub async fn get(request: &Request, timeout: Duration) -> Result<Answer, String> {
@@ -18,6 +18,6 @@ pub(crate) mod probe_http {
 
     /// Whether a request over TLS failed because the server speaks plain HTTP.
     pub fn is_plain_answer(error: &str) -> bool {
-        error.ends_with(&GetErrorCause::PlainHttpResponse.to_string())
+        error.ends_with(&HttpGetErrorCause::PlainHttpResponse.to_string())
     }
 }

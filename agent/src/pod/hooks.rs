@@ -48,7 +48,7 @@ pub async fn run(
         let request = http::Request::of(http_get, host, container, http::Purpose::Hook)?;
         return match http::get_following_redirects(&request, Duration::MAX).await {
             Ok(_) => Ok(None),
-            Err(error) if matches!(error.cause, http::GetErrorCause::PlainHttpResponse) => {
+            Err(error) if matches!(error.cause, http::HttpGetErrorCause::PlainHttpResponse) => {
                 let authority = request.authority();
                 http::get_following_redirects(&request.in_plain(), Duration::MAX)
                     .await

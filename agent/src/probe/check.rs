@@ -55,11 +55,11 @@ pub(super) struct PreparedProbe {
     pod_ip: Option<IpAddr>,
     /// The probe's `timeoutSeconds`.
     timeout: Duration,
-    action: Action,
+    action: ProbeAction,
 }
 
 /// The way in which a probe checks its container.
-enum Action {
+enum ProbeAction {
     /// Runs this command in the container.
     Exec(Vec<String>),
     /// Sends this HTTP `GET` request.
@@ -72,7 +72,7 @@ enum Action {
     Invalid(String),
 }
 
-impl Action {
+impl ProbeAction {
     /// Resolves the command or the destination that `probe` specifies.
     fn from_probe(probe: &Probe, target: &Target) -> Self {
         if let Some(exec) = &probe.exec {
@@ -135,23 +135,23 @@ impl PreparedProbe {
             container_id: target.id.clone(),
             pod_ip: target.host,
             timeout: Duration::from_secs(timeout_seconds),
-            action: Action::from_probe(probe, target),
+            action: ProbeAction::from_probe(probe, target),
         }
     }
 
     /// Runs the probe once, and returns its outcome.
     pub(super) async fn run(self, runtime: &dyn Runtime) -> Outcome {
         match &self.action {
-            Action::Exec(command) => self.run_command(runtime, command).await,
-            Action::Http(request) => self.send_http_request(request).await,
-            Action::Tcp(host, port) => self.open_tcp_connection(host, *port).await,
-            Action::Grpc { address, service } => {
+            ProbeAction::Exec(command) => self.run_command(runtime, command).await,
+            ProbeAction::Http(request) => self.send_http_request(request).await,
+            ProbeAction::Tcp(host, port) => self.open_tcp_connection(host, *port).await,
+            ProbeAction::Grpc { address, service } => {
                 match grpc::check_health(*address, service, self.timeout).await {
                     Ok(()) => Outcome::Success(None),
                     Err(error) => Outcome::Failure(error.to_string()),
                 }
             }
-            Action::Invalid(message) => Outcome::Unknown(message.clone()),
+            ProbeAction::Invalid(message) => Outcome::Unknown(message.clone()),
         }
     }
 
@@ -337,6 +337,6 @@ mod tests {
             serde_json::from_value(json!([{"name": "P", "value": "1"}])).unwrap();
         let probe = json!({"exec": {"command": ["-p$(P)", "$$(P)", "$(date)"]}});
         let action = PreparedProbe::new(&serde_json::from_value(probe).unwrap(), &target).action;
-        assert!(matches!(action, Action::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
+        assert!(matches!(action, ProbeAction::Exec(words) if words == ["-p1", "$(P)", "$(date)"]));
     }
 }

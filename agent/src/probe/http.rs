@@ -70,13 +70,13 @@ pub struct Answer {
 /// The error for a GET request that received no response.
 #[derive(Debug, thiserror::Error)]
 #[error("Get {url:?}: {cause}")]
-pub(crate) struct GetError {
+pub(crate) struct HttpGetError {
     url: String,
-    pub(crate) cause: GetErrorCause,
+    pub(crate) cause: HttpGetErrorCause,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum GetErrorCause {
+pub(crate) enum HttpGetErrorCause {
     #[error("http: server gave HTTP response to HTTPS client")]
     PlainHttpResponse,
     #[error("stopped after {MAX_REDIRECTS} redirects")]
@@ -219,13 +219,13 @@ const MAX_REDIRECTS: usize = 10;
 pub(crate) async fn get_following_redirects(
     request: &Request,
     timeout: Duration,
-) -> Result<Answer, GetError> {
+) -> Result<Answer, HttpGetError> {
     let first_url = request.url();
     let mut request = request.clone();
     let exchange = async {
         for _ in 0..MAX_REDIRECTS {
             let answer = get_once(&request).await;
-            let answer = answer.map_err(|cause| GetError { url: request.url(), cause })?;
+            let answer = answer.map_err(|cause| HttpGetError { url: request.url(), cause })?;
             let next =
                 answer.location.as_deref().and_then(|location| request.follow_redirect(location));
             match next {
@@ -235,21 +235,22 @@ pub(crate) async fn get_following_redirects(
                 _ => return Ok(answer),
             }
         }
-        Err(GetError { url: request.url(), cause: GetErrorCause::TooManyRedirects })
+        Err(HttpGetError { url: request.url(), cause: HttpGetErrorCause::TooManyRedirects })
     };
     match tokio::time::timeout(timeout, exchange).await {
         Ok(answer) => answer,
-        Err(_) => Err(GetError { url: first_url, cause: GetErrorCause::Timeout }),
+        Err(_) => Err(HttpGetError { url: first_url, cause: HttpGetErrorCause::Timeout }),
     }
 }
 
-async fn get_once(request: &Request) -> Result<Answer, GetErrorCause> {
-    let stream = crate::mesh::connect_to_host(&request.host, request.port, request.pod_ip)
-        .await
-        .map_err(|error| GetErrorCause::Other(dial_error_message(&request.authority(), &error)))?;
+async fn get_once(request: &Request) -> Result<Answer, HttpGetErrorCause> {
+    let stream =
+        crate::mesh::connect_to_host(&request.host, request.port, request.pod_ip).await.map_err(
+            |error| HttpGetErrorCause::Other(dial_error_message(&request.authority(), &error)),
+        )?;
     if request.tls {
         let name = skiff_http::server_name(&request.host)
-            .map_err(|error| GetErrorCause::Other(error.to_string()))?;
+            .map_err(|error| HttpGetErrorCause::Other(error.to_string()))?;
         let stream = skiff_http::connect_tls(skiff_http::unchecked(), name, stream)
             .await
             .map_err(|error| tls_error_cause(&error))?;
@@ -259,21 +260,21 @@ async fn get_once(request: &Request) -> Result<Answer, GetErrorCause> {
     }
 }
 
-fn tls_error_cause(error: &std::io::Error) -> GetErrorCause {
+fn tls_error_cause(error: &std::io::Error) -> HttpGetErrorCause {
     match HandshakeFailure::of(error) {
-        HandshakeFailure::NotTls => GetErrorCause::PlainHttpResponse,
-        _ => GetErrorCause::Other(error.to_string()),
+        HandshakeFailure::NotTls => HttpGetErrorCause::PlainHttpResponse,
+        _ => HttpGetErrorCause::Other(error.to_string()),
     }
 }
 
 /// Converts an error of hyper into the cause of a failed request. A connection that closed too
 /// early is reported as `EOF`, as in Go.
-fn hyper_error_cause(error: &hyper::Error) -> GetErrorCause {
+fn hyper_error_cause(error: &hyper::Error) -> HttpGetErrorCause {
     // If the connection fails before the request is written, hyper reports the request as
     // cancelled. The real error is then the source of that error.
     let cause = std::error::Error::source(error).filter(|_| error.is_canceled());
     let error = cause.and_then(|cause| cause.downcast_ref()).unwrap_or(error);
-    GetErrorCause::Other(if error.is_incomplete_message() {
+    HttpGetErrorCause::Other(if error.is_incomplete_message() {
         "EOF".to_owned()
     } else {
         error.to_string()
@@ -302,7 +303,10 @@ impl AsyncRead for DelayFirstRead {
     }
 }
 
-async fn send_request(request: &Request, stream: Box<dyn Stream>) -> Result<Answer, GetErrorCause> {
+async fn send_request(
+    request: &Request,
+    stream: Box<dyn Stream>,
+) -> Result<Answer, HttpGetErrorCause> {
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(DelayFirstRead::default().chain(reader), writer);
     let mut builder = http::Request::get(&request.path).header("connection", "close");
@@ -327,7 +331,7 @@ async fn send_request(request: &Request, stream: Box<dyn Stream>) -> Result<Answ
         }
     }
     let body = builder.body(Empty::<Bytes>::new());
-    let body = body.map_err(|error| GetErrorCause::Other(error.to_string()))?;
+    let body = body.map_err(|error| HttpGetErrorCause::Other(error.to_string()))?;
     let answer =
         skiff_http::send_once(stream, body).await.map_err(|error| hyper_error_cause(&error))?;
     let status = answer.status().as_u16();

@@ -130,7 +130,7 @@ impl Probes {
             recorder,
             report_health: report,
             containers: HashMap::new(),
-            queue: RunQueue::default(),
+            queue: ScheduledProbeQueue::default(),
             running: JoinSet::new(),
             last_registration: 0,
         };
@@ -180,9 +180,9 @@ struct ProbeScheduler {
     /// The containers that are being probed, by their id in the runtime.
     containers: HashMap<String, ProbedContainer>,
     /// The probe runs that wait until they are due.
-    queue: RunQueue,
+    queue: ScheduledProbeQueue,
     /// The probe runs that are in progress, each in its own task.
-    running: JoinSet<FinishedRun>,
+    running: JoinSet<FinishedProbeRun>,
     /// The number that the most recently registered container got as its `registration`.
     last_registration: u64,
 }
@@ -200,10 +200,10 @@ impl ProbeScheduler {
                 },
                 Some(joined) = self.running.join_next(), if !self.running.is_empty() => {
                     if let Ok(finished) = joined {
-                        self.handle_finished_run(finished);
+                        self.handle_probe_result(finished);
                     }
                 }
-                () = skiff_clock::sleep_until(next_due_at) => self.start_due_runs(),
+                () = skiff_clock::sleep_until(next_due_at) => self.start_due_probes(),
             }
         }
     }
@@ -228,12 +228,12 @@ impl ProbeScheduler {
     fn register_container(&mut self, target: Target) {
         self.last_registration += 1;
         let probed = ProbedContainer::new(target, self.last_registration);
-        probed.schedule_first_runs(&mut self.queue);
+        probed.schedule_first_probes(&mut self.queue);
         self.containers.insert(probed.target.id.clone(), probed);
     }
 
     /// Starts all probe runs that are due.
-    fn start_due_runs(&mut self) {
+    fn start_due_probes(&mut self) {
         let now = Instant::now();
         while let Some(scheduled) = self.queue.pop_if_due(now) {
             self.start_run(scheduled, now);
@@ -262,13 +262,13 @@ impl ProbeScheduler {
                 Err(panicked) => Err(panicked),
             };
             let outcome = result.unwrap_or_else(|panicked| Outcome::Unknown(panicked.to_string()));
-            FinishedRun { container_id, kind, registration, started_at: now, outcome }
+            FinishedProbeRun { container_id, kind, registration, started_at: now, outcome }
         });
     }
 
     /// Updates a container's health with the result of a probe run, and schedules the next run.
-    fn handle_finished_run(&mut self, finished: FinishedRun) {
-        let FinishedRun { container_id, kind, registration, started_at, outcome } = finished;
+    fn handle_probe_result(&mut self, finished: FinishedProbeRun) {
+        let FinishedProbeRun { container_id, kind, registration, started_at, outcome } = finished;
 
         // Ignore the result if the probe was stopped or replaced while it ran.
         let Some(probed) = self.containers.get_mut(&container_id) else { return };
@@ -362,7 +362,7 @@ impl ProbedContainer {
 
     /// Schedules the first run of the startup probe if the container is still starting. Otherwise,
     /// schedules the first runs of the readiness and liveness probes.
-    fn schedule_first_runs(&self, queue: &mut RunQueue) {
+    fn schedule_first_probes(&self, queue: &mut ScheduledProbeQueue) {
         let has_startup_probe = self.probe_states.contains_key(&ProbeKind::Startup);
         let is_starting = has_startup_probe && self.health.started != Some(true);
         for (&kind, state) in &self.probe_states {
@@ -379,7 +379,7 @@ impl ProbedContainer {
 
     /// Schedules the first runs of the readiness and liveness probes, after the startup probe has
     /// succeeded.
-    fn schedule_runs_after_startup(&self, queue: &mut RunQueue, now: Instant) {
+    fn schedule_runs_after_startup(&self, queue: &mut ScheduledProbeQueue, now: Instant) {
         for (&kind, state) in &self.probe_states {
             if kind != ProbeKind::Startup {
                 let delay = delay_after_startup(state, self.age_at(Instant::now()));
@@ -404,12 +404,12 @@ impl ProbedContainer {
 
 /// The probe runs that wait until they are due, with the earliest run first.
 #[derive(Default)]
-struct RunQueue {
+struct ScheduledProbeQueue {
     /// `BinaryHeap` returns its greatest item first, so `Reverse` makes it return the earliest run.
     heap: BinaryHeap<Reverse<ScheduledRun>>,
 }
 
-impl RunQueue {
+impl ScheduledProbeQueue {
     /// Adds a run of the container's probe of this kind.
     fn schedule_run(&mut self, probed: &ProbedContainer, kind: ProbeKind, due_at: Instant) {
         let container_id = probed.target.id.clone();
@@ -442,7 +442,7 @@ struct ScheduledRun {
 }
 
 /// The result of one run of a probe.
-struct FinishedRun {
+struct FinishedProbeRun {
     container_id: String,
     kind: ProbeKind,
     /// The container's `registration` at the time when this run was scheduled.

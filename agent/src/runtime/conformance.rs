@@ -114,7 +114,7 @@ async fn check_container_life_cycle(fixture: &Fixture) {
 }
 
 /// Checks that `kill_now` kills a running container, and is harmless in every other state.
-async fn check_kill_now(fixture: &Fixture) {
+async fn check_killing_container_immediately(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let mut events = runtime.events(&fixture.labels).await.unwrap();
     let id = runtime.create(&fixture.container_spec("h")).await.unwrap();
@@ -211,7 +211,7 @@ async fn check_container_users(fixture: &Fixture) {
 async fn the_fake_passes_the_contract_tests() {
     let fixture = Fixture::with_fake_runtime().await;
     check_container_life_cycle(&fixture).await;
-    check_kill_now(&fixture).await;
+    check_killing_container_immediately(&fixture).await;
     check_container_users(&fixture).await;
     check_invalid_requests(&fixture).await;
     check_image_operations(&fixture).await;
@@ -221,7 +221,7 @@ async fn the_fake_passes_the_contract_tests() {
 async fn docker_passes_the_contract_tests() {
     let Some(fixture) = Fixture::with_docker().await else { return };
     check_container_life_cycle(&fixture).await;
-    check_kill_now(&fixture).await;
+    check_killing_container_immediately(&fixture).await;
     check_container_users(&fixture).await;
     check_reading_files(&fixture).await;
     check_invalid_requests(&fixture).await;

@@ -45,16 +45,17 @@ pub struct Unfit {
 /// Queries the engine at `socket`, and checks that it can run the pods of a node whose files are in
 /// `data_dir`. This function blocks.
 pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
-    let query =
-        |path: &str| get_json(socket, path).map_err(|error| explain_request_error(socket, &error));
+    let query = |path: &str| {
+        get_json(socket, path).map_err(|error| explain_failed_docker_request(socket, &error))
+    };
     let version = query("/version")?;
     let info = query(&choose_api_version(&version).path("/info"))?;
     // `data_dir` may be a symbolic link, and the engine receives the path unresolved. So the engine
     // must be able to see both the link and its target.
     let given = std::path::absolute(data_dir).unwrap_or_default();
-    check_engine_suitability(socket, &given, &version, info.clone())?;
+    check_docker_can_run_pods(socket, &given, &version, info.clone())?;
     let mut engine =
-        check_engine_suitability(socket, &given.canonicalize().unwrap_or(given), &version, info)?;
+        check_docker_can_run_pods(socket, &given.canonicalize().unwrap_or(given), &version, info)?;
     if super::daemon::process(socket).is_none() {
         engine.warning = Some(Unfit {
             message: format!(
@@ -74,7 +75,8 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
 /// function blocks.
 pub fn negotiate(socket: &Path) -> Result<ApiVersion, Unfit> {
     Ok(choose_api_version(
-        &get_json(socket, "/version").map_err(|error| explain_request_error(socket, &error))?,
+        &get_json(socket, "/version")
+            .map_err(|error| explain_failed_docker_request(socket, &error))?,
     ))
 }
 
@@ -83,7 +85,7 @@ fn choose_api_version(version: &Value) -> ApiVersion {
 }
 
 /// Decides from the engine's `/version` and `/info` responses whether it can run pods.
-fn check_engine_suitability(
+fn check_docker_can_run_pods(
     socket: &Path,
     data_dir: &Path,
     version: &Value,
@@ -141,7 +143,7 @@ fn check_engine_suitability(
     }
 }
 
-fn explain_request_error(socket: &Path, error: &io::Error) -> Unfit {
+fn explain_failed_docker_request(socket: &Path, error: &io::Error) -> Unfit {
     let mut cause = error.to_string();
     let cure = match error.kind() {
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
@@ -197,7 +199,7 @@ mod tests {
             (json!({"ApiVersion": "1.40", "Version": "19.03.1"}), false, "19.03.1"),
         ];
         for (answer, runs, named) in cases {
-            let judged = check_engine_suitability(
+            let judged = check_docker_can_run_pods(
                 Path::new("/s"),
                 Path::new("/var/lib/skiff"),
                 &answer,
@@ -217,7 +219,7 @@ mod tests {
     fn the_snap_runs_pods_whose_files_it_sees() {
         let info = json!({"OperatingSystem": "Ubuntu Core 24"});
         for (dir, warns) in [("/home/a/skiff", Some(true)), ("/homes", None), ("/tmp/a", None)] {
-            let judged = check_engine_suitability(
+            let judged = check_docker_can_run_pods(
                 Path::new("/s"),
                 Path::new(dir),
                 &Value::Null,
@@ -234,7 +236,7 @@ mod tests {
             (ErrorKind::PermissionDenied, "sudo"),
             (ErrorKind::WouldBlock, "busy"),
         ] {
-            let text = explain_request_error(Path::new("/s"), &kind.into()).to_string();
+            let text = explain_failed_docker_request(Path::new("/s"), &kind.into()).to_string();
             assert!(
                 text.contains(expected) && text.contains("install") == (expected == "install"),
                 "{text}"

@@ -43,7 +43,7 @@ impl ContainerCache {
 
     /// Updates the cache with a container that was just inspected, and creates the links to its log
     /// file `log`.
-    pub(super) async fn record_container(&self, container: &Container, log: PathBuf) {
+    pub(super) async fn cache_container_and_link_log(&self, container: &Container, log: PathBuf) {
         let is_ours =
             self.node_labels.iter().all(|(key, value)| container.label(key) == value.as_str());
         if !is_ours || container.label(POD_UID).is_empty() || container.state == State::Created {
@@ -154,7 +154,7 @@ mod tests {
         };
         let dir = tempfile::tempdir().unwrap();
         let inspected = ContainerCache::new(BTreeMap::new(), Layout::of(dir.path()));
-        inspected.record_container(&sandbox, PathBuf::new()).await;
+        inspected.cache_container_and_link_log(&sandbox, PathBuf::new()).await;
         assert_eq!(inspected.running_container("id").unwrap().label(HANDLER), "runsc");
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::sandbox_image::{
-    append_file_to_tar, architecture, remove_unused_matching, to_hex_string,
+    append_file_to_tar, architecture, remove_unused_images_by_name, to_hex_string,
 };
 use super::{Image, Result, Runtime, RuntimeError};
 use crate::blocking;
@@ -65,7 +65,8 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<Image> {
         return Ok(image);
     }
     if let Err(error) =
-        remove_unused_matching(runtime, |old| old.starts_with(REPOSITORY) && old != name).await
+        remove_unused_images_by_name(runtime, |old| old.starts_with(REPOSITORY) && old != name)
+            .await
     {
         tracing::warn!(%error, "cannot remove an old gateway image");
     }
@@ -118,7 +119,7 @@ impl Family {
         let is_old = |name: &str| {
             self.includes_image(name) && name.contains("-build-") && !name.ends_with(&*BUILD_ID)
         };
-        if let Err(error) = remove_unused_matching(runtime, is_old).await {
+        if let Err(error) = remove_unused_images_by_name(runtime, is_old).await {
             tracing::warn!(%error, self.repository, "cannot remove an old image");
         }
         Ok(())
@@ -132,7 +133,7 @@ impl Family {
         let used_images = images.iter().filter(|image| used.contains(&image.id));
         let mut names = used_images.flat_map(|image| &image.tags);
         if !names.any(|name| self.includes_image(name)) {
-            remove_unused_matching(runtime, |name| self.includes_image(name)).await?;
+            remove_unused_images_by_name(runtime, |name| self.includes_image(name)).await?;
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ pub fn name() -> String {
 /// loads the image again.
 pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     let repositories = [REPOSITORY, super::program_image::REPOSITORY];
-    remove_unused_matching(runtime, |name| {
+    remove_unused_images_by_name(runtime, |name| {
         repositories.iter().any(|repository| name.starts_with(repository))
     })
     .await
@@ -43,7 +43,7 @@ pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
 
 /// Removes each unused image for whose name `selected` returns `true`. Returns the number of
 /// removed images.
-pub(super) async fn remove_unused_matching(
+pub(super) async fn remove_unused_images_by_name(
     runtime: &dyn Runtime,
     selected: impl Fn(&str) -> bool,
 ) -> Result<usize> {

@@ -95,7 +95,7 @@ pub(super) fn read_usage(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats
 
 /// Reads the additional counters of the container `id` for monitoring. A counter that its cgroup
 /// does not provide is zero.
-pub(super) fn read_details(mounts: &Path, cgroups: &str, id: &str) -> Option<Details> {
+pub(super) fn read_monitoring_counters(mounts: &Path, cgroups: &str, id: &str) -> Option<Details> {
     let text =
         |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
     let memory = |file: &str, name: &str| parse_counter(&text("memory", file)?, name);
@@ -231,7 +231,11 @@ mod tests {
                 )]
                 .into(),
             };
-            assert_eq!(read_details(mounts.path(), cgroups, "c1"), Some(expected), "{cgroups}");
+            assert_eq!(
+                read_monitoring_counters(mounts.path(), cgroups, "c1"),
+                Some(expected),
+                "{cgroups}"
+            );
         }
         let all = Some([7000, 70, 50, 40, 3]);
         for (cgroups, expected) in [

@@ -20,8 +20,8 @@ pub(crate) const SHARED: &str = "s0";
 pub(crate) const LABEL: &str = "skiff.selinux-level";
 
 /// Gives the pod's SELinux level to its sandbox. This also sets the level of the pod's `/dev/shm`.
-pub(crate) fn assign_to_sandbox(pod: &Pod, sandbox: &mut ContainerSpec) {
-    let level = level_for_pod(pod);
+pub(crate) fn set_selinux_level_of_sandbox(pod: &Pod, sandbox: &mut ContainerSpec) {
+    let level = selinux_level_for_pod(pod);
     sandbox.security_opt.push(format!("label=level:{level}"));
     sandbox.labels.insert(LABEL.into(), level);
 }
@@ -46,10 +46,11 @@ pub(crate) fn inherit_from_sandbox(level: &str, container: &mut ContainerSpec) {
 
 /// Returns the SELinux level for the pod's files. This is the sandbox's `level` if all of the pod's
 /// containers use that level, and otherwise the shared level.
-pub(crate) fn level_for_files(pod: &Pod, level: &str) -> String {
+pub(crate) fn selinux_level_for_pod_files(pod: &Pod, level: &str) -> String {
     let has_other_level = all_containers(pod).iter().any(|container| {
         let context = container.security_context.as_ref();
-        let requested = context.and_then(|context| requested_level(&context.se_linux_options));
+        let requested =
+            context.and_then(|context| requested_selinux_level(&context.se_linux_options));
         requested.is_some_and(|requested| requested != level)
     });
     let file_level = if has_other_level || level.is_empty() { SHARED } else { level };
@@ -68,19 +69,21 @@ pub(crate) fn paths_private_to_pod(
     paths.filter(|path| path.starts_with(pod_dir) && !path.starts_with(&subpaths_dir)).collect()
 }
 
-fn level_for_pod(pod: &Pod) -> String {
+fn selinux_level_for_pod(pod: &Pod) -> String {
     let context = spec(pod).security_context.as_ref();
-    context.and_then(|context| requested_level(&context.se_linux_options)).unwrap_or_else(|| {
-        // Derive two different categories from the UID. Use only 1,022 of the 1,024 categories,
-        // because Docker reserves the last two.
-        let hash = Sha256::digest(uid(pod));
-        let first = u16::from_be_bytes([hash[0], hash[1]]) % 1022;
-        let second = (first + 1 + u16::from_be_bytes([hash[2], hash[3]]) % 1021) % 1022;
-        format!("s0:c{},c{}", first.min(second), first.max(second))
-    })
+    context.and_then(|context| requested_selinux_level(&context.se_linux_options)).unwrap_or_else(
+        || {
+            // Derive two different categories from the UID. Use only 1,022 of the 1,024 categories,
+            // because Docker reserves the last two.
+            let hash = Sha256::digest(uid(pod));
+            let first = u16::from_be_bytes([hash[0], hash[1]]) % 1022;
+            let second = (first + 1 + u16::from_be_bytes([hash[2], hash[3]]) % 1021) % 1022;
+            format!("s0:c{},c{}", first.min(second), first.max(second))
+        },
+    )
 }
 
-fn requested_level(options: &Option<SELinuxOptions>) -> Option<String> {
+fn requested_selinux_level(options: &Option<SELinuxOptions>) -> Option<String> {
     options.as_ref()?.level.clone().filter(|level| !level.is_empty())
 }
 
@@ -101,15 +104,15 @@ mod tests {
     fn files_have_a_level_that_all_containers_may_use() {
         let of_new = |pod: Pod| {
             let mut sandbox = ContainerSpec { pid: "host".into(), ..Default::default() };
-            assign_to_sandbox(&pod, &mut sandbox);
+            set_selinux_level_of_sandbox(&pod, &mut sandbox);
             assert_eq!(sandbox.security_opt, [format!("label=level:{}", sandbox.labels[LABEL])]);
-            level_for_files(&pod, &sandbox.labels[LABEL])
+            selinux_level_for_pod_files(&pod, &sandbox.labels[LABEL])
         };
         assert_eq!(of_new(pod("u", "", "")), "s0:c4,c975");
         assert_ne!(of_new(pod("v", "", "")), of_new(pod("u", "", "")));
         assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c1,c2")), "s0:c1,c2");
         assert_eq!(of_new(pod("u", "s0:c1,c2", "s0:c3,c4")), SHARED);
-        assert_eq!(level_for_files(&pod("u", "", ""), ""), SHARED, "adopted");
+        assert_eq!(selinux_level_for_pod_files(&pod("u", "", ""), ""), SHARED, "adopted");
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl VolumeRequestVerifier {
     /// Returns the PersistentVolume `name` if it may have the size `bytes`, and fails otherwise.
     /// The volume must be on this node, and the volume or its claim must specify at least that
     /// size.
-    pub(super) async fn confirm_size(
+    pub(super) async fn confirm_volume_size(
         &self,
         name: &str,
         bytes: u64,
@@ -60,7 +60,7 @@ impl VolumeRequestVerifier {
         let node = self.get_own_node().await?;
         let is_wanted = match size_limit(&volume).filter(|_| is_home(&volume, &node)) {
             Some(limit) => {
-                bytes <= limit || self.claim_requests_at_least(volume.clone(), bytes).await?
+                bytes <= limit || self.is_size_within_claim_request(volume.clone(), bytes).await?
             }
             None => false,
         };
@@ -79,7 +79,7 @@ impl VolumeRequestVerifier {
     /// id comes back only if its controller is still the leader, and then the assignment is
     /// rejected.
     pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
-        if sender.is_none() && self.read_sender_annotation().await?.is_some() {
+        if sender.is_none() && self.read_controller_id_from_node().await?.is_some() {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
             let nodes: Api<Node> = Api::all(self.client.clone());
             let removed = nodes.patch(&self.node, &PatchParams::default(), &patch).await;
@@ -91,18 +91,18 @@ impl VolumeRequestVerifier {
             })?;
             tokio::time::sleep(SENDER_RENEWAL_WAIT).await;
         }
-        let annotated_sender = self.read_sender_annotation().await?;
+        let annotated_sender = self.read_controller_id_from_node().await?;
         self.require_confirmation(
             annotated_sender.as_deref() == sender,
             "this assignment of shared volumes",
         )
     }
 
-    async fn read_sender_annotation(&self) -> io::Result<Option<String>> {
+    async fn read_controller_id_from_node(&self) -> io::Result<Option<String>> {
         Ok(self.get_own_node().await?.annotations().get(SENDER).cloned())
     }
 
-    async fn claim_requests_at_least(
+    async fn is_size_within_claim_request(
         &self,
         mut volume: PersistentVolume,
         bytes: u64,
@@ -204,7 +204,7 @@ mod tests {
             let annotations =
                 json!({PROVISIONED_BY: SHARED_PROVISIONER, HOME: home, SIZE_ENFORCED: "true"});
             api.put(VOLUME, json!({"metadata": {"annotations": annotations}, "spec": spec}));
-            let confirmed = master.confirm_size("v", mebibytes << 20).await;
+            let confirmed = master.confirm_volume_size("v", mebibytes << 20).await;
             assert_eq!(confirmed.is_ok(), expected, "{home} {mebibytes}");
         }
     }

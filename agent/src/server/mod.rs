@@ -254,10 +254,10 @@ fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) 
             "/podConnections/{namespace}/{pod}/{port}",
             get(pod_connection::serve_pod_connection),
         )
-        .route("/podFacts", get(pod_facts::serve_pod_facts))
+        .route("/podFacts", get(pod_facts::serve_pod_sockets_and_images))
         .route("/runningpods/", get(list_running_pods))
         .route("/serviceTraffic", get(service_traffic::serve_service_traffic))
-        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign_shared_volumes))
+        .route("/sharedVolumes", axum::routing::put(shared_volumes::assign_shared_volumes_to_node))
         .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_nas_directory))
         .route("/configz", get(configz::serve_configz))
         .route("/logs/", get(system_logs::list_log_dir))
@@ -340,7 +340,7 @@ async fn require_api_server_or_token(
     let Some(token) = token_access::bearer_token(request.headers()) else {
         return require_api_server(Extension(caller), request, next).await;
     };
-    let subresource = token_access::subresource_for_path(request.uri().path());
+    let subresource = token_access::node_subresource_for_url_path(request.uri().path());
     match token_access::authorize_token(&reviewer, token, subresource).await {
         Ok(Verdict::Allowed) => next.run(request).await,
         Ok(Verdict::Forbidden) => {

@@ -37,7 +37,7 @@ pub(super) struct Options {
 /// and otherwise the other local tags of the same repository.
 type ImageLookup = (Option<String>, Vec<String>);
 
-pub(super) async fn serve_pod_facts(
+pub(super) async fn serve_pod_sockets_and_images(
     Shared(node): Shared<SharedBackend>,
     Query(options): Query<Options>,
 ) -> Result<Json<BTreeMap<String, Value>>, BackendError> {
@@ -48,8 +48,10 @@ pub(super) async fn serve_pod_facts(
     let running = running?;
     let mut facts_by_uid = BTreeMap::new();
     for pod in &pods {
-        facts_by_uid
-            .insert(meta::uid(pod).to_owned(), collect_pod_facts(pod, &running, &tags).await);
+        facts_by_uid.insert(
+            meta::uid(pod).to_owned(),
+            describe_pod_sockets_and_images(pod, &running, &tags).await,
+        );
     }
     Ok(Json(facts_by_uid))
 }
@@ -58,7 +60,7 @@ fn container_specs(pod: &Value) -> impl Iterator<Item = &Value> {
     items(&pod["spec"]["initContainers"]).iter().chain(items(&pod["spec"]["containers"]))
 }
 
-async fn collect_pod_facts(
+async fn describe_pod_sockets_and_images(
     pod: &Value,
     running: &[Container],
     tags: &HashMap<&str, ImageLookup>,

@@ -25,7 +25,7 @@ pub(super) struct Origin {
 
 /// Handles `PUT /sharedVolumes?sender=ID`, which tells this node its assignment of shared volumes.
 /// Responds with the node's report.
-pub(super) async fn assign_shared_volumes(
+pub(super) async fn assign_shared_volumes_to_node(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,
     Query(origin): Query<Origin>,

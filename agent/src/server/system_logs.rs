@@ -18,7 +18,7 @@ use crate::volume;
 
 /// Handles `GET /logs/`, which lists the machine's log directory.
 pub(super) async fn list_log_dir(State(node): State<Arc<dyn Backend>>) -> Response {
-    log_response_or_error(node.log_dir(), "").await
+    respond_with_system_log(node.log_dir(), "").await
 }
 
 /// Handles `GET /logs/PATH`, which returns a log file or lists a subdirectory.
@@ -26,10 +26,10 @@ pub(super) async fn serve_log_path(
     State(node): State<Arc<dyn Backend>>,
     Path(path): Path<String>,
 ) -> Response {
-    log_response_or_error(node.log_dir(), &path).await
+    respond_with_system_log(node.log_dir(), &path).await
 }
 
-async fn log_response_or_error(dir: &FilePath, path: &str) -> Response {
+async fn respond_with_system_log(dir: &FilePath, path: &str) -> Response {
     match file_or_listing_response(dir, path).await {
         Ok(response) => response,
         Err(error) => {

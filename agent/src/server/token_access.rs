@@ -139,7 +139,7 @@ fn access_review_spec(user: UserInfo, node: &str, subresource: &str) -> SubjectA
 
 /// Returns the subresource of the Node that a client must be allowed to read for this URL path. The
 /// mapping is the same as in the kubelet.
-pub(super) fn subresource_for_path(path: &str) -> &'static str {
+pub(super) fn node_subresource_for_url_path(path: &str) -> &'static str {
     match path {
         "/pods" | "/pods/" => "pods",
         "/stats/summary" => "stats",

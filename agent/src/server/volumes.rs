@@ -28,7 +28,7 @@ pub(super) async fn set_volume_size(
         let mut volume = StoredVolume::from_name(&name, node.volumes_dir())?;
         if let Some(master) = master {
             volume = StoredVolume::from_object(
-                &master.confirm_size(&name, bytes).await?,
+                &master.confirm_volume_size(&name, bytes).await?,
                 node.volumes_dir(),
             )?;
         }

@@ -120,31 +120,32 @@ impl ExecSubprotocol {
         }
     }
 
-    fn interpret_client_message(self, message: Bytes) -> ClientMessageAction {
+    fn interpret_client_message(self, message: Bytes) -> ReactionToClientMessage {
         let (channel, payload) = match self.framing.decode_message(message) {
             Ok(Some(read)) => read,
-            Ok(None) => return ClientMessageAction::Ignore,
-            Err(_) => return ClientMessageAction::CloseWithError(NOT_BASE64),
+            Ok(None) => return ReactionToClientMessage::Ignore,
+            Err(_) => return ReactionToClientMessage::CloseWithError(NOT_BASE64),
         };
         match channel {
-            STDIN => ClientMessageAction::Forward(Incoming::Stdin(payload)),
-            RESIZE => parse_terminal_size(&payload).map_or(ClientMessageAction::Ignore, |size| {
-                ClientMessageAction::Forward(Incoming::Resize(size))
-            }),
+            STDIN => ReactionToClientMessage::Forward(Incoming::Stdin(payload)),
+            RESIZE => parse_terminal_size(&payload)
+                .map_or(ReactionToClientMessage::Ignore, |size| {
+                    ReactionToClientMessage::Forward(Incoming::Resize(size))
+                }),
             CLOSE if self.can_close => match payload[..] {
-                [STDIN] => ClientMessageAction::Forward(Incoming::StdinClosed),
-                [STDOUT | STDERR | ERROR | RESIZE] => ClientMessageAction::Ignore,
-                _ => ClientMessageAction::CloseWithError("the close signal names no channel"),
+                [STDIN] => ReactionToClientMessage::Forward(Incoming::StdinClosed),
+                [STDOUT | STDERR | ERROR | RESIZE] => ReactionToClientMessage::Ignore,
+                _ => ReactionToClientMessage::CloseWithError("the close signal names no channel"),
             },
             // Ignore messages on other channels, because some clients send them to keep the
             // connection alive.
-            _ => ClientMessageAction::Ignore,
+            _ => ReactionToClientMessage::Ignore,
         }
     }
 
     /// Encodes an outgoing message. Returns `None` for a successful status in an old protocol
     /// version, which reports only errors.
-    fn encode_outgoing(self, piece: Outgoing) -> Option<Message> {
+    fn encode_message_to_client(self, piece: Outgoing) -> Option<Message> {
         let (channel, payload) = match piece {
             Outgoing::Stdout(bytes) => (STDOUT, bytes),
             Outgoing::Stderr(bytes) => (STDERR, bytes),
@@ -170,21 +171,22 @@ impl ExecSubprotocol {
             match self.interpret_client_message(message) {
                 // Sending fails if the process has exited. Ignore that error, because the process's
                 // output may still have to be sent.
-                ClientMessageAction::Forward(piece) => _ = incoming.send(piece).await,
-                ClientMessageAction::Ignore => {}
-                ClientMessageAction::CloseWithError(why) => return Err(why),
+                ReactionToClientMessage::Forward(piece) => _ = incoming.send(piece).await,
+                ReactionToClientMessage::Ignore => {}
+                ReactionToClientMessage::CloseWithError(why) => return Err(why),
             }
             Ok(incoming)
         });
         let outgoing = stream::poll_fn(move |context| outgoing.poll_recv(context));
-        let outgoing = outgoing.filter_map(move |piece| ready(self.encode_outgoing(piece)));
+        let outgoing =
+            outgoing.filter_map(move |piece| ready(self.encode_message_to_client(piece)));
         socket.run(outgoing.boxed(), Box::pin(incoming)).await;
     }
 }
 
 /// What the server must do with a message that it has received from the client.
 #[derive(Debug, PartialEq, Eq)]
-enum ClientMessageAction {
+enum ReactionToClientMessage {
     Forward(Incoming),
     Ignore,
     CloseWithError(&'static str),
@@ -242,33 +244,34 @@ mod tests {
     #[test]
     fn invalid_messages_close_the_connection() {
         let binary = |bytes: &'static [u8]| Message::Binary(Bytes::from_static(bytes));
-        let stdin = |text: &'static str| ClientMessageAction::Forward(Incoming::Stdin(text.into()));
+        let stdin =
+            |text: &'static str| ReactionToClientMessage::Forward(Incoming::Stdin(text.into()));
         let size = TerminalSize { width: 2, height: 3 };
         let cases = [
             ("stdin", binary(b"\0hi"), V5, stdin("hi")),
             ("empty stdin", binary(b"\0"), V5, stdin("")),
-            ("nothing", binary(b""), V5, ClientMessageAction::Ignore),
+            ("nothing", binary(b""), V5, ReactionToClientMessage::Ignore),
             (
                 "resize",
                 binary(b"\x04{\"Width\":2,\"Height\":3}"),
                 V5,
-                ClientMessageAction::Forward(Incoming::Resize(size)),
+                ReactionToClientMessage::Forward(Incoming::Resize(size)),
             ),
             (
                 "lower case",
                 binary(b"\x04{\"width\":2,\"height\":3}"),
                 V4,
-                ClientMessageAction::Forward(Incoming::Resize(size)),
+                ReactionToClientMessage::Forward(Incoming::Resize(size)),
             ),
-            ("bad size", binary(b"\x04{}"), V5, ClientMessageAction::Ignore),
-            ("stdout from a client", binary(b"\x01x"), V5, ClientMessageAction::Ignore),
-            ("unknown channel", binary(b"\x09x"), V5, ClientMessageAction::Ignore),
-            ("close in v4", binary(b"\xff\0"), V4, ClientMessageAction::Ignore),
+            ("bad size", binary(b"\x04{}"), V5, ReactionToClientMessage::Ignore),
+            ("stdout from a client", binary(b"\x01x"), V5, ReactionToClientMessage::Ignore),
+            ("unknown channel", binary(b"\x09x"), V5, ReactionToClientMessage::Ignore),
+            ("close in v4", binary(b"\xff\0"), V4, ReactionToClientMessage::Ignore),
             (
                 "close of stdin",
                 binary(b"\xff\0"),
                 V5,
-                ClientMessageAction::Forward(Incoming::StdinClosed),
+                ReactionToClientMessage::Forward(Incoming::StdinClosed),
             ),
             ("stdin of old", binary(b"\0hi"), V1, stdin("hi")),
             ("in base64", Message::text("0aGk="), "v4.base64.channel.k8s.io", stdin("hi")),
@@ -289,14 +292,18 @@ mod tests {
         for (name, message, protocol) in broken {
             let found =
                 ExecSubprotocol::from_name(protocol).interpret_client_message(message.into_data());
-            assert!(matches!(found, ClientMessageAction::CloseWithError(_)), "{name}: {found:?}");
+            assert!(
+                matches!(found, ReactionToClientMessage::CloseWithError(_)),
+                "{name}: {found:?}"
+            );
         }
     }
 
     #[test]
     fn output_has_channel_numbers() {
         let binary = |bytes: &'static str| Some(Message::Binary(bytes.into()));
-        let encode = |protocol, piece| ExecSubprotocol::from_name(protocol).encode_outgoing(piece);
+        let encode =
+            |protocol, piece| ExecSubprotocol::from_name(protocol).encode_message_to_client(piece);
         assert_eq!(encode(V5, Outgoing::Stdout("a".into())), binary("\x01a"));
         assert_eq!(encode(V4, Outgoing::Stderr("b".into())), binary("\x02b"));
         assert_eq!(encode("", Outgoing::Stdout("a".into())), binary("\x01a"));
@@ -309,8 +316,8 @@ mod tests {
         let success = serde_json::json!({"status": "Success"});
         let failure = serde_json::json!({"status": "Failure", "message": "no"});
         let encode = |protocol, end: &Value| {
-            let message =
-                ExecSubprotocol::from_name(protocol).encode_outgoing(Outgoing::Status(end.clone()));
+            let message = ExecSubprotocol::from_name(protocol)
+                .encode_message_to_client(Outgoing::Status(end.clone()));
             message.map(|message| message.into_data())
         };
         for protocol in [V5, V4] {

@@ -158,7 +158,7 @@ async fn add_selinux_options(
         // a confined process, so the sandbox gets the unconfined type `spc_t`.
         spec.security_opt.push("label=type:spc_t".to_owned());
     }
-    selinux::level::assign_to_sandbox(pod, spec);
+    selinux::level::set_selinux_level_of_sandbox(pod, spec);
     Ok(())
 }
 

@@ -284,7 +284,7 @@ async fn apply_seccomp_and_selinux(
     let mount_paths = spec.mounts.iter().map(|mount| PathBuf::from(mount.source.clone()));
     let files =
         level::paths_private_to_pod(&ctx.config.pod_dir(uid(pod)), volume_paths.chain(mount_paths));
-    let file_level = level::level_for_files(pod, sandbox_level);
+    let file_level = level::selinux_level_for_pod_files(pod, sandbox_level);
     let relabel_files = move || {
         for path in &files {
             selinux::relabel(path, &file_level);

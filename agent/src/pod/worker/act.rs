@@ -17,7 +17,7 @@ use super::super::api;
 use super::super::apply::{self, Turn};
 use super::super::model::Work;
 use super::super::plan::{Action, Plan};
-use super::paced::PacedJob;
+use super::paced::NodeChangingJob;
 use super::{JobResult, Worker};
 use crate::error::StepError;
 use crate::events::Severity;
@@ -104,7 +104,7 @@ impl Worker {
         let pod = self.pod.clone();
         let sandbox = self.observed.sandbox.clone();
 
-        let gate = self.slow_motion_gate(PacedJob::ReleaseSandbox);
+        let gate = self.student_approval_gate(NodeChangingJob::ReleaseSandbox);
         self.spawn_job(gate.run(async move {
             let result = apply::release_sandbox(&ctx, &pod, sandbox).await;
             JobResult::Released(result.map_err(StepError::from))
@@ -126,7 +126,7 @@ impl Worker {
         let pod = self.pod.clone();
         let sandbox = self.observed.sandbox.clone();
 
-        let gate = self.slow_motion_gate(PacedJob::CleanUp);
+        let gate = self.student_approval_gate(NodeChangingJob::CleanUp);
         self.spawn_job(gate.run(async move {
             let result = apply::clean_up(&ctx, &pod, sandbox).await;
             JobResult::Cleaned(result.map_err(StepError::from))
@@ -178,7 +178,7 @@ impl Worker {
         let shared = self.jobs.shared.clone();
         let volumes = self.volumes.prepared.clone().unwrap_or_default();
 
-        let gate = self.slow_motion_gate(PacedJob::SetUp);
+        let gate = self.student_approval_gate(NodeChangingJob::SetUp);
         let job = self.spawn_job(gate.run(async move {
             let result = apply::set_up(&ctx, &pod, attempt, old_sandbox, &shared, &volumes).await;
             JobResult::SetUp(result)
@@ -213,7 +213,7 @@ impl Worker {
         let ctx = self.ctx.clone();
         let pod = self.desired.clone();
 
-        let gate = self.slow_motion_gate(PacedJob::Start { name });
+        let gate = self.student_approval_gate(NodeChangingJob::Start { name });
         let job = self.spawn_job(gate.run(async move {
             let result = apply::start(&ctx, &pod, &parameters).await;
             JobResult::Start { name: parameters.name, result }
@@ -247,7 +247,7 @@ impl Worker {
         let name = name.to_owned();
         let id = id.to_owned();
 
-        let gate = self.slow_motion_gate(PacedJob::Resize { name: &name });
+        let gate = self.student_approval_gate(NodeChangingJob::Resize { name: &name });
         self.spawn_job(gate.run(async move {
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
             JobResult::Resize { name, id, result: result.map_err(StepError::from) }
@@ -270,7 +270,8 @@ impl Worker {
         let id = stop.id.clone();
         let job_key = stop.name.clone();
 
-        let gate = self.slow_motion_gate(PacedJob::Stop { name: &name, reason: &stop.message });
+        let gate = self
+            .student_approval_gate(NodeChangingJob::Stop { name: &name, reason: &stop.message });
         let job = self.spawn_job(gate.run(async move {
             let result = apply::stop(&ctx, &pod, stop).await;
             JobResult::Stop { name, id, result }

@@ -21,14 +21,14 @@ use crate::revision::revision_of;
 /// Tracks whether a static pod has a mirror pod in the API.
 pub(super) struct MirrorTracker {
     /// What the worker knows about the mirror pod.
-    state: MirrorState,
+    state: MirrorPodState,
     /// The back-off after a failure to create the mirror pod.
     pub(super) retry: Retry,
 }
 
 /// The worker's knowledge of a pod's mirror pod.
 #[derive(Debug)]
-enum MirrorState {
+enum MirrorPodState {
     /// The pod is not a static pod. It exists in the API itself, so it needs no mirror pod.
     NotNeeded,
     /// The agent has not listed the pods in the API yet, so a mirror pod may or may not exist.
@@ -45,7 +45,8 @@ enum MirrorState {
 impl MirrorTracker {
     /// Creates the tracker for a new worker of `pod`.
     pub(super) fn new(pod: &Pod) -> Self {
-        let state = if is_static(pod) { MirrorState::Unknown } else { MirrorState::NotNeeded };
+        let state =
+            if is_static(pod) { MirrorPodState::Unknown } else { MirrorPodState::NotNeeded };
         Self { state, retry: Retry::default() }
     }
 
@@ -53,7 +54,7 @@ impl MirrorTracker {
     pub(super) fn inherit_state(&mut self, old: Self) {
         self.state = match old.state {
             // The job that was creating the mirror pod was aborted together with the old worker.
-            MirrorState::Creating => MirrorState::Missing,
+            MirrorPodState::Creating => MirrorPodState::Missing,
             state => state,
         };
     }
@@ -64,16 +65,16 @@ impl Worker {
     /// mirror pod of a static pod. Returns `None` if a static pod has no known mirror pod.
     pub(in crate::pod) fn api_pod(&self) -> Option<Arc<Pod>> {
         match &self.mirror.state {
-            MirrorState::NotNeeded => Some(self.pod.clone()),
-            MirrorState::Present(api_pod) => Some(api_pod.clone()),
-            MirrorState::Unknown | MirrorState::Missing | MirrorState::Creating => None,
+            MirrorPodState::NotNeeded => Some(self.pod.clone()),
+            MirrorPodState::Present(api_pod) => Some(api_pod.clone()),
+            MirrorPodState::Unknown | MirrorPodState::Missing | MirrorPodState::Creating => None,
         }
     }
 
     /// Records the newest version of the mirror pod. `None` means that the API has no mirror pod.
-    pub(super) fn observe_mirror(&mut self, mirror: Option<Arc<Pod>>) {
+    pub(super) fn observe_mirror_pod(&mut self, mirror: Option<Arc<Pod>>) {
         let Some(mirror) = mirror else {
-            self.mirror.state = MirrorState::Missing;
+            self.mirror.state = MirrorPodState::Missing;
             return;
         };
 
@@ -91,17 +92,17 @@ impl Worker {
         let mut api_pod = (*self.pod).clone();
         api_pod.metadata = mirror.metadata.clone();
         api_pod.status.clone_from(&mirror.status);
-        self.mirror.state = MirrorState::Present(Arc::new(api_pod));
+        self.mirror.state = MirrorPodState::Present(Arc::new(api_pod));
     }
 
     /// Spawns the job that creates the mirror pod, if this is a static pod whose mirror pod is
     /// missing.
-    pub(super) fn ensure_mirror(&mut self, now: Timestamp) {
-        let is_missing = matches!(self.mirror.state, MirrorState::Missing);
+    pub(super) fn ensure_mirror_pod(&mut self, now: Timestamp) {
+        let is_missing = matches!(self.mirror.state, MirrorPodState::Missing);
         if !is_missing || self.gone || self.mirror.retry.is_waiting(now) {
             return;
         }
-        self.mirror.state = MirrorState::Creating;
+        self.mirror.state = MirrorPodState::Creating;
 
         let ctx = self.ctx.clone();
         let mirror = mirror_of(&self.pod);
@@ -118,13 +119,13 @@ impl Worker {
         now: Timestamp,
     ) {
         // The watch of the API may have changed the state while the job was running.
-        let is_still_creating = matches!(self.mirror.state, MirrorState::Creating);
+        let is_still_creating = matches!(self.mirror.state, MirrorPodState::Creating);
         match result {
             Ok(created) => {
                 self.mirror.retry.reset();
                 // If a mirror pod already existed, the watch will deliver it.
                 if created.is_some() && is_still_creating {
-                    self.observe_mirror(created);
+                    self.observe_mirror_pod(created);
                 }
             }
             Err(error) => {
@@ -134,7 +135,7 @@ impl Worker {
                 );
                 self.mirror.retry.record_failure(now);
                 if is_still_creating {
-                    self.mirror.state = MirrorState::Missing;
+                    self.mirror.state = MirrorPodState::Missing;
                 }
             }
         }
@@ -142,7 +143,7 @@ impl Worker {
 
     /// Deletes the mirror pod from the API, after the static pod has been removed from the node.
     pub(super) async fn delete_mirror_pod(&self) {
-        let MirrorState::Present(api_pod) = &self.mirror.state else { return };
+        let MirrorPodState::Present(api_pod) = &self.mirror.state else { return };
         if let Err(error) = api::delete_object(&self.ctx.client, api_pod).await {
             // There is no retry here. The agent deletes the mirror pod after its next start.
             tracing::warn!(error, "cannot delete the mirror pod of a removed static pod");

@@ -246,7 +246,7 @@ impl Worker {
             let must_plan_again = self.act(&plan, now).await;
 
             // Report: write the pod's status to the API if the status has changed.
-            self.ensure_mirror(now);
+            self.ensure_mirror_pod(now);
             self.report_status(now);
             self.inbox.set_shut_down(self.has_shut_down());
 

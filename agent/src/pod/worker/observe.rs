@@ -38,7 +38,7 @@ impl Worker {
             self.observe_disruption(disruption);
         }
         if let Some(mirror) = messages.mirror {
-            self.observe_mirror(mirror);
+            self.observe_mirror_pod(mirror);
         }
 
         // Handle the news from the container runtime. A complete list of containers comes first,

@@ -14,7 +14,7 @@ use crate::runtime::State;
 use crate::slow_motion::{self, Outcome};
 
 /// A job that changes the node, and that slow motion can therefore delay.
-pub(super) enum PacedJob<'a> {
+pub(super) enum NodeChangingJob<'a> {
     /// The job sets up the pod's volumes, sandbox and network.
     SetUp,
     /// The job starts the container `name`.
@@ -30,7 +30,7 @@ pub(super) enum PacedJob<'a> {
 }
 
 /// Delays one job until slow motion lets it continue. It contains `None` if the job need not wait.
-pub(super) struct SlowMotionGate(Option<Announcement>);
+pub(super) struct StudentApprovalGate(Option<Announcement>);
 
 /// The request with which a job asks slow motion for permission to run.
 struct Announcement {
@@ -40,7 +40,7 @@ struct Announcement {
     description: Value,
 }
 
-impl SlowMotionGate {
+impl StudentApprovalGate {
     /// Returns a future that waits until slow motion lets `job` continue, and then runs `job`.
     pub(super) fn run(
         self,
@@ -66,27 +66,30 @@ impl SlowMotionGate {
 impl Worker {
     /// Returns the gate through which `job` must run. The gate delays the job only if slow motion
     /// has paused the agents.
-    pub(super) fn slow_motion_gate(&self, job: PacedJob<'_>) -> SlowMotionGate {
+    pub(super) fn student_approval_gate(&self, job: NodeChangingJob<'_>) -> StudentApprovalGate {
         // A restarted agent sets up each running sandbox again. That changes nothing, so the job is
         // not announced.
-        let is_adoption = matches!(job, PacedJob::SetUp) && self.observed.live_sandbox().is_some();
+        let is_adoption =
+            matches!(job, NodeChangingJob::SetUp) && self.observed.live_sandbox().is_some();
         if !slow_motion::is_paused() || is_adoption {
-            return SlowMotionGate(None);
+            return StudentApprovalGate(None);
         }
 
         // Describe what the worker has observed, and what the job is going to do.
-        let mut observations = self.describe_containers();
+        let mut observations = self.describe_container_states();
         let (work, action) = match job {
-            PacedJob::SetUp => ("set-up", "sets up the sandbox".into()),
-            PacedJob::Start { name } => ("start", format!("starts container {name}")),
-            PacedJob::Stop { name, reason: "" } => ("stop", format!("stops container {name}")),
-            PacedJob::Stop { name, reason } => {
+            NodeChangingJob::SetUp => ("set-up", "sets up the sandbox".into()),
+            NodeChangingJob::Start { name } => ("start", format!("starts container {name}")),
+            NodeChangingJob::Stop { name, reason: "" } => {
+                ("stop", format!("stops container {name}"))
+            }
+            NodeChangingJob::Stop { name, reason } => {
                 observations.push(reason.into());
                 ("restart", format!("stops container {name}"))
             }
-            PacedJob::Resize { name } => ("resize", format!("resizes container {name}")),
-            PacedJob::ReleaseSandbox => ("release", "releases the sandbox".into()),
-            PacedJob::CleanUp => ("clean-up", "removes the remains".into()),
+            NodeChangingJob::Resize { name } => ("resize", format!("resizes container {name}")),
+            NodeChangingJob::ReleaseSandbox => ("release", "releases the sandbox".into()),
+            NodeChangingJob::CleanUp => ("clean-up", "removes the remains".into()),
         };
         let namespace = fields::namespace(&self.pod);
         let pod = fields::name(&self.pod);
@@ -98,11 +101,11 @@ impl Worker {
             "action": action,
             "saw": observations
         });
-        SlowMotionGate(Some(Announcement { client: self.ctx.client.clone(), description }))
+        StudentApprovalGate(Some(Announcement { client: self.ctx.client.clone(), description }))
     }
 
     /// Describes the observed state of the sandbox and of each container, with one line for each.
-    fn describe_containers(&self) -> Vec<String> {
+    fn describe_container_states(&self) -> Vec<String> {
         let has_sandbox = self.observed.live_sandbox().is_some();
         let sandbox = if has_sandbox { "its sandbox runs" } else { "no sandbox runs" };
         let mut lines = vec![sandbox.to_owned()];

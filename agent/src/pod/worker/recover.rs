@@ -22,7 +22,7 @@ impl Worker {
     /// Runs the worker until the pod is removed from the API and from this node, or until `cancel`
     /// is cancelled. After a cancellation, the pod's containers keep running.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let name = self.task_name("worker");
+        let name = self.task_name_for_panic_report("worker");
         let mut backoff = Backoff::default();
         while let Err(bug) = guard(Work::Pod, || name.clone(), self.reconcile(&cancel)).await {
             // The worker has panicked. Tell the user, and continue with a new worker.
@@ -46,7 +46,7 @@ impl Worker {
 
     /// Does the work of `spawn_job`. This function is not generic, so it is compiled only once.
     fn spawn_boxed_job(&mut self, job: BoxFuture<'static, JobResult>) -> AbortHandle {
-        let name = self.task_name("job");
+        let name = self.task_name_for_panic_report("job");
         let started_at = std::time::Instant::now();
         let job = futures::FutureExt::inspect(job, move |result| {
             // Measure only set-ups and starts. The duration of other jobs says little, because
@@ -60,7 +60,7 @@ impl Worker {
     }
 
     /// Returns the name under which a panic is reported, such as `job of Pod default/web`.
-    fn task_name(&self, task_kind: &str) -> String {
+    fn task_name_for_panic_report(&self, task_kind: &str) -> String {
         format!("{task_kind} of Pod {}/{}", fields::namespace(&self.pod), fields::name(&self.pod))
     }
 

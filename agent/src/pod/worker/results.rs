@@ -112,7 +112,7 @@ impl Worker {
     /// Records a failed set-up of the pod, so that the plan retries the set-up after a back-off.
     async fn on_set_up_failed(&mut self, failed: Failed, now: Timestamp) {
         let previous = self.observed.setup_failure.as_ref();
-        let failure = next_failure(previous, failed.reason, failed.message, now);
+        let failure = new_counted_failure(previous, failed.reason, failed.message, now);
 
         // A failed image pull has already recorded its own Event.
         if !failure.is_of_image() {
@@ -151,7 +151,7 @@ impl Worker {
             // No container was created, for example because the image pull has failed.
             Err(failed) => {
                 let previous = self.observed.failures.get(name);
-                let failure = next_failure(previous, failed.reason, failed.message, now);
+                let failure = new_counted_failure(previous, failed.reason, failed.message, now);
                 self.observed.failures.insert(name.to_owned(), failure);
             }
         }
@@ -231,7 +231,7 @@ impl Worker {
             }
             Err(error) => {
                 let previous = self.observed.resize_failures.get(name);
-                let failure = next_failure(previous, "Error", error.into(), now);
+                let failure = new_counted_failure(previous, "Error", error.into(), now);
                 self.observed.resize_failures.insert(name.to_owned(), failure);
                 // The job has not returned the container, so ask the runtime for its state.
                 self.inspect_container(id).await;
@@ -291,7 +291,7 @@ impl Worker {
 
 /// Creates the record of a step that has failed `now`. `previous` is the step's last failure, from
 /// which the count of consecutive failures continues.
-fn next_failure(
+fn new_counted_failure(
     previous: Option<&Failure>,
     reason: &'static str,
     message: String,

@@ -136,7 +136,9 @@ impl Runtime for Docker {
         // Keep the cache up to date with what Docker has just reported.
         if let Some(cache) = &self.container_cache {
             match &result {
-                Ok(container) => cache.record_container(container, log_path.into()).await,
+                Ok(container) => {
+                    cache.cache_container_and_link_log(container, log_path.into()).await
+                }
                 Err(RuntimeError::NotFound(_)) => cache.remove_container(id).await,
                 Err(_) => {}
             }
@@ -429,7 +431,7 @@ impl Runtime for Docker {
     }
 
     async fn details(&self, id: &str) -> Result<stats::Details> {
-        self.read_cgroup(id, stats::read_details).await
+        self.read_cgroup(id, stats::read_monitoring_counters).await
     }
 
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>> {

@@ -75,7 +75,7 @@ pub(super) fn create_container_body(
             test: Some(vec!["NONE".into()]),
             ..Default::default()
         }),
-        host_config: Some(to_host_config(spec, open_files)),
+        host_config: Some(to_docker_host_config(spec, open_files)),
         // These fields are left unset on purpose:
         // - `Volumes`: a request cannot remove the volumes that the image declares. Each becomes an
         //   anonymous volume, unless a mount has the same path. `volume::declared` adds such mounts
@@ -88,7 +88,7 @@ pub(super) fn create_container_body(
     }
 }
 
-fn to_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> HostConfig {
+fn to_docker_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimits>) -> HostConfig {
     let limits = &spec.limits;
     let log_options = [("max-size", LOG_MAX_SIZE), ("max-file", LOG_MAX_FILES)];
     let device_files: Vec<_> = spec.devices.iter().filter_map(to_device_mapping).collect();
@@ -409,7 +409,7 @@ pub(super) fn parse_loaded_image_name(output: &str) -> Option<String> {
 
 /// Returns whether a listed container is a user's copy, which only inherited Skiff's labels through
 /// `docker commit`.
-pub(super) fn is_user_copy(summary: &ContainerSummary) -> bool {
+pub(super) fn is_docker_commit_copy(summary: &ContainerSummary) -> bool {
     let Some(container_labels) = &summary.labels else { return false };
     let image = summary.image.as_deref().unwrap_or_default();
     let mut names = summary.names.iter().flatten().map(String::as_str).chain([""]);
@@ -597,8 +597,9 @@ mod tests {
     #[test]
     fn only_privileged_containers_get_the_hosts_cgroup_namespace() {
         for privileged in [true, false] {
-            let mode = to_host_config(&ContainerSpec { privileged, ..Default::default() }, None)
-                .cgroupns_mode;
+            let mode =
+                to_docker_host_config(&ContainerSpec { privileged, ..Default::default() }, None)
+                    .cgroupns_mode;
             assert_eq!(mode == Some(HostConfigCgroupnsModeEnum::HOST), privileged);
         }
     }

@@ -10,15 +10,15 @@ use crate::runtime::Output;
 
 /// A filter for a log stream that removes the timestamp from each part that continues a split line.
 #[derive(Debug, Default)]
-pub(super) struct SplitLineTimestampFilter {
+pub(super) struct OneTimestampPerLine {
     stdout_mid_line: bool,
     stderr_mid_line: bool,
 }
 
-impl SplitLineTimestampFilter {
+impl OneTimestampPerLine {
     /// Takes the next part of a log, which begins with a timestamp. Removes that timestamp if the
     /// part continues a line.
-    pub(super) fn strip_extra_timestamp(&mut self, piece: Output) -> Output {
+    pub(super) fn remove_timestamp_inside_line(&mut self, piece: Output) -> Output {
         match piece {
             Output::Stdout(bytes) => {
                 Output::Stdout(strip_timestamp_if_mid_line(&mut self.stdout_mid_line, bytes))
@@ -54,10 +54,10 @@ mod tests {
             Output::Stdout(stamped(1, "ccc\n").into()),
             Output::Stdout(stamped(2, "next\n").into()),
         ];
-        let mut times = SplitLineTimestampFilter::default();
+        let mut times = OneTimestampPerLine::default();
         let mut log = String::new();
         for piece in pieces {
-            if let Output::Stdout(bytes) = times.strip_extra_timestamp(piece) {
+            if let Output::Stdout(bytes) = times.remove_timestamp_inside_line(piece) {
                 log.push_str(std::str::from_utf8(&bytes).unwrap());
             }
         }

@@ -47,7 +47,7 @@ impl Docker {
         };
         let mut summaries =
             client.list_containers(Some(options)).await.map_err(to_runtime_error)?;
-        summaries.retain(|summary| !convert::is_user_copy(summary));
+        summaries.retain(|summary| !convert::is_docker_commit_copy(summary));
         Ok(summaries)
     }
 

@@ -29,8 +29,8 @@ pub(super) const TIMESTAMP_PREFIX_LEN: usize = 31;
 #[derive(Debug)]
 pub(super) struct RepeatedLineFilter {
     keep_timestamps: bool,
-    stdout: SeenTimestamps,
-    stderr: SeenTimestamps,
+    stdout: ReceivedLogTimestamps,
+    stderr: ReceivedLogTimestamps,
 }
 
 impl RepeatedLineFilter {
@@ -39,8 +39,8 @@ impl RepeatedLineFilter {
     pub(super) fn new(keep_timestamps: bool) -> Self {
         Self {
             keep_timestamps,
-            stdout: SeenTimestamps::default(),
-            stderr: SeenTimestamps::default(),
+            stdout: ReceivedLogTimestamps::default(),
+            stderr: ReceivedLogTimestamps::default(),
         }
     }
 
@@ -78,7 +78,7 @@ pub(super) fn parse_leading_timestamp(bytes: &Bytes) -> Option<Nanoseconds> {
 
 /// The timestamps that have already been seen on one stream, either stdout or stderr.
 #[derive(Debug, Default)]
-struct SeenTimestamps {
+struct ReceivedLogTimestamps {
     /// The timestamps of the most recent parts of the log, in ascending order.
     times: VecDeque<Nanoseconds>,
     /// Whether the last part ended in the middle of a line.
@@ -87,7 +87,7 @@ struct SeenTimestamps {
     next_repeat_index: Option<usize>,
 }
 
-impl SeenTimestamps {
+impl ReceivedLogTimestamps {
     /// Returns whether the part with this timestamp is new, and if so, remembers the timestamp.
     fn record_if_new(&mut self, time: Nanoseconds, ends_line: bool) -> bool {
         if let Some(next) = self.next_repeat_index.take()
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn lines_older_than_the_window_count_as_new() {
-        let mut seen = SeenTimestamps::default();
+        let mut seen = ReceivedLogTimestamps::default();
         let many = i64::try_from(MAX_REMEMBERED_TIMESTAMPS).unwrap() + 1;
         assert!((0..many).all(|time| seen.record_if_new(time, true)));
         assert_eq!(seen.times.len(), MAX_REMEMBERED_TIMESTAMPS);

@@ -11,7 +11,7 @@ use futures::{StreamExt, future, stream, stream::BoxStream};
 use tokio::time::sleep;
 
 use super::{Docker, convert, errors::to_runtime_error, terminal};
-use super::{line_times::SplitLineTimestampFilter, repeated_lines::RepeatedLineFilter};
+use super::{line_times::OneTimestampPerLine, repeated_lines::RepeatedLineFilter};
 use crate::runtime::{
     AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
 };
@@ -32,7 +32,7 @@ pub(super) async fn open_log_stream(
         return terminal::open_raw_log(&docker.socket, api, id, options).await;
     }
     let mut repeat_filter = options.follow.then(|| RepeatedLineFilter::new(options.timestamps));
-    let mut timestamp_filter = options.timestamps.then(SplitLineTimestampFilter::default);
+    let mut timestamp_filter = options.timestamps.then(OneTimestampPerLine::default);
     // Docker's parameter `since` takes whole seconds.
     let since =
         options.since.map_or(0, |time| i32::try_from(time.as_second().max(0)).unwrap_or(i32::MAX));
@@ -54,7 +54,9 @@ pub(super) async fn open_log_stream(
         })
     });
     Ok(Box::pin(without_repeats.map(move |piece| match &mut timestamp_filter {
-        Some(timestamp_filter) => piece.map(|piece| timestamp_filter.strip_extra_timestamp(piece)),
+        Some(timestamp_filter) => {
+            piece.map(|piece| timestamp_filter.remove_timestamp_inside_line(piece))
+        }
         None => piece,
     })))
 }
@@ -125,7 +127,7 @@ pub(super) async fn attach_until_exit(
     id: &str,
     options: &AttachOptions,
 ) -> Result<Session> {
-    let Session { id, output, input } = open_attachment(docker, id, options).await?;
+    let Session { id, output, input } = open_attach_session(docker, id, options).await?;
     let client = docker.client().await?;
     let container = id.clone();
     let attached_after_exit = async move {
@@ -147,7 +149,11 @@ pub(super) async fn attach_until_exit(
     Ok(Session { id, output: output.filter_map(future::ready).flatten().boxed(), input })
 }
 
-async fn open_attachment(docker: &Docker, id: &str, options: &AttachOptions) -> Result<Session> {
+async fn open_attach_session(
+    docker: &Docker,
+    id: &str,
+    options: &AttachOptions,
+) -> Result<Session> {
     let (client, api) = docker.client_and_api_version().await?;
     if has_terminal(&client, id).await? {
         return terminal::attach(&docker.socket, api, id, options).await;

@@ -116,7 +116,9 @@ async fn forward_port_to_pod(
 ) {
     match node.dial(&writer.target.namespace, &writer.target.pod, writer.port).await {
         Ok(pod) => copy_both_directions(pod, from_client, Box::new(writer)).await,
-        Err(dial_error) => Box::new(writer).finish(Err(std::io::Error::other(dial_error))).await,
+        Err(dial_error) => {
+            Box::new(writer).finish_sending_to_client(Err(std::io::Error::other(dial_error))).await
+        }
     }
 }
 
@@ -139,7 +141,7 @@ impl PortForwardClient for PortChannelWriter<'_> {
         self.frames.closed().await;
     }
 
-    async fn finish(self: Box<Self>, result: std::io::Result<()>) {
+    async fn finish_sending_to_client(self: Box<Self>, result: std::io::Result<()>) {
         if let Err(why) =
             result.map_err(|error| self.target.forwarding_error_message(self.port, &error))
         {

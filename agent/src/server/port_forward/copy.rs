@@ -28,7 +28,7 @@ pub(super) trait PortForwardClient: Send + Sync {
     async fn wait_until_disconnected(&self);
     /// Tells the client that the pod will send no more data. `result` is an error if the connection
     /// to the pod failed.
-    async fn finish(self: Box<Self>, result: io::Result<()>);
+    async fn finish_sending_to_client(self: Box<Self>, result: io::Result<()>);
 }
 
 /// Copies data between the client and the pod until both directions have closed. If one direction
@@ -75,7 +75,7 @@ pub(super) async fn copy_both_directions(
     // also stop reading.
     let mut discard = pin!(maybe_done(linger(from_pod)));
     tokio::select! {
-        _ = futures::future::join(client.finish(result), timeout(input_timeout, client_to_pod)) => {}
+        _ = futures::future::join(client.finish_sending_to_client(result), timeout(input_timeout, client_to_pod)) => {}
         () = discard.as_mut().then(|()| pending()) => {}
     }
     let _ = timeout(POD_CLOSE_TIMEOUT, discard).await;
@@ -98,7 +98,7 @@ mod tests {
             self.closed().await;
         }
 
-        async fn finish(self: Box<Self>, _: io::Result<()>) {}
+        async fn finish_sending_to_client(self: Box<Self>, _: io::Result<()>) {}
     }
 
     /// Starts forwarding a connection whose client has sent 1,000 bytes and then closed its side.

@@ -140,7 +140,7 @@ async fn forward_stream_pairs(
     let mut waiting = HashMap::new();
     let mut connections = JoinSet::new();
     while let Some(stream) = accepted.recv().await {
-        match pair_stream(&mut waiting, stream) {
+        match match_data_and_error_streams(&mut waiting, stream) {
             Ok(Some(pair)) => {
                 let forwarding =
                     forward_connection_to_pod(pair, Arc::clone(&node), Arc::clone(&target));
@@ -180,7 +180,7 @@ enum InvalidStream {
 
 /// Pairs a new stream with the waiting stream that has the same request id and port. If there is no
 /// such stream yet, adds the new stream to `waiting` and returns `None`.
-fn pair_stream(
+fn match_data_and_error_streams(
     waiting: &mut HashMap<String, Stream>,
     stream: Stream,
 ) -> Result<Option<StreamPair>, InvalidStream> {
@@ -215,7 +215,7 @@ async fn forward_connection_to_pod(
     target: Arc<TargetPod>,
 ) {
     let StreamPair { port, data, error } = pair;
-    let client = StreamPairWriters { data: data.outgoing, error: error.outgoing };
+    let client = DataAndErrorWriters { data: data.outgoing, error: error.outgoing };
     match node.dial(&target.namespace, &target.pod, port).await {
         Ok(pod) => copy::copy_both_directions(pod, data.incoming, Box::new(client)).await,
         Err(dial_error) => {
@@ -230,13 +230,13 @@ async fn forward_connection_to_pod(
 }
 
 /// The writers for the data stream and the error stream of one forwarded connection.
-struct StreamPairWriters {
+struct DataAndErrorWriters {
     data: StreamWriter,
     error: StreamWriter,
 }
 
 #[async_trait]
-impl copy::PortForwardClient for StreamPairWriters {
+impl copy::PortForwardClient for DataAndErrorWriters {
     async fn send(&self, bytes: Bytes) -> bool {
         self.data.send(bytes).await.is_ok()
     }
@@ -245,7 +245,7 @@ impl copy::PortForwardClient for StreamPairWriters {
         self.data.wait_for_reset_or_disconnect().await;
     }
 
-    async fn finish(self: Box<Self>, result: std::io::Result<()>) {
+    async fn finish_sending_to_client(self: Box<Self>, result: std::io::Result<()>) {
         // If this connection failed, reset it without an error message. kubectl closes all of its
         // forwarded connections when it receives an error message.
         let _ = if result.is_ok() { self.data.finish().await } else { self.data.reset().await };
@@ -296,7 +296,7 @@ mod tests {
         let mut waiting = HashMap::new();
         let joined: Vec<bool> = all
             .into_iter()
-            .map(|stream| pair_stream(&mut waiting, stream).unwrap().is_some())
+            .map(|stream| match_data_and_error_streams(&mut waiting, stream).unwrap().is_some())
             .collect();
         assert_eq!(joined, [false, false, true, true]);
         assert!(waiting.is_empty());
@@ -312,7 +312,7 @@ mod tests {
         ])
         .await;
         for stream in all {
-            assert!(pair_stream(&mut HashMap::new(), stream).is_err());
+            assert!(match_data_and_error_streams(&mut HashMap::new(), stream).is_err());
         }
         let mut twice = open_streams(&[
             &[("streamtype", "data"), ("port", "80")],
@@ -320,7 +320,7 @@ mod tests {
         ])
         .await;
         let mut waiting = HashMap::new();
-        assert!(pair_stream(&mut waiting, twice.remove(0)).unwrap().is_none());
-        assert!(pair_stream(&mut waiting, twice.remove(0)).is_err());
+        assert!(match_data_and_error_streams(&mut waiting, twice.remove(0)).unwrap().is_none());
+        assert!(match_data_and_error_streams(&mut waiting, twice.remove(0)).is_err());
     }
 }
