@@ -25,8 +25,8 @@ pub async fn begin(
     runtime.exec(id, &options).await
 }
 
-/// Waits until the command of an exec session has exited. Returns the command's exit code and the
-/// beginning of its output.
+/// Waits until a command that runs in a container has exited. Returns the command's exit code, and
+/// the first 10 KiB of its output.
 pub async fn ended(
     runtime: &dyn Runtime,
     mut session: Session,

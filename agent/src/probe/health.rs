@@ -28,9 +28,10 @@ pub struct KillRequest {
 }
 
 impl KillRequest {
-    /// The suffix of the message about a failed probe. The planner removes the suffix if the
-    /// container will not restart.
+    /// The suffix of the Event message about a container that is killed after a failed probe. The
+    /// pod worker removes the suffix if the container will not restart.
     ///
-    /// A separate field would be simpler, but adding one would break the released public API.
+    /// A separate field in `KillRequest` would be simpler. But the struct is part of this crate's
+    /// published API, so a new field would break code that uses the crate.
     pub(crate) const WILL_RESTART: &str = ", will be restarted";
 }

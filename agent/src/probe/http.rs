@@ -4,8 +4,9 @@
 //! redirects on the same host. A redirect to another host is returned as the result. Its error
 //! messages match those of the kubelet's client, so that users find them in web searches.
 //!
-//! Two cases differ from the kubelet, which ignores the probe in both. If the response body stalls
-//! within its first 10 KiB, the probe fails. If the body is cut off, the status code decides.
+//! In two cases the kubelet discards the probe's result, but Skiff counts it:
+//! - If the response body stalls within its first 10 KiB, the probe fails.
+//! - If the body is cut off, the status code decides whether the probe succeeds.
 
 use std::net::IpAddr;
 use std::pin::Pin;

@@ -80,7 +80,7 @@ impl ProbeKind {
 /// A running container that is to be probed, with everything that its probes need.
 #[derive(Clone)]
 pub struct Target {
-    /// Identifies the container in the Events about its probes.
+    /// The pod and the container to which Kubernetes Events about these probes refer.
     pub about: About,
     /// The container's spec, which defines the probes.
     pub container: Container,
@@ -117,7 +117,8 @@ enum Command {
 }
 
 impl Probes {
-    /// Returns the handle, and the future that runs all probes. The caller must spawn that future.
+    /// Returns a `Probes` value for starting and stopping probes, and a future that runs all
+    /// probes. The caller must spawn that future.
     pub fn new(
         runtime: Arc<dyn Runtime>,
         recorder: Recorder,
@@ -183,7 +184,8 @@ struct ProbeScheduler {
     queue: ScheduledProbeQueue,
     /// The probe runs that are in progress, each in its own task.
     running: JoinSet<FinishedProbeRun>,
-    /// The number that the most recently registered container got as its `registration`.
+    /// A counter that grows by one each time the probing of a container begins. The container gets
+    /// the new value as its unique `registration` number.
     last_registration: u64,
 }
 
@@ -224,7 +226,8 @@ impl ProbeScheduler {
         }
     }
 
-    /// Starts probing a container. This replaces an earlier registration of the same container.
+    /// Starts probing a container. If the container is already being probed, its probes start again
+    /// with a fresh state.
     fn register_container(&mut self, target: Target) {
         self.last_registration += 1;
         let probed = ProbedContainer::new(target, self.last_registration);
@@ -251,7 +254,8 @@ impl ProbeScheduler {
         }
         let Some(probe) = probe_spec(&probed.target.container, kind) else { return };
 
-        // `catch` and `guard` turn a panic into an error, so that a bug affects only this run.
+        // Prepare and run the probe inside the helpers `catch` and `guard`, which turn a panic into
+        // an error. A bug then affects only this one execution of the probe.
         let name = format!("probe of container {container_id}");
         let prepared =
             catch(Work::Pod, || name.clone(), || PreparedProbe::new(probe, &probed.target));
@@ -279,8 +283,9 @@ impl ProbeScheduler {
         let Some(state) = probed.probe_states.get_mut(&kind) else { return };
         record_metric_and_event(&self.recorder, &probed.target, kind, &outcome);
 
-        // The first run is due after the initial delay. It is later if probing began late, because
-        // the container's `postStart` hook took longer than that delay.
+        // Find out whether this result comes from the first time that the probe ran. A probe
+        // normally first runs after its initial delay. But if the container's `postStart` hook took
+        // longer than that delay, the probe first runs when the hook has finished.
         let mut period = state.period();
         let age_at_first_run = state.initial_delay().max(probed.target.age);
         let is_first_run = age < age_at_first_run.saturating_add(period);
@@ -288,15 +293,17 @@ impl ProbeScheduler {
         // Count the result towards the probe's success or failure threshold.
         let change = match outcome {
             Outcome::Success(_) => state.step(true),
-            // The kubelet runs its first probe up to one period later than Skiff, and applications
-            // rely on that time to start. So the first failure never helps to kill a container.
+            // Do not count the failure if a startup or liveness probe fails the first time that it
+            // runs. The kubelet runs its first probe up to one period later than Skiff, and
+            // applications rely on that extra time to start.
             Outcome::Failure(_) if is_first_run && kind != ProbeKind::Readiness => None,
             Outcome::Failure(_) => state.step(false),
             // A probe that could not run says nothing about the container.
             Outcome::Unknown(_) => None,
         };
 
-        // If a threshold was reached, update the health. The pod worker hears only about changes.
+        // If the probe has reached its success or failure threshold, update the container's health.
+        // Tell the pod worker only if that health has changed.
         if let Some(change) = change {
             let old_health = probed.health.clone();
             probed.update_health(kind, change);
@@ -309,7 +316,8 @@ impl ProbeScheduler {
             }
         }
 
-        // Schedule what comes next.
+        // Schedule the next run of this probe, or the first runs of the other probes if the startup
+        // probe has succeeded.
         if kind == ProbeKind::Readiness {
             period = readiness_period(period, &outcome, age, &probed.health);
         }
@@ -333,8 +341,9 @@ struct ProbedContainer {
     target: Target,
     /// The time at which the probing of this container began.
     registered_at: Instant,
-    /// A unique number that each run of this container's probes carries. If the same container is
-    /// registered again, it gets a new number, and runs with the old number are ignored.
+    /// A unique number that the container got when its probing began. Each scheduled probe carries
+    /// a copy of this number. If the probing begins again, the container gets a new number, so that
+    /// outdated probes can be recognized and ignored.
     registration: u64,
     /// The container's health according to the probe results so far.
     health: Health,
@@ -410,19 +419,20 @@ struct ScheduledProbeQueue {
 }
 
 impl ScheduledProbeQueue {
-    /// Adds a run of the container's probe of this kind.
+    /// Adds an entry to the queue, so that the container's probe of this `kind` runs at `due_at`.
     fn schedule_run(&mut self, probed: &ProbedContainer, kind: ProbeKind, due_at: Instant) {
         let container_id = probed.target.id.clone();
         let registration = probed.registration;
         self.heap.push(Reverse(ScheduledRun { due_at, registration, container_id, kind }));
     }
 
-    /// Returns the time at which the earliest run is due, or `None` if the queue is empty.
+    /// Returns the time at which the next probe must run, or `None` if the queue is empty.
     fn next_due_at(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse(earliest)| earliest.due_at)
     }
 
-    /// Removes and returns the earliest run, if that run is due at `now`.
+    /// Removes the earliest scheduled probe from the queue and returns it, if that probe is due at
+    /// `now`.
     fn pop_if_due(&mut self, now: Instant) -> Option<ScheduledRun> {
         if self.next_due_at()? > now {
             return None;
@@ -435,7 +445,8 @@ impl ScheduledProbeQueue {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ScheduledRun {
     due_at: Instant,
-    /// The container's `registration` at the time when this run was scheduled.
+    /// The number that the container got when its probing began. If the container has another
+    /// number when the probe is due, the probe is outdated and is skipped.
     registration: u64,
     container_id: String,
     kind: ProbeKind,
@@ -445,9 +456,11 @@ struct ScheduledRun {
 struct FinishedProbeRun {
     container_id: String,
     kind: ProbeKind,
-    /// The container's `registration` at the time when this run was scheduled.
+    /// The number that the container got when its probing began. If the container has another
+    /// number by now, this result is outdated and is ignored.
     registration: u64,
-    /// The time at which the run started. The period until the next run counts from this time.
+    /// The time at which this execution of the probe started. The probe's period counts from this
+    /// time.
     started_at: Instant,
     outcome: Outcome,
 }

@@ -26,7 +26,7 @@ pub(super) struct ProbeState {
     has_reported_state: bool,
     /// Whether the most recent run of the probe has succeeded.
     last_was_success: bool,
-    /// The number of runs in a row that have had the same result as the most recent run.
+    /// How many times in a row the probe has had its most recent result (success or failure).
     streak_length: u32,
 }
 
@@ -65,11 +65,11 @@ impl ProbeState {
         self.initial_delay
     }
 
-    /// Counts the result of one run of the probe. Returns the new state if this result changes the
-    /// state, and `None` otherwise.
+    /// Counts one success or failure of the probe. Returns the new state (healthy or unhealthy) if
+    /// this result changes the state, and `None` otherwise.
     ///
-    /// The first time that a threshold is reached, the state is returned even if it equals the
-    /// assumed state.
+    /// The first time that the probe reaches its success or failure threshold, the state is always
+    /// returned, even if it equals the initial state that was passed to `new`.
     pub(super) fn step(&mut self, success: bool) -> Option<Change> {
         // Count how often in a row the probe has had this result.
         if self.last_was_success == success {
@@ -79,7 +79,8 @@ impl ProbeState {
             self.streak_length = 1;
         }
 
-        // The state does not change until the count reaches the threshold.
+        // The container's health does not change until the probe has had the same result
+        // `successThreshold` or `failureThreshold` times in a row.
         let threshold = if success { self.success_threshold } else { self.failure_threshold };
         if self.streak_length < threshold {
             return None;

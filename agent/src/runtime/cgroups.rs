@@ -10,8 +10,11 @@ pub(crate) fn read_process_cgroups(pid: i32, id: &str) -> Option<String> {
     cgroups_of_first_live_thread(Path::new(&format!("/proc/{pid}/task")), id)
 }
 
-/// Finds the cgroup directory of the container `id` under `mounts`. `cgroups` is the text of
-/// `/proc/PID/cgroup`. `controller` is the name of a cgroup v1 controller, or empty for cgroup v2.
+/// Finds the cgroup directory of the container `id`.
+///
+/// - `mounts` is the directory under which the cgroup file systems are mounted.
+/// - `cgroups` is the text of `/proc/PID/cgroup` for a process of the container.
+/// - `controller` is the name of a cgroup v1 controller, or empty for cgroup v2.
 pub(crate) fn container_directory(
     mounts: &Path,
     cgroups: &str,
@@ -24,8 +27,9 @@ pub(crate) fn container_directory(
     // Find the part of the path that has the container's id. The process may have moved to a child
     // cgroup below it, as systemd in a container does.
     let container_index = parts.iter().position(|part| part.contains(id))?;
-    // If this machine is itself a container, its cgroup mount shows only the end of the path. So
-    // try each possible start of the path.
+    // If this machine is itself a container, the first directories of the path in
+    // `/proc/PID/cgroup` do not exist under `mounts`. So drop leading directories one by one, until
+    // the remaining path exists.
     let directory_starting_at =
         |first: usize| mounts.join(controller).join(parts[first..=container_index].join("/"));
     (0..=container_index).map(directory_starting_at).find(|directory| directory.is_dir())

@@ -14,8 +14,8 @@ use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 /// resource limits.
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// Returns the id of the process that listens on Docker's socket, or `None` if the id cannot be
-/// found out.
+/// Returns the process id (PID) of the Docker daemon, which listens on `socket`. Returns `None` if
+/// the PID cannot be found out.
 pub fn process(socket: &Path) -> Option<i32> {
     let stream = UnixStream::connect(socket).ok()?;
     let pid = getsockopt(&stream, PeerCredentials).ok()?.pid();

@@ -26,7 +26,7 @@ const DIRS_VISIBLE_TO_SNAP: [&str; 7] =
 pub struct Engine {
     /// The engine's release number, such as `28.5.2`.
     pub version: String,
-    /// The engine's response to `GET /info`.
+    /// The response of the container engine (Docker) to `GET /info`.
     pub info: Value,
     /// A warning if some kinds of pods cannot run on this engine.
     pub warning: Option<Unfit>,
@@ -36,7 +36,7 @@ pub struct Engine {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; {cure}")]
 pub struct Unfit {
-    /// The description of the problem.
+    /// The description of why the container engine cannot run some or all pods.
     pub message: String,
     /// Advice on how the user can fix the problem.
     pub cure: String,
@@ -50,8 +50,8 @@ pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     };
     let version = query("/version")?;
     let info = query(&choose_api_version(&version).path("/info"))?;
-    // `data_dir` may be a symbolic link, and the engine receives the path unresolved. So the engine
-    // must be able to see both the link and its target.
+    // `data_dir` may be a symbolic link, and the agent passes that path to Docker without resolving
+    // it. So check that Docker can see both the link and its target.
     let given = std::path::absolute(data_dir).unwrap_or_default();
     check_docker_can_run_pods(socket, &given, &version, info.clone())?;
     let mut engine =

@@ -91,8 +91,9 @@ impl ContainerCache {
         {
             let mut state = self.state.lock();
             state.is_complete = true;
-            // Check each container's process instead of comparing with the list, because the list
-            // may lack a container that has started in the meantime.
+            // Keep only the cached containers whose process still exists. Docker's list of
+            // containers cannot be used for this, because it may lack a container that has started
+            // in the meantime.
             state
                 .running
                 .retain(|_, container| matches!(container.state, State::Running { pid, .. } if process_exists(pid)));

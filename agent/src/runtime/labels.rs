@@ -61,12 +61,15 @@ pub(crate) fn has_own_network_stack(handler: &str) -> bool {
     ["runsc", "gvisor", "kata"].iter().any(|name| handler.contains(name))
 }
 
-/// Returns whether a container is a user's copy, which only inherited Skiff's labels from an image
-/// made with `docker commit`.
+/// Returns whether a container has Skiff's labels although Skiff did not create it. That happens if
+/// a user saves a pod's container as an image with `docker commit`, and runs that image.
 ///
-/// A copy has neither the name nor the image that its labels describe. An original container may
-/// fail one of these two checks, because users can rename containers, and older agents did not
-/// write the label [`CREATED_FROM`].
+/// A container counts as such a copy only if both of these are true:
+/// - Its name is not the name that Skiff would give to a container with these labels.
+/// - Its image is not the image in the label [`CREATED_FROM`].
+///
+/// One of them alone is not enough, because users can rename containers, and older agents did not
+/// write that label.
 pub(super) fn has_only_inherited_labels(
     name: &str,
     image: &str,

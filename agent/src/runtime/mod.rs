@@ -125,8 +125,8 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Returns the running containers that have all of these labels.
     ///
-    /// The result may come from a cache. Its containers may then have only the labels that identify
-    /// them.
+    /// The result may come from a cache. A cached container may have only the labels that tell
+    /// which pod and container it is, and lack its other labels.
     async fn running(&self, labels: &BTreeMap<String, String>) -> Result<Vec<Container>> {
         let containers = self.list(labels).await?;
         Ok(containers.into_iter().filter(Container::is_running).collect())
@@ -261,7 +261,8 @@ pub trait Runtime: Send + Sync + 'static {
     /// Returns the CPU time, the memory and the number of processes that a running container uses.
     async fn stats(&self, id: &str) -> Result<Stats>;
 
-    /// Returns the counters of a running container that `stats` does not include.
+    /// Returns further usage statistics of a running container, such as its disk I/O. The method
+    /// `stats` returns only the basic figures.
     async fn details(&self, _id: &str) -> Result<Details> {
         Ok(Details::default())
     }
@@ -277,8 +278,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// Reads a file in a container, whether the container is running or not. Returns `None` if the
-    /// file does not exist.
+    /// Returns the contents of the file at `path` in the container `id`, whether the container is
+    /// running or not. Returns `None` if the file does not exist.
     async fn file(&self, id: &str, path: &str) -> Result<Option<Vec<u8>>>;
 
     /// Returns the user and groups of a container's first process. Returns `None` if they cannot be
@@ -289,16 +290,17 @@ pub trait Runtime: Send + Sync + 'static {
 /// The progress of an image pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// The number of bytes that have been received so far.
+    /// The number of bytes of the image that have been downloaded so far.
     pub came: u64,
-    /// The total number of bytes to receive, as far as it is known yet.
+    /// The total number of bytes that the image pull must download, as far as it is known yet.
     pub all: u64,
 }
 
 /// A stream with the bytes of a tar archive that contains images.
 pub type Tar = BoxStream<'static, Result<Bytes>>;
 
-/// The name and version of the container runtime, and the facts that it reports about its machine.
+/// The name and version of the container runtime, and what it reports about its machine, such as
+/// the kernel version and the operating system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     /// The runtime's name: `docker`, or `hollow` on a simulated node.
@@ -363,8 +365,9 @@ pub struct User {
 
 impl User {
     /// Builds a `User` from a string in the form `UID:GID` and from the supplementary groups.
-    /// Returns `None` unless the string has both numbers, because the image then decides what is
-    /// missing.
+    ///
+    /// Returns `None` unless the string has both numbers. Without them, the ids depend on the
+    /// container's image, which this function cannot read.
     pub fn told(user: &str, supplementary_groups: &[i64]) -> Option<Self> {
         let (uid, gid) = user.split_once(':')?;
         let uid = uid.parse().ok()?;

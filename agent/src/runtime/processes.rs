@@ -80,8 +80,8 @@ pub(super) async fn wait_for_exit(pid: i32) -> io::Result<()> {
 /// to `container`.
 pub(super) fn user_of_process(pid: i32, container: &str) -> Option<User> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    // Check the ownership after reading the status. If the process belongs to the container now, it
-    // also did while the status was read.
+    // Check that the process belongs to the container only after reading `/proc/PID/status`. If the
+    // process belongs to the container now, it also did while that file was read.
     belongs_to_container(pid, container).ok()?.then(|| parse_user(&status)).flatten()
 }
 

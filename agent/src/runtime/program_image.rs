@@ -76,18 +76,18 @@ pub async fn ensure(runtime: &dyn Runtime) -> Result<Image> {
     runtime.image(&name).await?.ok_or_else(removed)
 }
 
-/// A group of images with fixed tags. They share one layer, which contains the Skiff binary and
-/// some extra files.
+/// A set of container images that have the same name and different fixed tags. The agent builds
+/// these images itself. They share one layer, which contains the Skiff binary and some extra files.
 ///
 /// Each image has its tag in the environment variable `VERSION`. Each image also gets a second tag,
 /// `TAG-build-ID`, which identifies the build of the Skiff binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Family {
-    /// The name that all these images share, without a tag.
+    /// The image name without a tag. It is the same for all images of this `Family`.
     pub repository: &'static str,
     /// The tags of the images. One image is built for each tag.
     pub tags: &'static [&'static str],
-    /// The default command of the images, which is the name of a file in `/bin`.
+    /// The default command of each image of this `Family`. It is the name of a file in `/bin`.
     pub command: &'static str,
     /// A function that opens the extra files for the images. The key of each file is its path in
     /// the image.
@@ -125,8 +125,8 @@ impl Family {
         Ok(())
     }
 
-    /// Removes all images of this group. Removes nothing while a container uses any of them,
-    /// because that container's pod may need another tag next.
+    /// Removes all images of this `Family` from the container runtime. Removes nothing while a
+    /// container uses any of these images, because that container's pod may need another tag next.
     pub async fn remove(&self, runtime: &dyn Runtime) -> Result<()> {
         let used = runtime.images_in_use().await?;
         let images = runtime.images().await?;

@@ -12,7 +12,7 @@ use super::Result;
 /// A chunk of the output of a container or command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Bytes from standard output, or from the terminal.
+    /// Bytes that the process has written to its standard output or to its terminal.
     Stdout(Bytes),
     /// Bytes from standard error.
     Stderr(Bytes),

@@ -34,10 +34,13 @@ pub(crate) fn set_selinux_level_of_sandbox(pod: &Pod, sandbox: &mut ContainerSpe
 pub(crate) fn inherit_from_sandbox(level: &str, container: &mut ContainerSpec) {
     let has_option =
         |prefix: &str| container.security_opt.iter().any(|option| option.starts_with(prefix));
-    // Docker does not confine a container that uses the host's IPC or PID namespace, unless the
-    // container has a label option. So such a container gets the level only if it already has a
-    // label option. A privileged container remains unconfined even with a label option. It needs
-    // the level, because each start relabels the pod's `/dev/mqueue`.
+    // The SELinux level is passed to Docker as a security option `label=level:...`. Docker does not
+    // confine a container that uses the host's IPC or PID namespace, unless the container has some
+    // `label=` option. So add the level to such a container only if it already has a `label=`
+    // option.
+    //
+    // A privileged container remains unconfined even with a `label=` option. It needs the level,
+    // because each start changes the SELinux label of the pod's `/dev/mqueue`.
     let needs_host = container.ipc == "host" || container.pid == "host";
     if !level.is_empty() && !has_option("label=level:") && (has_option("label=") || !needs_host) {
         container.security_opt.push(format!("label=level:{level}"));
@@ -45,7 +48,7 @@ pub(crate) fn inherit_from_sandbox(level: &str, container: &mut ContainerSpec) {
 }
 
 /// Returns the SELinux level for the pod's files. This is the sandbox's `level` if all of the pod's
-/// containers use that level, and otherwise the shared level.
+/// containers use that level. Otherwise it is `s0`, whose files every container may use.
 pub(crate) fn selinux_level_for_pod_files(pod: &Pod, level: &str) -> String {
     let has_other_level = all_containers(pod).iter().any(|container| {
         let context = container.security_context.as_ref();
@@ -57,10 +60,11 @@ pub(crate) fn selinux_level_for_pod_files(pod: &Pod, level: &str) -> String {
     file_level.to_owned()
 }
 
-/// Returns those `paths` that belong only to this pod, so that they may be relabelled.
+/// Returns those `paths` that belong only to this pod, so that the agent may change their SELinux
+/// labels.
 ///
-/// `subPath` mounts are left out. Such a mount may be part of a `hostPath` volume, and otherwise it
-/// gets its label together with its volume.
+/// `subPath` mounts are left out. If such a mount is part of a `hostPath` volume, its label must
+/// not change. If it is part of another volume, it gets its label together with that volume.
 pub(crate) fn paths_private_to_pod(
     pod_dir: &Path,
     paths: impl Iterator<Item = PathBuf>,
@@ -73,8 +77,9 @@ fn selinux_level_for_pod(pod: &Pod) -> String {
     let context = spec(pod).security_context.as_ref();
     context.and_then(|context| requested_selinux_level(&context.se_linux_options)).unwrap_or_else(
         || {
-            // Derive two different categories from the UID. Use only 1,022 of the 1,024 categories,
-            // because Docker reserves the last two.
+            // A container's SELinux level contains two categories, which are numbers such as `c12` and
+            // `c345`. Derive two different categories from the pod's UID. Use only 1,022 of the 1,024
+            // categories, because Docker reserves the last two.
             let hash = Sha256::digest(uid(pod));
             let first = u16::from_be_bytes([hash[0], hash[1]]) % 1022;
             let second = (first + 1 + u16::from_be_bytes([hash[2], hash[3]]) % 1021) % 1022;

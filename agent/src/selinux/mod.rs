@@ -27,11 +27,12 @@ use skiff_files::tree::{self, Entry};
 use crate::runtime::Runtime;
 
 const ATTRIBUTE: &str = "security.selinux";
-/// System directories that must keep their labels, because the machine needs them. A `local` volume
-/// may refer to such a directory by mistake.
+/// System directories whose SELinux labels Skiff must not change, because the machine needs those
+/// labels. A `local` volume may refer to such a directory by mistake.
 const SYSTEM_DIRS: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
                       /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
-/// System directories that must keep their labels, together with everything below them.
+/// System directories in which Skiff must not change any SELinux label, neither of the directory
+/// nor of anything below it.
 const SYSTEM_TREES: &str =
     "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
 /// The directories that contain home directories. A home directory must keep its labels, because
@@ -97,11 +98,12 @@ pub(crate) fn has_container_file_type(dir: &Path) -> bool {
     label_of(&dir.join(".")).contains(":container_file_t:")
 }
 
-/// Labels `root` and everything in it, so that containers with the SELinux level `level` can use
-/// the files.
+/// Sets the SELinux label of `root` and everything in it, so that containers with the SELinux level
+/// `level` can use the files.
 ///
-/// A failure is only logged. The policy may allow the access anyway, as it does for NFS. Otherwise
-/// SELinux denies the access.
+/// A failure is only logged, because the machine's SELinux policy may allow the access even without
+/// the label, as it does for NFS. If the policy does not allow it, the container cannot access the
+/// files.
 pub(crate) fn relabel(root: &Path, level: &str) {
     let label = format!("system_u:object_r:container_file_t:{level}");
     let set_label = |path: &Path| {
@@ -143,7 +145,8 @@ fn for_each_file(root: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) ->
             "system and home directories keep their labels; give the volume its own directory";
         return Err(io::Error::other(why));
     }
-    // Label the root first, so that files that are created during the walk inherit the label.
+    // Handle the directory `root` before its contents. A file that is created in it while this
+    // function runs then inherits the new SELinux label.
     visit(&root)?;
     let root_metadata = root.metadata()?;
     let enter = |entry: &Entry<'_>| {

@@ -18,8 +18,8 @@ const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 #[derive(Debug, Clone, Default)]
 pub(super) struct AnonymousConnections(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// A guard for one connection that counts towards its address's limit. Dropping the guard lowers
-/// the count.
+/// Represents one open connection without a client certificate. Each IP address may have only a
+/// limited number of such connections. Dropping this value lowers the count for its IP address.
 #[derive(Debug)]
 pub(super) struct AnonymousConnection {
     anonymous: AnonymousConnections,

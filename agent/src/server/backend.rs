@@ -117,7 +117,8 @@ pub trait Backend: Send + Sync + 'static {
     fn log_dir(&self) -> &Path;
 }
 
-/// The server's backend for a real node. It finds containers in the runtime by their labels.
+/// The implementation of [`Backend`] for a real node, through which the agent's HTTPS server
+/// reaches the node's containers. It finds containers in the runtime by their labels.
 pub struct Node {
     runtime: Arc<dyn Runtime>,
     instance: String,
@@ -183,7 +184,8 @@ impl Node {
         Self { meter, workers: Some(workers).zip(config.node_ips.iter().next()), ..self }
     }
 
-    /// Adds the container options to the settings that `/configz` shows. Call `configured` first.
+    /// Adds the container options to the settings that `/configz` shows. Call this after the method
+    /// [`Self::configured`], because that method replaces all settings.
     pub(crate) fn with_container_options(mut self, options: ContainerOptions) -> Self {
         self.settings.put(&["seccompDefault"], Value::from(options.seccomp_default));
         self.settings.put(&["singleProcessOOMKill"], Value::from(options.single_process_oom_kill));
@@ -193,11 +195,12 @@ impl Node {
         self
     }
 
-    /// Finds a running container without listing Docker's containers, which gets slower with every
-    /// container on the machine.
+    /// Finds the running container `name` of a pod. This avoids listing all of Docker's containers,
+    /// which gets slower with every container on the machine.
     ///
-    /// A running container is always the newest container of its name in its pod. If two pods have
-    /// the same name, the newest container may be in the other pod, so the function returns `None`.
+    /// Callers want the latest run of the container, and a container that is running is always the
+    /// latest run within its pod. But if the node has two pods with the same name, the latest run
+    /// may be in either pod, so the function returns `None`.
     async fn find_running_container(
         &self,
         namespace: &str,

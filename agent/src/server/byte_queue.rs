@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// The bytes that each item counts in addition to its payload, to cover its entry in the queue.
+/// The number of bytes that is added to each item's payload size, to account for the memory that
+/// the queue needs to store the item.
 const ITEM_OVERHEAD_BYTES: usize = 256;
 
 /// An item that knows its size, so that the queue can count it against its capacity.

@@ -100,8 +100,8 @@ pub(super) async fn keep_certificate_renewed(
             renewed.as_ref().err().and_then(|error| error.downcast_ref::<RequestError>())
         {
             if let RequestError::Denied(why) = error {
-                // This is normal on a machine that also runs `skiff server`, because the API never
-                // issues a certificate for a master's address.
+                // Log the denial only at debug level, because it is expected on a machine that also
+                // runs `skiff server`. The API never issues a certificate for a master's address.
                 tracing::debug!(
                     why,
                     "the request to add the node's addresses to the serving certificate was \

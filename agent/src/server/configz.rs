@@ -71,8 +71,8 @@ pub fn kubelet_configuration(config: &Config) -> Value {
 fn eviction_thresholds_json(thresholds: &Bounds) -> Map<String, Value> {
     let text = |bound: &Bound| match bound {
         Bound::Amount(amount) => amount.to_string(),
-        // The kubelet's format cannot express the smaller of a percentage and an amount, so only
-        // the percentage is shown.
+        // `PercentUpTo` is a percentage that is capped at a fixed amount. The kubelet's format has
+        // no such cap, so only the percentage is shown.
         Bound::Percent(share) | Bound::PercentUpTo(share, _) => format!("{share}%"),
     };
     thresholds

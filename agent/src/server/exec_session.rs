@@ -24,9 +24,10 @@ const OUTPUT_BUFFER_BYTES: u32 = 256 << 10;
 /// The number of bytes by which the output buffer grows when the process has exited, so that the
 /// remaining output fits. This is more than Docker buffers.
 const EXTRA_BUFFER_BYTES: usize = 4 << 20;
-/// If the process is not reported as exited within this time, it may still have exited unnoticed.
-/// Docker does not respond to requests about a process while it waits for that process's pipes to
-/// be read.
+/// How long the agent waits for Docker to report that a session's process has exited. After this
+/// time, the agent assumes that the process may have exited, and enlarges the output buffer. The
+/// reason is that Docker answers no requests about a process while it waits for that process's
+/// output to be read.
 const EXIT_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many times the runtime is polled for a command's exit code. The runtime knows the exit code
 /// only some time after the output has closed.
@@ -111,9 +112,11 @@ async fn forward_client_input(
     let _ = input.shutdown().await;
 }
 
-/// Sends the process's output to the client, as fast as the client reads it. Once the future
-/// `ended` completes, more output is read into a buffer. This is needed because Docker discards the
-/// output that is still in its pipes two seconds after the process exits.
+/// Sends the process's output to the client, as fast as the client reads it.
+///
+/// Docker discards unread output two seconds after the process exits. So when the future `ended`
+/// reports the exit, this function enlarges its buffer, and reads the remaining output without
+/// waiting for a slow client.
 async fn forward_process_output(
     mut output: impl Stream<Item = Result<Output>> + Unpin,
     ended: impl Future<Output = ()>,

@@ -16,12 +16,14 @@ use skiff_api::volume::{SIZE_ENFORCED, is_home, size_limit};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
 
-/// The time that a running controller needs to write its id into the Node's annotation again, after
-/// the node has removed the annotation.
+/// The controller of shared volumes keeps its id in an annotation of the Node. To test whether that
+/// controller is still running, the agent removes the annotation. It then waits this long for the
+/// controller to write the annotation again.
 const SENDER_RENEWAL_WAIT: Duration = Duration::from_secs(10);
 
-/// A client for this node's own master, which is used to confirm requests about volumes. A server
-/// that is started with [`super::serve`] has no such client.
+/// Checks a request to delete, resize or assign a volume before the agent acts on it. It compares
+/// the request with the objects in this node's own cluster. A server that is started with
+/// [`super::serve`] has no such verifier.
 #[derive(Clone)]
 pub(super) struct VolumeRequestVerifier {
     pub(super) client: kube::Client,
@@ -48,9 +50,9 @@ impl VolumeRequestVerifier {
         Ok(volume)
     }
 
-    /// Returns the PersistentVolume `name` if it may have the size `bytes`, and fails otherwise.
-    /// The volume must be on this node, and the volume or its claim must specify at least that
-    /// size.
+    /// Checks that the agent is allowed to set the size of the PersistentVolume `name` to `bytes`.
+    /// Returns the volume if so, and fails otherwise. The volume must be on this node, and the
+    /// volume or its claim must specify at least that size.
     pub(super) async fn confirm_volume_size(
         &self,
         name: &str,
@@ -71,13 +73,14 @@ impl VolumeRequestVerifier {
         Ok(volume)
     }
 
-    /// Checks that an assignment of shared volumes comes from the controller whose id is in this
-    /// Node's annotation.
+    /// Checks that a request that assigns shared volumes to this node comes from the current
+    /// controller. That controller writes its id into an annotation of the Node, and `sender` must
+    /// be the same id.
     ///
-    /// A controller of an earlier Skiff release sends no id, and does not remove the previous
-    /// controller's id from the Node. In that case, the node removes the id itself and waits. The
-    /// id comes back only if its controller is still the leader, and then the assignment is
-    /// rejected.
+    /// A controller of an earlier Skiff release sends no id, and may leave the previous
+    /// controller's id in the annotation. So if `sender` is `None`, the agent removes the
+    /// annotation and waits. If the annotation comes back, the controller with that id is still the
+    /// leader, and the request is rejected.
     pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
         if sender.is_none() && self.read_controller_id_from_node().await?.is_some() {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
@@ -113,8 +116,9 @@ impl VolumeRequestVerifier {
             Api::namespaced(self.client.clone(), &claim.namespace.unwrap_or_default());
         let name = claim.name.unwrap_or_default();
         let claim = match claims.get(&name).await {
-            // A master of an earlier Skiff release lets a node read a claim only if a pod on that
-            // node uses the claim. The size cannot be checked then, so accept it.
+            // The API server has forbidden reading the claim. A master of an earlier Skiff release
+            // does that unless a pod on this node uses the claim. The volume's new size cannot be
+            // compared with the claim then, so accept the size.
             Err(kube::Error::Api(status)) if status.code == 403 => return Ok(true),
             claim => claim.map_err(|error| self.read_error("claim", &name, &error))?,
         };

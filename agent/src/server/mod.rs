@@ -101,7 +101,8 @@ pub async fn run(
 }
 
 /// Runs the server like [`run`], but with more options. `issuer` can issue the serving certificate
-/// without the API, and `space` contains the node's own eviction thresholds.
+/// without the API. `space` tells transfers of volumes how much disk space must stay free,
+/// according to the node's eviction thresholds.
 pub(crate) async fn run_with_options(
     listener: Listeners,
     settings: Settings,
@@ -217,8 +218,9 @@ async fn serve_tls_connection(
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
     let caller = Caller::new(stream.get_ref().1.peer_certificates());
-    // If the client has a certificate, release its slot now, because only anonymous connections
-    // count towards the limit.
+    // Each IP address may have only a limited number of connections without a client certificate,
+    // and `slot` counts this connection as one of them. If the client has a certificate, drop
+    // `slot` now.
     let _slot = (caller == Caller::Anonymous).then_some(slot);
     let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
     let router = router.layer(Extension(service_traffic::NodeAddress(local)));

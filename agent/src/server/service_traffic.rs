@@ -14,7 +14,8 @@ use skiff_hostnet::{packet_counts, passes};
 /// short because `skiffctl trace` should take at most a second.
 const COMPONENT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The maximum size in bytes of the gateway's response with its counters.
+/// The agent asks the gateway how many requests each route has served. This is the maximum size of
+/// the gateway's response, in bytes.
 const MAX_COUNTERS_BYTES: usize = 8 << 20;
 /// The maximum number of the gateway's routes that are reported.
 const MAX_ROUTES: usize = 4096;
@@ -26,11 +27,12 @@ pub(super) struct NodeAddress(pub(super) Option<IpAddr>);
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
-    /// The revision of Services that the proxy should have applied before the response is sent.
-    /// Waiting for it here saves the caller a second request.
+    /// A `resourceVersion` of Services. Before the agent answers `/serviceTraffic`, it waits
+    /// briefly until the node's Service proxy has applied the Services up to this version. That
+    /// saves the caller a second request.
     services: u64,
-    /// The revision of EndpointSlices that the proxy should have applied before the response is
-    /// sent.
+    /// A `resourceVersion` of EndpointSlices. Before the agent answers `/serviceTraffic`, it waits
+    /// briefly until the node's Service proxy has applied the EndpointSlices up to this version.
     slices: u64,
     /// Whether to count packets.
     packets: bool,
@@ -41,7 +43,8 @@ pub(super) async fn serve_service_traffic(
     node: Option<Extension<NodeAddress>>,
 ) -> Json<Value> {
     let Options { services, slices, packets } = options;
-    // A timeout is not an error here. The report then shows that the rules are out of date.
+    // Wait until the Service proxy has applied the requested revisions. A timeout is not an error:
+    // this route's response then shows that the node's rules for Services are out of date.
     let _ = tokio::time::timeout(
         COMPONENT_TIMEOUT,
         passes::reached(passes::Revisions { services, slices }),

@@ -1,4 +1,5 @@
-//! The routes on which the controllers send requests about volumes of the storage class `shared`.
+//! The agent's HTTP handlers for the requests that the controllers send about volumes of the
+//! storage class `shared`.
 
 use std::sync::Arc;
 
@@ -18,13 +19,15 @@ type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
 pub(super) struct Origin {
-    /// The id of the controller that sent the request. It is missing if the controller belongs to
-    /// an earlier Skiff release, which may be the leader during an upgrade.
+    /// The id of the controller of shared volumes that sent this HTTP request. It is missing if
+    /// that controller belongs to an earlier Skiff release, which may be the leader during an
+    /// upgrade.
     sender: Option<String>,
 }
 
-/// Handles `PUT /sharedVolumes?sender=ID`, which tells this node its assignment of shared volumes.
-/// Responds with the node's report.
+/// Handles `PUT /sharedVolumes?sender=ID`. With this request, the controller tells the node which
+/// shared volumes it must serve, and how to reach the shared volumes that its pods use. The
+/// response describes the resulting state of the node's shared volumes.
 pub(super) async fn assign_shared_volumes_to_node(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,

@@ -16,8 +16,9 @@ use serde::Serialize;
 const TCP_LISTEN: u8 = 10;
 /// The state of a UDP socket that has no peer. The kernel calls this state "closed".
 const UDP_UNCONNECTED: u8 = 7;
-/// The maximum number of sockets to read from one table. More sockets cause an error, because an
-/// incomplete list would be misleading.
+/// The maximum number of listening sockets to read from one of the kernel's socket lists, such as
+/// `/proc/PID/net/tcp`. More sockets cause an error, because an incomplete list would be
+/// misleading.
 const MAX_SOCKETS: usize = 1024;
 
 /// This constant and the next three come from the kernel headers `linux/sock_diag.h` and
@@ -67,8 +68,9 @@ pub(super) fn read_listening_sockets(pid: i32) -> io::Result<Sockets> {
     })?;
     let TcpListeners { tcp, ipv6_only } = match thread.join() {
         Ok(Ok(listeners)) => listeners,
-        // sock_diag fails without the kernel module `tcp_diag`. Then read `/proc`, and assume the
-        // kernel's default that IPv6 sockets also accept IPv4.
+        // The query through the kernel's `sock_diag` interface has failed, for example because the
+        // kernel module `tcp_diag` is missing. Read `/proc` instead. It does not show which IPv6
+        // sockets reject IPv4, so assume the kernel's default, which accepts IPv4.
         _ => {
             TcpListeners { tcp: read_ipv4_and_ipv6("tcp", TCP_LISTEN)?, ipv6_only: BTreeSet::new() }
         }

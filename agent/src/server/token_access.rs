@@ -59,8 +59,8 @@ pub struct ApiReviewer {
 }
 
 impl ApiReviewer {
-    /// Creates a reviewer for access to the node called `node`. `client` must authenticate as that
-    /// node.
+    /// Creates an `ApiReviewer`, which asks the API server whether a bearer token may read data of
+    /// the node called `node`. `client` must authenticate as that node.
     pub fn new(client: kube::Client, node: &str) -> Self {
         Self { client, node: node.to_owned(), cache: Mutex::default() }
     }

@@ -42,9 +42,9 @@ pub(super) enum InvalidQuery {
     TooManyPorts(usize),
 }
 
-/// Parses an upgrade request, and chooses its subprotocol. `web` and `spdy` list the supported
-/// subprotocols for WebSocket and SPDY, in order of preference. An empty name matches a client that
-/// requests no subprotocol.
+/// Parses a request to upgrade an HTTP connection to WebSocket or SPDY, and chooses the
+/// subprotocol. `web` and `spdy` list the supported subprotocols for WebSocket and SPDY, in order
+/// of preference. An empty name matches a client that requests no subprotocol.
 pub(super) fn negotiate_upgrade(
     request: Request,
     web: &[&'static str],

@@ -31,7 +31,8 @@ use crate::volume::transfer::{ReceivedBytes, VolumeTransfers};
 
 /// The interval between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The time that the sender of an archive gets to read the last report and disconnect.
+/// After importing an archive into a volume, the agent sends the result to the client. It then
+/// keeps the connection open for this long, so that the client can read the result and disconnect.
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
 
 type TransfersState = State<Arc<VolumeTransfers>>;
@@ -40,7 +41,8 @@ type TransfersState = State<Arc<VolumeTransfers>>;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Asked {
-    /// The value that the caller has written into the volume's transfer annotation.
+    /// The caller announces each transfer of a volume's data in an annotation of the
+    /// PersistentVolume. This is the value of that annotation.
     transfer: String,
     /// The name of the volume into which another node wants to copy the data.
     target: String,
@@ -173,8 +175,8 @@ async fn receive_archive(
             return;
         }
     }
-    // Wait before closing. Closing a connection that has unread data resets it, and the client
-    // could then lose the last report.
+    // Wait before closing the connection. Closing a connection that has unread data resets it, and
+    // the client could then lose the last line, which has the result of the import.
     tokio::time::sleep(CLOSE_DELAY).await;
 }
 

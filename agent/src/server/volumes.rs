@@ -1,5 +1,6 @@
-//! The routes with which the controllers resize and remove local volumes. The agent first confirms
-//! each request with its own master.
+//! The agent's HTTP handlers with which the controllers resize and remove local volumes. Before the
+//! agent acts on a request, it checks the request against the objects in the API of its own
+//! cluster.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -49,8 +50,9 @@ pub(super) async fn remove_volume(
         if let Some(master) = master
             && let Err(refusal) = master.confirm_deletion(&name).await
         {
-            // A deletion that the master does not confirm is an error only if the volume still
-            // exists on this node.
+            // According to the API, this volume must not be deleted, or the API could not be asked.
+            // Return that error if the volume still exists on this node. If the volume is already
+            // gone, report success.
             return run_blocking(move || volume.find_and_mount())
                 .await?
                 .map_or(Ok(()), |_| Err(refusal));

@@ -92,7 +92,8 @@ pub(super) const NOT_BASE64: &str = "a message is not base64";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ExecSubprotocol {
     framing: ChannelEncoding,
-    /// Whether the client can close a single channel.
+    /// Whether the client can close one channel of the session, such as standard input, and keep
+    /// the WebSocket open.
     can_close: bool,
     /// Whether the error channel carries a whole `Status` object. In the oldest versions, it
     /// carries only the error's message.

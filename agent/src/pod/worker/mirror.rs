@@ -35,7 +35,7 @@ enum MirrorPodState {
     Unknown,
     /// The API has no mirror pod for this static pod.
     Missing,
-    /// A job is creating the mirror pod.
+    /// The pod worker is creating the mirror pod in a background task.
     Creating,
     /// The mirror pod exists. The value has the static pod's spec, and the mirror pod's metadata
     /// and status.
@@ -43,7 +43,8 @@ enum MirrorPodState {
 }
 
 impl MirrorTracker {
-    /// Creates the tracker for a new worker of `pod`.
+    /// Creates the state with which a new pod worker tracks whether `pod` has a mirror pod in the
+    /// API.
     pub(super) fn new(pod: &Pod) -> Self {
         let state =
             if is_static(pod) { MirrorPodState::Unknown } else { MirrorPodState::NotNeeded };
@@ -53,7 +54,8 @@ impl MirrorTracker {
     /// Takes over what an old worker knew about the mirror pod, after that worker has panicked.
     pub(super) fn inherit_state(&mut self, old: Self) {
         self.state = match old.state {
-            // The job that was creating the mirror pod was aborted together with the old worker.
+            // The previous pod worker panicked while it was creating the mirror pod. That creation
+            // was aborted, so treat the mirror pod as missing.
             MirrorPodState::Creating => MirrorPodState::Missing,
             state => state,
         };
@@ -71,15 +73,17 @@ impl Worker {
         }
     }
 
-    /// Records the newest version of the mirror pod. `None` means that the API has no mirror pod.
+    /// Stores the newest version of the mirror pod in the pod worker's state. `None` means that the
+    /// API has no mirror pod.
     pub(super) fn observe_mirror_pod(&mut self, mirror: Option<Arc<Pod>>) {
         let Some(mirror) = mirror else {
             self.mirror.state = MirrorPodState::Missing;
             return;
         };
 
-        // A new mirror pod, or an older version from a restore, lacks the status that the worker
-        // has written. Forget that write, so that the status is written again.
+        // The mirror pod may have been created again, or a restore from a backup may have reset it
+        // to an older version. In both cases it lacks the status that the worker last wrote. Forget
+        // that write, so that the status is written again.
         let continues_known_object = self.api_pod().is_some_and(|known| {
             known.metadata.uid == mirror.metadata.uid
                 && revision_of(&known.metadata) <= revision_of(&mirror.metadata)
@@ -118,7 +122,8 @@ impl Worker {
         result: Result<Option<Arc<Pod>>, StepError>,
         now: Timestamp,
     ) {
-        // The watch of the API may have changed the state while the job was running.
+        // While the request to create the mirror pod was running, a watch event may have changed
+        // `self.mirror.state`. So check that state again.
         let is_still_creating = matches!(self.mirror.state, MirrorPodState::Creating);
         match result {
             Ok(created) => {

@@ -29,7 +29,8 @@ impl Worker {
     pub(super) async fn read_inbox(&mut self) {
         let messages = self.inbox.take_messages();
 
-        // Handle the news about the pod itself.
+        // Handle the messages about the pod itself, such as a new version of the pod or its
+        // deletion.
         if let Some(pod) = messages.pod {
             self.observe_changed_pod(pod);
         }
@@ -102,8 +103,9 @@ impl Worker {
         self.pod = pod;
     }
 
-    /// Records that the node wants to stop the pod. If the pod already has a disruption, the first
-    /// disruption is kept, and only its time limit can change.
+    /// Records a disruption, which is the node's decision to stop the pod, for example by an
+    /// eviction. If a disruption is already recorded, it is kept. A later disruption can change
+    /// only the time that the pod has left to stop.
     fn observe_disruption(&mut self, disruption: Disruption) {
         let Some(first) = &mut self.observed.disruption else {
             if matches!(disruption, Disruption::Evicted { .. } | Disruption::Preempted) {
@@ -115,7 +117,8 @@ impl Worker {
         };
 
         match (first, disruption) {
-            // An agent that has restarted during a shutdown learns the deadline again.
+            // Update the deadline of the node's shutdown. An agent that has restarted during the
+            // shutdown learns this deadline again.
             (Disruption::Shutdown { until }, Disruption::Shutdown { until: new_until }) => {
                 *until = new_until;
             }
@@ -129,7 +132,8 @@ impl Worker {
 
     /// Handles the runtime's event that the container `id` has exited or was removed.
     async fn observe_exit_event(&mut self, id: &str) {
-        // If a job is stopping or removing the container, the job's result has the new state.
+        // Inspect the container, unless one of the worker's background tasks is stopping or
+        // removing it. That task will report the container's new state itself.
         if !self.will_job_report_exit(id) {
             self.inspect_container(id).await;
         }
@@ -137,8 +141,10 @@ impl Worker {
 
     /// Handles the runtime's event that the container `id` was started.
     async fn observe_start_event(&mut self, id: &str) {
-        // An unknown container comes from a running start job, whose result has the new state.
-        // But a known container that was not running may have been started again by a user.
+        // If the worker is starting containers in the background, an unknown container is one of
+        // those. Its state will arrive with the result of that start, so it needs no inspection.
+        // But inspect a known container that was not running, because a user may have started it
+        // again.
         let is_from_start_job = !self.jobs.starts.is_empty() && self.observed.find(id).is_none();
         if !is_from_start_job && !self.is_known_to_run(id) {
             self.inspect_container(id).await;
@@ -152,8 +158,9 @@ impl Worker {
             return;
         }
 
-        // The probes know nothing about the postStart hook, so its state is kept. The first
-        // request to kill the container is kept too.
+        // Merge the probe results into the container's stored health. Keep the state of the
+        // postStart hook, because the probes know nothing about it. If a failed probe or hook has
+        // already asked to kill the container, keep that request too.
         let health = self.observed.health.entry(id).or_default();
         let hook_pending = health.hook_pending;
         let first_kill_request = health.kill_request.take();
@@ -166,7 +173,8 @@ impl Worker {
     fn on_referenced_object_changed(&mut self) {
         self.volumes.is_stale = true;
 
-        // A missing object or volume driver may exist now, so do not wait for the back-offs.
+        // The pod's set-up or removal may have failed because an object or a volume driver was
+        // missing. The change may have created it, so retry at once, without a back-off.
         self.removal.retry.reset();
         self.observed.setup_failure = None;
         self.forget_config_errors();
@@ -204,8 +212,8 @@ impl Worker {
         is_live_sandbox || self.observed.running().any(|(_, attempt)| attempt.id() == id)
     }
 
-    /// Whether a running job is stopping or removing the container `id`, and will report the
-    /// result.
+    /// Whether one of the worker's background tasks is stopping or removing the container `id`.
+    /// That task will report the container's new state.
     fn will_job_report_exit(&self, id: &str) -> bool {
         let busy = &self.observed.busy;
         if busy.get(labels::SANDBOX) == Some(&Work::Clearing) {
@@ -227,8 +235,9 @@ impl Worker {
         self.read_container_users().await;
     }
 
-    /// Finds out as which user each container runs. The user is read only once for each attempt,
-    /// because a process may change its user later.
+    /// Finds out as which Linux user each container was started. The user is read only once for
+    /// each run of a container, because a later reading could show another user to which the
+    /// process has switched.
     async fn read_container_users(&mut self) {
         let reported_status =
             self.reporting.last_accepted.as_ref().map(|last_write| &last_write.status);
@@ -237,7 +246,8 @@ impl Worker {
             if attempt.user.is_some() || attempt.container.state == State::Created {
                 continue;
             }
-            // Prefer the user that an earlier status shows. Otherwise ask the container runtime.
+            // Take the container's Linux user from an earlier pod status if possible. Otherwise ask
+            // the container runtime.
             let user_in_status =
                 statuses.into_iter().flatten().find_map(|status| user_in(status, attempt.id()));
             attempt.user = match user_in_status {
@@ -267,8 +277,8 @@ impl Worker {
             Err(RuntimeError::NotFound(_)) => self.observed.remove(id),
             // The runtime is down. When it is back, the worker gets a new list of all containers.
             Err(_) if self.is_runtime_down => {}
-            // The runtime will not repeat its event, so the worker must retry. Otherwise it could
-            // miss the container's exit.
+            // Inspect the container again in a second. The runtime reports each change of a
+            // container only once, so without a retry the worker could miss the container's exit.
             Err(error) => {
                 debug!(%error, id, "cannot inspect the container, will try again");
                 let retry = JobResult::Inspect(id.to_owned());
@@ -285,9 +295,9 @@ impl Worker {
         let old_sandbox_state = self.state_of_started_sandbox(&container.id);
         self.observed.insert(container);
 
-        // If the same sandbox is running again with another state, somebody has used
-        // `docker restart`. The sandbox then has new, empty namespaces. Kill the sandbox, so that
-        // the plan replaces it like any lost sandbox.
+        // If the sandbox had been started before, and is now running with a changed state, somebody
+        // has used `docker restart` on it. The sandbox then has new, empty namespaces. Kill the
+        // sandbox, so that the worker replaces it like any lost sandbox.
         if let Some(old_state) = old_sandbox_state
             && let Some(live) = self.observed.live_sandbox()
             && live.container.state != old_state

@@ -13,35 +13,40 @@ use crate::pod::fields;
 use crate::runtime::State;
 use crate::slow_motion::{self, Outcome};
 
-/// A job that changes the node, and that slow motion can therefore delay.
+/// A background task of a pod worker that changes the node. In the teaching mode "slow motion",
+/// such a task waits until the student lets it continue.
 pub(super) enum NodeChangingJob<'a> {
-    /// The job sets up the pod's volumes, sandbox and network.
+    /// Sets up the pod's volumes, sandbox and network.
     SetUp,
-    /// The job starts the container `name`.
+    /// Starts the container `name`.
     Start { name: &'a str },
-    /// The job stops the container `name`. The `reason` is empty unless the stop is for a restart.
+    /// Stops the container `name`. The `reason` is empty unless the container is stopped for a
+    /// restart.
     Stop { name: &'a str, reason: &'a str },
-    /// The job changes the resource limits of the container `name`.
+    /// Changes the resource limits of the container `name`.
     Resize { name: &'a str },
-    /// The job removes the sandbox and disconnects the pod from the network.
+    /// Removes the pod's sandbox and disconnects the pod from the network.
     ReleaseSandbox,
-    /// The job removes everything that belongs to the pod from the node.
+    /// Removes everything that belongs to the pod from the node.
     CleanUp,
 }
 
-/// Delays one job until slow motion lets it continue. It contains `None` if the job need not wait.
+/// Delays one background task of a pod worker until the student lets it continue, as the teaching
+/// mode "slow motion" requires. It contains `None` if the task need not wait.
 pub(super) struct StudentApprovalGate(Option<Announcement>);
 
-/// The request with which a job asks slow motion for permission to run.
+/// The request with which a pod worker asks the student for permission to change the node. It is
+/// used in the teaching mode "slow motion".
 struct Announcement {
     /// The client that sends the request to the API server.
     client: kube::Client,
-    /// The description of the job that the student sees.
+    /// The description of the planned change to the node, which the student sees.
     description: Value,
 }
 
 impl StudentApprovalGate {
-    /// Returns a future that waits until slow motion lets `job` continue, and then runs `job`.
+    /// Returns a future that waits for the student's permission, if that is needed, and then runs
+    /// `job`.
     pub(super) fn run(
         self,
         job: impl Future<Output = JobResult> + Send + 'static,
@@ -64,18 +69,19 @@ impl StudentApprovalGate {
 }
 
 impl Worker {
-    /// Returns the gate through which `job` must run. The gate delays the job only if slow motion
-    /// has paused the agents.
+    /// Returns a wrapper for running `job`. If the teaching mode "slow motion" has paused the
+    /// agents, the wrapper waits for the student's permission first. Otherwise it runs `job` at
+    /// once.
     pub(super) fn student_approval_gate(&self, job: NodeChangingJob<'_>) -> StudentApprovalGate {
-        // A restarted agent sets up each running sandbox again. That changes nothing, so the job is
-        // not announced.
+        // A restarted agent repeats the set-up of each running sandbox. That changes nothing, so
+        // the student is not asked for permission.
         let is_adoption =
             matches!(job, NodeChangingJob::SetUp) && self.observed.live_sandbox().is_some();
         if !slow_motion::is_paused() || is_adoption {
             return StudentApprovalGate(None);
         }
 
-        // Describe what the worker has observed, and what the job is going to do.
+        // Describe for the student the current state of the pod's containers, and the next action.
         let mut observations = self.describe_container_states();
         let (work, action) = match job {
             NodeChangingJob::SetUp => ("set-up", "sets up the sandbox".into()),
@@ -126,8 +132,9 @@ impl Worker {
     }
 }
 
-/// Describes the result of a job for slow motion: either the job's error, or its changes to the
-/// node as the lines of a diff.
+/// Describes the result of a pod worker's background task for a student who follows the cluster
+/// step by step. The description is either the task's error, or the task's changes to the node as
+/// the lines of a diff.
 fn describe_job_result(result: &JobResult) -> Outcome {
     match result {
         JobResult::SetUp(Err(failed)) | JobResult::Start { result: Err(failed), .. } => {
@@ -141,7 +148,8 @@ fn describe_job_result(result: &JobResult) -> Outcome {
     }
 }
 
-/// Describes how a successful job has changed the node, as the lines of a diff.
+/// Describes what a pod worker's successful background task has changed on this machine, as the
+/// lines of a diff.
 fn describe_node_changes(result: &JobResult) -> Vec<String> {
     match result {
         JobResult::SetUp(Ok(ready)) => {

@@ -82,13 +82,14 @@ impl Worker {
             health.ready = Some(false);
         }
 
-        // Keep an earlier request to kill the container.
+        // If a failed probe or hook has already asked to kill the container, keep that request.
         if let Some(old_health) = self.observed.health.get(&id) {
             health.kill_request.clone_from(&old_health.kill_request);
         }
         self.observed.health.insert(id.clone(), health.clone());
 
-        // An adopted pod may have no address until it is set up again. A later pass retries then.
+        // After a restart of the agent, a running pod's address may be unknown until the pod is set
+        // up again. In that case the probes are started later.
         let host = self.address_for_probes(api_status);
         if host.is_none() {
             return;
@@ -107,7 +108,8 @@ impl Worker {
         if let Some(address) = self.observed.ips.first() {
             return Some(*address);
         }
-        // Trust the address in the API only if the API's status describes the running attempt.
+        // Use the pod's address from the API only if the status in the API describes the container
+        // that is running now, and not an earlier run of that container.
         if api_status.is_some() { self.addresses_in_api().first().copied() } else { None }
     }
 
@@ -115,8 +117,9 @@ impl Worker {
     pub(super) async fn stop_obsolete_probes(&mut self) {
         let running_ids = self.jobs.running_tx.borrow().clone();
 
-        // Forget the health of these containers too. A kill request is kept, because it helps to
-        // decide whether the exited container is restarted.
+        // Forget the probe results of containers that are no longer running. But if a failed probe
+        // or hook has asked to kill a container, keep that record. It helps to decide whether the
+        // exited container is restarted.
         self.observed
             .health
             .retain(|id, health| running_ids.contains(id) || health.kill_request.is_some());

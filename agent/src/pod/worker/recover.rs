@@ -49,8 +49,9 @@ impl Worker {
         let name = self.task_name_for_panic_report("job");
         let started_at = std::time::Instant::now();
         let job = futures::FutureExt::inspect(job, move |result| {
-            // Measure only set-ups and starts. The duration of other jobs says little, because
-            // they wait for grace periods or for the API server.
+            // Record the duration only for setting up a pod and for starting a container. The
+            // duration of the worker's other tasks says little, because they wait for grace periods
+            // or for the API server.
             if matches!(result, JobResult::SetUp(..) | JobResult::Start { .. }) {
                 crate::metrics::operations::POD_WORKER
                     .observe(&[("operation_type", "sync")], started_at);
@@ -59,14 +60,16 @@ impl Worker {
         self.jobs.tasks.spawn(subtask(Work::Pod, move || name.clone(), job))
     }
 
-    /// Returns the name under which a panic is reported, such as `job of Pod default/web`.
+    /// Returns the name that identifies a task of this pod in the report of a panic, such as
+    /// `job of Pod default/web`.
     fn task_name_for_panic_report(&self, task_kind: &str) -> String {
         format!("{task_kind} of Pod {}/{}", fields::namespace(&self.pod), fields::name(&self.pod))
     }
 
     /// Replaces this worker by a new worker that starts again from the pod and its containers.
     async fn recover_from_panic(&mut self, backoff: &mut Backoff) {
-        // Stop everything that the old worker has started, except for the containers.
+        // Stop the background tasks and probes of the worker that has panicked. The pod's
+        // containers keep running.
         self.jobs.tasks.shutdown().await;
         self.jobs.shared.created().await;
         self.stop_all_probes().await;
@@ -85,8 +88,8 @@ impl Worker {
 
         let mut pod = self.inbox.latest_pod().unwrap_or_else(|| self.pod.clone());
         if self.gone {
-            // The pod's spec may have caused the panic. A pod that is gone from the API can be
-            // removed from the node without its spec.
+            // Drop the pod's spec, because the spec may be what made the worker panic. A pod that
+            // is gone from the API can be removed from the node without its spec.
             pod = Arc::new(Pod { metadata: pod.metadata.clone(), ..Pod::default() });
         }
 
@@ -97,7 +100,8 @@ impl Worker {
         let new_worker = Self::new(ctx, inbox, pod, gone, containers, None);
         let old_worker = std::mem::replace(self, new_worker);
 
-        // Keep the facts that the rest of the agent tells a worker only once.
+        // Copy what the previous worker was told only once: whether the node has refused the pod,
+        // whether the node wants to stop the pod, and the state of the mirror pod.
         self.observed.refused = old_worker.observed.refused;
         if let Some(disruption) = old_worker.observed.disruption {
             self.observed.disruption = Some(disruption);

@@ -1,8 +1,9 @@
 //! Decides whether a running pod gets the new resources that its spec requests.
 //!
 //! A user can change the CPU and memory of a running pod, which is called an in-place resize. The
-//! node may not have enough free resources for that. So before each plan, the worker checks whether
-//! a requested resize fits. If the resize does not fit, the pod is planned with its old resources.
+//! node may not have enough free resources for that. So the task that manages the pod (the pod
+//! worker) checks whether a requested resize fits, each time before it chooses its next steps. If
+//! the resize does not fit, the pod keeps its old resources.
 //!
 //! The calculations are in `pod/resize.rs`.
 
@@ -17,8 +18,9 @@ impl Worker {
     /// Sets `self.desired` to the pod with the resources that the pod should have now. These are
     /// the requested resources if they fit on the node, and the old resources otherwise.
     pub(super) fn admit_resize(&mut self) {
-        // The status shows the resources that the pod has. A resize needs a decision if the spec
-        // differs from the status, and the node has not allowed that resize yet.
+        // The pod's status shows its current CPU and memory, and its spec shows the requested
+        // amounts. If they differ, and the node has not allowed that resize yet, the node must
+        // decide whether the resize fits.
         let status = self.newest_status();
         let needs_decision = status.is_some_and(|status| resize::is_asked(&self.pod, status))
             && !self.inbox.is_resize_allowed(&self.pod);
@@ -50,8 +52,8 @@ impl Worker {
     /// Allows the requested resize and returns `None` if the new resources fit on the node.
     /// Otherwise returns the reason why the resize cannot happen now.
     fn allow_resize_if_it_fits(&self) -> Option<Pending> {
-        // Hold the lock until the decision is recorded, so that two workers cannot both take the
-        // same free resources.
+        // Hold the lock until the resize has been allowed or refused, so that two pods cannot both
+        // take the same free resources.
         let _resize_guard = self.ctx.pods.resize_lock.lock();
 
         let pods = self.ctx.pods.pods_with_resize_permission();

@@ -1,9 +1,9 @@
-//! Handles the results of a pod worker's jobs.
+//! Handles the results of a pod worker's background tasks, which are called jobs.
 //!
 //! A job runs in a separate task, so it must not change the worker's state. Instead it returns a
 //! `JobResult`. The handlers in this file record what the job has achieved or why it has failed,
-//! and remove the job from `observed.busy`. The next plan then decides how to continue, and whether
-//! to retry.
+//! and remove the job from the map of running jobs (`observed.busy`). The worker then decides in a
+//! separate step how to continue, and whether to retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
 
-/// The result of a finished job. `name` is the name of a container in the pod's spec, and `id` is
-/// the id of that container in the container runtime.
+/// The result of a pod worker's background task (a job). In the variants, `name` is the name of a
+/// container in the pod's spec, and `id` is the id of that container in the container runtime.
 pub(in crate::pod) enum JobResult {
     /// The result of setting up the pod's volumes, sandbox and network.
     SetUp(Result<Ready, Failed>),
@@ -109,7 +109,7 @@ impl Worker {
         }
     }
 
-    /// Records a failed set-up of the pod, so that the plan retries the set-up after a back-off.
+    /// Records a failed set-up of the pod, so that the worker retries the set-up after a back-off.
     async fn on_set_up_failed(&mut self, failed: Failed, now: Timestamp) {
         let previous = self.observed.setup_failure.as_ref();
         let failure = new_counted_failure(previous, failed.reason, failed.message, now);
@@ -120,7 +120,8 @@ impl Worker {
         }
         self.observed.setup_failure = Some(failure);
 
-        // The job may have started a sandbox before it failed, so list the containers again.
+        // The pod's set-up may have started a sandbox before it failed, so list the containers
+        // again.
         if let Ok(containers) = apply::containers_of(&self.ctx, &self.pod).await {
             self.observe_container_list(containers).await;
         }
@@ -142,8 +143,8 @@ impl Worker {
                 self.observe_container(container).await;
                 self.spawn_post_start_hook(name, id);
             }
-            // The container was created, but could not be started. This counts as an attempt, and
-            // gets the same back-off as a crash.
+            // The container was created, but could not be started. This counts as one run of the
+            // container, and gets the same back-off as a crash.
             Err(Failed { container: Some(container), .. }) => {
                 self.observed.failures.remove(name);
                 self.observe_container(container).await;
@@ -209,7 +210,8 @@ impl Worker {
             Ok(None) => self.observed.remove(id),
             Err(error) => {
                 self.record_warning_event(Some(name), reasons::FAILED_KILL_POD, error.to_string());
-                // The next plan will retry the stop at once, so pause here to avoid a busy loop.
+                // The worker will immediately try again to stop the container, so pause here to
+                // avoid a busy loop.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }
@@ -233,7 +235,8 @@ impl Worker {
                 let previous = self.observed.resize_failures.get(name);
                 let failure = new_counted_failure(previous, "Error", error.into(), now);
                 self.observed.resize_failures.insert(name.to_owned(), failure);
-                // The job has not returned the container, so ask the runtime for its state.
+                // A failed resize does not return the container's state, so ask the runtime for
+                // that state.
                 self.inspect_container(id).await;
             }
         }
@@ -259,9 +262,11 @@ impl Worker {
         }
     }
 
-    /// Handles the result of a job that releases the sandbox, cleans up the pod or deletes the Pod
-    /// object. Returns `true` if the job has succeeded. Otherwise it logs `failure_message` and
-    /// starts a back-off.
+    /// Handles the result of one step in the removal of a pod. The steps are the release of the
+    /// sandbox, the clean-up on the node, and the deletion of the Pod object.
+    ///
+    /// Returns `true` if the step has succeeded. Otherwise it logs `failure_message` and starts a
+    /// back-off.
     fn on_removal_step_finished(
         &mut self,
         result: Result<(), StepError>,
@@ -289,8 +294,8 @@ impl Worker {
     }
 }
 
-/// Creates the record of a step that has failed `now`. `previous` is the step's last failure, from
-/// which the count of consecutive failures continues.
+/// Creates the record of a failure to set up a pod, or to start or resize a container. `previous`
+/// is the last failure of the same operation, and is used to count the failures in a row.
 fn new_counted_failure(
     previous: Option<&Failure>,
     reason: &'static str,

@@ -8,36 +8,39 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::pod::model::{back_off, waits_until};
 
-/// The back-off before a failed step of the worker is retried.
+/// Tracks how long a pod worker must wait before it retries a failed operation, such as a status
+/// write.
 #[derive(Default)]
 pub(in crate::pod) struct Retry {
-    /// The time of the last failure, or `None` if the step has not failed since the last reset.
+    /// The time at which the retried operation last failed. It is `None` if the operation has never
+    /// failed, or if `reset` has cleared the failures.
     failed_at: Option<Timestamp>,
-    /// The number of times in a row that the step has failed.
+    /// The number of times in a row that the retried operation has failed.
     failure_count: u32,
 }
 
 impl Retry {
-    /// Records that the step has failed at the time `now`, which starts a new back-off.
+    /// Records a failure at the time `now`, which starts a new back-off.
     pub(super) fn record_failure(&mut self, now: Timestamp) {
         self.failure_count += 1;
         self.failed_at = Some(now);
     }
 
-    /// Forgets all failures, so that the step may run again at once.
+    /// Forgets all failures, so that the next try needs no back-off.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Returns the end of the back-off, or `None` if the step may run now.
+    /// Returns the time at which the back-off ends, or `None` if a retry is allowed now.
     pub(in crate::pod) fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let failed_at = self.failed_at?;
-        // The delays are short, because most failures last only until a component has restarted.
+        // Wait only a tenth of a crashed container's back-off. Operations such as status writes
+        // usually fail only until some component has restarted.
         let seconds = back_off(self.failure_count).as_secs() / 10;
         waits_until(failed_at, SignedDuration::from_secs(seconds.max(1)), now)
     }
 
-    /// Whether the step must still wait for the end of its back-off.
+    /// Whether the back-off after the last failure is still running at the time `now`.
     pub(in crate::pod) fn is_waiting(&self, now: Timestamp) -> bool {
         self.waits_until(now).is_some()
     }

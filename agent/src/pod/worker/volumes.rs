@@ -24,11 +24,12 @@ const REFRESH_JOB_KEY: &str = "/volumes";
 pub(super) struct VolumeState {
     /// The prepared volumes, or `None` if this worker still has to prepare them.
     pub(super) prepared: Option<Volumes>,
-    /// Whether a source of the volumes may have changed since the last refresh.
+    /// Whether data from which the volumes are filled, such as a ConfigMap or a Secret, may have
+    /// changed since the volumes were last updated.
     pub(super) is_stale: bool,
-    /// The back-off after a failed refresh.
+    /// The back-off after a failure to update the contents of the pod's volumes.
     retry: Retry,
-    /// The refresh job, while it is running.
+    /// The background task that updates the contents of the pod's volumes, while it is running.
     refresh_job: Option<AbortHandle>,
 }
 
@@ -40,8 +41,9 @@ impl VolumeState {
 }
 
 impl Worker {
-    /// Refreshes the volumes while the pod needs them, and releases them afterwards. Returns `true`
-    /// if the worker must plan again at once, because it has aborted a refresh job.
+    /// Keeps the volumes up to date while the pod needs them, and releases them afterwards. Returns
+    /// `true` if this function has aborted a running update of the volumes. The worker must then
+    /// decide on its next steps again at once.
     pub(super) fn ensure_volumes(&mut self, plan: &Plan, now: Timestamp) -> bool {
         if self.needs_volumes(now) {
             let is_refresh_due = self.next_volume_refresh(now).is_some_and(|time| time <= now);
@@ -79,18 +81,20 @@ impl Worker {
             return None;
         }
 
-        // Wait for a running refresh, and for any job that works on the whole pod. A refresh
-        // during the clean-up would mount the volumes again.
+        // Do not update the volumes while an earlier update is running, or while the whole pod is
+        // being set up or cleaned up. An update during the clean-up would mount the volumes again.
         let busy = &self.observed.busy;
         if busy.contains_key(REFRESH_JOB_KEY) || busy.contains_key(labels::SANDBOX) {
             return None;
         }
 
-        // Stale volumes are refreshed at once, and other volumes when they are due for renewal.
+        // If the volumes' contents may be outdated, update them now. Otherwise update them when
+        // some content, such as a service account token, must be renewed.
         let refresh_at =
             if self.volumes.is_stale { now } else { self.volumes.prepared.as_ref()?.renew_at? };
 
-        // After a failed refresh, the back-off must be over too.
+        // If the last update of the volumes has failed, do not schedule the next update before the
+        // back-off ends.
         match self.volumes.retry.waits_until(now) {
             Some(retry_at) => Some(refresh_at.max(retry_at)),
             None => Some(refresh_at),

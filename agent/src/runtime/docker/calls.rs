@@ -62,7 +62,8 @@ impl Runtime for Docker {
     }
 
     async fn has_stock_seccomp(&self) -> Result<bool> {
-        // Only the first call sends a request. Later calls get the result from the cell.
+        // Only the first call asks Docker about its seccomp profile. The answer is cached in a
+        // `OnceCell`, from which later calls read it.
         let cell = self.stock_seccomp.lock().clone();
         let client = self.client().await?;
         let query_docker = || async {
@@ -399,8 +400,9 @@ impl Runtime for Docker {
         &self,
         labels: &BTreeMap<String, String>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
-        // The agent subscribes again after Docker has restarted. Docker may now have another
-        // version or configuration, so forget what is known about both.
+        // The agent calls this method again each time that Docker has restarted. Docker may then
+        // have another version or configuration, so clear the cached API version and seccomp
+        // setting.
         *self.connection.lock() = None;
         *self.stock_seccomp.lock() = Arc::default();
         let client = self.client().await?;
@@ -410,8 +412,9 @@ impl Runtime for Docker {
         filters.insert("type".into(), vec!["container".into()]);
         filters.insert("event".into(), vec!["start".into(), "die".into(), "destroy".into()]);
 
-        // The request is not sent until the stream is first polled. With `since`, Docker also
-        // delivers the events that happen between now and then.
+        // The request goes to Docker only when the returned stream is first polled. Pass the
+        // current time as `since`, so that Docker also delivers the events that happen before that
+        // first poll.
         let now = Timestamp::now();
         let since = format!("{}.{:09}", now.as_second(), now.subsec_nanosecond());
         let options =
@@ -442,7 +445,8 @@ impl Runtime for Docker {
         if let Some(user) = &container.user {
             return Some(user.clone());
         }
-        // The image has decided the user, so look at the running process.
+        // The container's configuration has no numeric user and group, so they depend on the image.
+        // Read them from the running process.
         let State::Running { pid, .. } = container.state else { return None };
         processes::user_of_process(pid, &container.id)
     }
@@ -470,8 +474,8 @@ impl Runtime for Docker {
 }
 
 impl Docker {
-    /// Returns the id on the host of the process that runs in `terminal`, or `None` if Docker does
-    /// not report that id.
+    /// Returns the process id (PID) of the process that runs in `terminal`, as the host sees that
+    /// PID. Returns `None` if Docker does not report it.
     async fn pid_of_terminal(&self, terminal: &Terminal) -> Option<i64> {
         let client = self.client().await.ok()?;
         match terminal {

@@ -76,10 +76,10 @@ pub(super) fn create_container_body(
             ..Default::default()
         }),
         host_config: Some(to_docker_host_config(spec, open_files)),
-        // These fields are left unset on purpose:
-        // - `Volumes`: a request cannot remove the volumes that the image declares. Each becomes an
-        //   anonymous volume, unless a mount has the same path. `volume::declared` adds such mounts
-        //   for paths below a claim.
+        // The remaining fields of Docker's request to create a container are left unset on purpose:
+        // - `Volumes`: Docker creates an anonymous volume for each `VOLUME` of the image, and this
+        //   field cannot prevent that. Only a mount at the same path prevents it. The module
+        //   `volume::declared` adds such mounts for paths inside a PersistentVolumeClaim's mount.
         // - `ExposedPorts`, `NetworkingConfig`: they apply only to Docker's own networks.
         // - `AttachStdin`, `AttachStdout`, `AttachStderr`: each attach request selects its own
         //   streams.
@@ -149,8 +149,8 @@ fn to_docker_host_config(spec: &ContainerSpec, open_files: Option<ResourcesUlimi
         // If the pod has no RuntimeClass, Docker's `default-runtime` applies. GPU set-ups depend on
         // this.
         runtime: spec.handler.clone(),
-        // With `procMount: Default`, leave both path lists unset. Docker then uses its own lists,
-        // to which its security fixes add paths.
+        // With `procMount: Default`, leave `masked_paths` and `readonly_paths` unset. Docker then
+        // uses its own lists of hidden and read-only paths, which its security updates extend.
         masked_paths: spec.unmasked_proc.then(Vec::new),
         readonly_paths: spec.unmasked_proc.then(Vec::new),
         // Docker adds the other `log-opts` for `json-file` from its configuration. Do not set the
@@ -315,10 +315,13 @@ fn convert_container_state(state: bollard::models::ContainerState, created: Time
     let exit_code = state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1);
     State::Exited {
         exit_code,
-        // Docker sets `OOMKilled` if any process in the container was ever killed for lack of
-        // memory. The main process may have failed because of that kill. But exit code 0, another
-        // signal (129 to 192) or a power cut (255) has a different cause. Python reports a child's
-        // SIGKILL as 247, so that code counts.
+        // Decide whether the container has exited for lack of memory. Docker's `OOMKilled` is not
+        // enough, because Docker sets it if any process in the container was ever killed for that
+        // reason.
+        //
+        // So also check the exit code. These codes show another cause: 0 (success), 129 to 192 (a
+        // signal other than SIGKILL), and 255 (a power cut). Any other failure may be the result of
+        // the kill. For example, Python exits with 247 after its child process got SIGKILL.
         oom_killed: state.oom_killed == Some(true)
             && matches!(exit_code, 1..=128 | SIGKILL_EXIT_CODE | 193..=254),
         error,
@@ -407,8 +410,8 @@ pub(super) fn parse_loaded_image_name(output: &str) -> Option<String> {
     Some(name.to_owned())
 }
 
-/// Returns whether a listed container is a user's copy, which only inherited Skiff's labels through
-/// `docker commit`.
+/// Returns whether a listed container has Skiff's labels although Skiff did not create it. That
+/// happens if a user saves a pod's container as an image with `docker commit`, and runs that image.
 pub(super) fn is_docker_commit_copy(summary: &ContainerSummary) -> bool {
     let Some(container_labels) = &summary.labels else { return false };
     let image = summary.image.as_deref().unwrap_or_default();

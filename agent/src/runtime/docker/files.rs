@@ -53,20 +53,22 @@ pub(super) async fn measure_disk_use(client: bollard::Docker, id: &str) -> Resul
     let response = client.inspect_container(id, Some(options)).await;
     let response = response.map_err(to_runtime_error)?;
     let log = response.log_path.unwrap_or_default();
-    // A missing or unreadable log counts as empty.
+    // Measure the container's log files. A missing or unreadable log counts as 0 bytes.
     let log_bytes = blocking::spawn(move || log_size_with_rotated_files(Path::new(&log)));
-    // Measure the writable layer in two ways: by its disk blocks, and by Docker's `SizeRw`.
-    // `SizeRw` does not include volumes, and is -1 after an error. With the containerd image store,
-    // it counts blocks. With `overlay2`, it adds up file lengths, including the holes in sparse
-    // files.
+    // Measure the container's writable layer in two ways: count the disk blocks of its directory,
+    // and read the size that Docker reports as `SizeRw`.
+    //
+    // `SizeRw` does not include volumes, and is -1 after an error. Its meaning depends on Docker's
+    // storage. The containerd image store counts disk blocks. `overlay2` adds up file lengths,
+    // which include the holes in sparse files.
     let upper_dir = response.graph_driver.and_then(|mut driver| driver.data.remove("UpperDir"));
     let blocks =
         blocking::spawn(move || Some(TreeSize::measure(Path::new(&upper_dir?)).ok()?.bytes));
     let blocks = blocks.await.ok().flatten();
     let size_from_docker = response.size_rw.and_then(|bytes| u64::try_from(bytes).ok());
     Ok(DiskUse {
-        // Use the lower of the two sizes, so that no pod is evicted only because of how its files
-        // were measured.
+        // The counted disk blocks and Docker's `SizeRw` can differ. Use the lower value, so that no
+        // pod is evicted only because of how its files were measured.
         layer_bytes: blocks.into_iter().chain(size_from_docker).min().unwrap_or_default(),
         log_bytes: log_bytes.await.ok().and_then(std::io::Result::ok).unwrap_or_default(),
     })

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::repeated_lines::{TIMESTAMP_PREFIX_LEN, parse_leading_timestamp};
 use crate::runtime::Output;
 
-/// A filter for a log stream that removes the timestamp from each part that continues a split line.
+/// Removes the timestamps from the middle of long log lines. Docker splits a long line into several
+/// chunks, and puts a timestamp before each chunk. This filter keeps only the line's first
+/// timestamp.
 #[derive(Debug, Default)]
 pub(super) struct OneTimestampPerLine {
     stdout_mid_line: bool,

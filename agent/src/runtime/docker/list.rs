@@ -16,7 +16,8 @@ use tracing::warn;
 use super::{Docker, convert, errors::to_runtime_error};
 use crate::runtime::{Container, Result, Runtime, RuntimeError, labels};
 
-/// The longest time that a list waits for the details of a container that is still starting.
+/// While the agent lists containers, it waits at most this long for Docker to inspect a container
+/// that is still starting.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A container that mounts files from its pod's directory, which is `pods/UID` in a data directory.
@@ -51,8 +52,9 @@ impl Docker {
         Ok(summaries)
     }
 
-    /// Returns the details of a container from Docker's list, or `None` if the container must be
-    /// left out of the list.
+    /// Inspects one container from Docker's list, and returns its details. Returns `None` if the
+    /// caller must skip the container. That is the case if the container was removed in the
+    /// meantime, if its start hangs, or if Docker cannot inspect it.
     pub(super) async fn inspect_listed_container(
         &self,
         summary: ContainerSummary,
@@ -60,8 +62,9 @@ impl Docker {
         let may_be_starting = summary.state.is_some_and(|state| state.as_ref() == "created");
         let id = summary.id?;
 
-        // Docker locks a container while it starts, and a start hangs on a mount whose server is
-        // down. Leave such a container out after a time-out. An event reports its start later.
+        // Docker cannot inspect a container while that container is starting. A start can hang, for
+        // example if the file server of a mount is down. So skip the container after a time-out.
+        // Docker sends an event when the container has finally started.
         let time_limit = if may_be_starting { STARTING_TIMEOUT } else { Duration::MAX };
         let Ok(result) = timeout(time_limit, self.inspect(&id)).await else { return None };
         skip_if_uninspectable(&id, result)
@@ -88,8 +91,9 @@ impl ContainerWithPodFiles {
         for mount in summary.mounts? {
             let Some(source) = mount.source else { continue };
             let Some((data_dir, path_in_pod_dir)) = source.split_once(&pod_dir) else { continue };
-            // Volume drivers mount at `pods/UID/volumes/VENDOR~PLUGIN`. That path is below the
-            // kubelet's directory, so it does not reveal the data directory.
+            // Skip the mounts of volume drivers, whose paths contain
+            // `pods/UID/volumes/VENDOR~PLUGIN`. Such a path begins with the kubelet's directory
+            // instead of Skiff's data directory, so it would give a wrong `data_dir`.
             let is_driver_mount = path_in_pod_dir.contains('~');
             if !is_driver_mount {
                 return Some(Self { instance, uid, data_dir: data_dir.into(), is_running });

@@ -52,15 +52,17 @@ pub struct Docker {
     /// The client and the API version that was negotiated for it. `None` until the next call
     /// negotiates a version.
     connection: Mutex<Option<(bollard::Docker, ApiVersion)>>,
-    /// The cached result of `has_stock_seccomp`. It is requested only once after each start of
-    /// Docker, because Docker runs three other binaries to answer an `info` request.
+    /// The cached answer to whether Docker uses runc with its built-in seccomp filter (see
+    /// `has_stock_seccomp`). Docker is asked only once after each of its starts, because it runs
+    /// three other binaries to answer the `info` request.
     stock_seccomp: Mutex<Arc<tokio::sync::OnceCell<bool>>>,
     /// The cache of the node's containers, which exists if this client belongs to a node's agent.
     container_cache: Option<ContainerCache>,
 }
 
-// The released public API promises that `Docker` is unwind safe. The locks of `parking_lot` do not
-// implement these two traits, so they are implemented by hand.
+// The struct `Docker` must implement `UnwindSafe` and `RefUnwindSafe`, because that is part of this
+// crate's published API. The compiler does not add these traits, because the struct contains
+// `parking_lot` locks. So they are implemented by hand.
 impl std::panic::UnwindSafe for Docker {}
 impl std::panic::RefUnwindSafe for Docker {}
 
@@ -102,7 +104,8 @@ impl Docker {
         let api_version =
             ApiVersion::within(daemon.min_api_version.as_deref(), daemon.api_version.as_deref());
 
-        // Put that version into every later request, and keep the client for the next calls.
+        // Make the client send the chosen API version with every later request, and keep the client
+        // for the next calls.
         let client = client.with_request_modifier(move |request| api_version.pin(request));
         *self.connection.lock() = Some((client.clone(), api_version));
         Ok((client, api_version))
@@ -124,7 +127,8 @@ impl Docker {
         Self { container_cache: Some(ContainerCache::new(node_labels, layout)), ..self }
     }
 
-    /// Returns the container cache if `labels` select exactly the containers that it covers.
+    /// Returns the container cache if `labels` are exactly the labels of this node. The cache
+    /// contains only the containers with those labels, so it cannot answer other queries.
     fn cache_for_labels(&self, labels: &BTreeMap<String, String>) -> Option<&ContainerCache> {
         self.container_cache.as_ref().filter(|cache| cache.node_labels == *labels)
     }

@@ -4,10 +4,13 @@
 //! hosts that limit is 1,024, which is too low for a server. On other hosts it is a billion, and
 //! some applications then allocate a table of that size.
 //!
-//! runc refuses to start a container if runc is not permitted to set the requested limit. Docker's
-//! `info` shows neither the highest permitted limit nor the user's `default-ulimits`. The pod's
-//! sandbox requests no limit, and so it reveals both: its process has the inherited limit, and
-//! Docker lists the defaults when the sandbox is inspected.
+//! runc refuses to start a container if runc is not permitted to set the requested limit. So the
+//! agent needs to know the highest permitted limit, and whether the user has set `default-ulimits`
+//! in Docker. Docker's `info` shows neither.
+//!
+//! The agent learns both from the pod's sandbox container, which is created without a limit of its
+//! own. The sandbox's process has the inherited limit. And when the agent inspects the sandbox,
+//! Docker's response lists the user's `default-ulimits`.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -40,9 +43,12 @@ pub(super) async fn open_files_ulimit(
     Some(ResourcesUlimits { name: Some(ULIMIT_NAME.into()), soft: Some(files), hard: Some(files) })
 }
 
-/// Chooses the highest limit on open files that runc may set, up to the preferred limit. Returns
-/// `None` if the user has configured a default limit in Docker, or if the sandbox's limit cannot be
-/// read. `read` returns the text of a file below `/proc`.
+/// Chooses a container's limit on open files. This is the highest limit that runc may set, but at
+/// most `PREFERRED_OPEN_FILES`.
+///
+/// `sandbox` describes the pod's sandbox container, whose process shows which limit containers
+/// inherit. `read` returns the text of a file below `/proc`. Returns `None` if the user has
+/// configured a default limit in Docker, or if the sandbox's limit cannot be read.
 fn choose_open_files_limit(
     sandbox: ContainerInspectResponse,
     engine: Option<i32>,
@@ -59,8 +65,8 @@ fn choose_open_files_limit(
         limits.split_once("Max open files")?.1.split_whitespace().nth(1)?.parse::<i64>().ok()
     };
     let inherited = hard_limit(sandbox.state?.pid?)?;
-    // The limits of the kernel and of Docker's process may have been lowered since the sandbox
-    // started, so check them too.
+    // The kernel and Docker's process each have their own limit on open files. These limits may
+    // have been lowered since the pod's sandbox started, so check them too.
     let kernel_limit = read("sys/fs/nr_open").trim().parse().ok();
     let restricted_engine =
         engine.filter(|pid| !daemon::has_cap_sys_resource(&read(&format!("{pid}/status"))));

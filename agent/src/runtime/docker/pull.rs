@@ -33,8 +33,9 @@ pub(super) async fn pull_image(
             .map_err(|error| RuntimeError::Refused(error.to_string()))?;
         client = client.with_request_modifier(move |mut request| {
             request.headers_mut().insert("x-registry-auth", header.clone());
-            // A client can have only one request modifier. This one replaces the modifier that adds
-            // the API version, so it must add the version too.
+            // The Docker client allows only one callback that edits outgoing requests. This
+            // callback replaces the earlier callback, which added the API version to each request.
+            // So add the version here too.
             api.pin(request)
         });
     }

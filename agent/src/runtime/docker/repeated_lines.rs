@@ -16,7 +16,8 @@ use jiff::Timestamp;
 
 use crate::runtime::Output;
 
-/// The number of timestamps that are remembered for each stream. This covers about one log file,
+/// To recognize log lines that Docker sends twice, the agent remembers the timestamps of recent
+/// lines. This is the maximum number of timestamps for each stream. It covers about one log file,
 /// and takes 512 KiB of memory. A line with an older timestamp counts as new, so that no line is
 /// ever lost.
 const MAX_REMEMBERED_TIMESTAMPS: usize = 1 << 16;
@@ -44,8 +45,9 @@ impl RepeatedLineFilter {
         }
     }
 
-    /// Takes the next part of a log, which begins with a timestamp. Returns `None` if the part is a
-    /// repetition, and otherwise the part to send to the client.
+    /// Docker sometimes sends log lines twice after a log rotation. This method takes the next
+    /// chunk of the log, which begins with a timestamp. It returns `None` if the chunk was already
+    /// sent, and otherwise the chunk to send to the client.
     pub(super) fn drop_if_repeated(&mut self, piece: Output) -> Option<Output> {
         let (seen, bytes) = match &piece {
             Output::Stdout(bytes) => (&mut self.stdout, bytes),
@@ -81,14 +83,16 @@ pub(super) fn parse_leading_timestamp(bytes: &Bytes) -> Option<Nanoseconds> {
 struct ReceivedLogTimestamps {
     /// The timestamps of the most recent parts of the log, in ascending order.
     times: VecDeque<Nanoseconds>,
-    /// Whether the last part ended in the middle of a line.
+    /// Whether the most recent chunk of the log ended in the middle of a line.
     mid_line: bool,
-    /// While Docker is repeating lines, the index in `times` of the next expected repetition.
+    /// After a log rotation, Docker may send a series of earlier lines again. During such a series,
+    /// this is the index in `times` of the line that is expected next.
     next_repeat_index: Option<usize>,
 }
 
 impl ReceivedLogTimestamps {
-    /// Returns whether the part with this timestamp is new, and if so, remembers the timestamp.
+    /// Returns whether the chunk of the log with this timestamp arrives for the first time. If so,
+    /// remembers the timestamp.
     fn record_if_new(&mut self, time: Nanoseconds, ends_line: bool) -> bool {
         if let Some(next) = self.next_repeat_index.take()
             && self.times.get(next) == Some(&time)
@@ -99,8 +103,9 @@ impl ReceivedLogTimestamps {
         if self.times.back().is_some_and(|last| time <= *last) {
             let first = self.times.partition_point(|known| *known < time);
             if self.times.get(first) != Some(&time) {
-                // The timestamp is old but was never seen, so the system clock must have been set
-                // back.
+                // This timestamp is earlier than the latest line's, but no remembered line has it.
+                // So the line is not a repetition, and the system clock must have been set back.
+                // Forget all timestamps.
                 self.times.clear();
             } else if !self.mid_line || self.times.back() != Some(&time) {
                 self.next_repeat_index = Some(first + 1);

@@ -40,8 +40,9 @@ const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET_PROTOCOLS: [&str; 4] =
     [SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
-/// The maximum number of streams that may wait for the second stream of their pair. If a client
-/// opens more, its connection is closed.
+/// For each forwarded connection, the client opens two SPDY streams: one for data and one for
+/// errors. This is the maximum number of streams whose partner has not been opened yet. If a client
+/// exceeds it, the client's connection is closed.
 const MAX_UNPAIRED_STREAMS: usize = 1024;
 
 mod channels;
@@ -81,8 +82,8 @@ pub(super) async fn serve_port_forward(
     let target = Arc::new(TargetPod { namespace, pod });
     let web_node = Arc::clone(&node);
     let web_target = Arc::clone(&target);
-    // With numbered channels, the query lists the ports. With SPDY, each stream specifies its own
-    // port later.
+    // Find out which ports to forward. A plain WebSocket client lists them in the URL's query. A
+    // SPDY client names the port later, in each stream that it opens.
     let ports = match &requested_upgrade {
         upgrade::RequestedUpgrade::WebSocket(_, protocol) if *protocol != SPDY_TUNNEL_PROTOCOL => {
             match channels::parse_ports(&query.unwrap_or_default()) {

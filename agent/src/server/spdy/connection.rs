@@ -114,7 +114,8 @@ where
     // empty. After a protocol violation, reading and writing stop immediately, and the users of
     // open streams get an error.
     let write = async {
-        // Only log a write error, so that the data of a disconnected client is still read.
+        // Log a write error instead of returning it. Returning it would also stop the reading, and
+        // lose data that the client sent before it disconnected.
         if let Err(error) = write_frames(writer, frames_rx).await {
             tracing::debug!(%error, "cannot write to a SPDY client");
         }
@@ -183,12 +184,14 @@ async fn read_frames<R: AsyncRead + Unpin>(
                             streams.insert(id, incoming_tx);
                         }
                         let (wanted_tx, wanted_rx) = watch::channel(());
-                        // Remove the entries of streams whose writers have all been dropped.
+                        // Clean up the map `wanted`: forget each SPDY stream for which no
+                        // `StreamWriter` exists any more.
                         wanted.retain(|_, wanted_rx| wanted_rx.has_changed().is_ok());
                         wanted.insert(id, wanted_rx);
                         let outgoing = StreamWriter { id, frames: frames.clone(), wanted_tx };
-                        // The reply must be the first frame on the stream. So queue the reply
-                        // before the stream is passed to its user.
+                        // The `SYN_REPLY` frame, which accepts the new stream, must be the server's
+                        // first frame on that stream. So queue it before handing the stream to the
+                        // code that will write to it.
                         if frames.send(WriterCommand::Reply(id)).await.is_err()
                             || accepted.send(Stream { headers, incoming, outgoing }).await.is_err()
                         {
@@ -199,8 +202,9 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 }
                 Frame::Data { id, fin, payload } => match streams.get(&id) {
                     Some(stream) => {
-                        // Forget the stream after its last frame, or if its reader was dropped.
-                        // Further data is then ignored until the client gets the reset.
+                        // Pass the data on to the stream's reader. Forget the stream after its last
+                        // frame, or if its reader was dropped. The client may still send data until
+                        // it learns that the stream was reset, and that data is ignored.
                         if !payload.is_empty() && stream.send(payload).await.is_err() || fin {
                             streams.remove(&id);
                         }
@@ -242,8 +246,9 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 let _ = frames.send(reply).await;
             }
         }
-        // Wait for more data. Also stop if the receiver of `accepted` is dropped, which can happen
-        // while the client sends nothing.
+        // Wait for more data from the client. But stop if the caller no longer accepts new streams,
+        // which it shows by dropping the receiver of the channel `accepted`. That can happen while
+        // the client sends nothing.
         tokio::select! {
             read_frames = reader.read_buf(&mut buffer) => if read_frames? == 0 { return Ok(()) },
             () = accepted.closed() => return Ok(()),

@@ -48,7 +48,7 @@ pub enum Frame {
     SynStream {
         /// The id of the new stream. The streams that the client opens have odd ids.
         id: u32,
-        /// Whether the sender closes its side of the stream.
+        /// Whether this is the sender's last frame on the stream (the SPDY flag `FIN`).
         fin: bool,
         /// The stream's headers, compressed with zlib.
         block: Bytes,
@@ -57,7 +57,7 @@ pub enum Frame {
     SynReply {
         /// The id of the accepted stream.
         id: u32,
-        /// Whether the sender closes its side of the stream.
+        /// Whether this is the sender's last frame on the stream (the SPDY flag `FIN`).
         fin: bool,
         /// The reply's headers, compressed with zlib.
         block: Bytes,
@@ -80,7 +80,7 @@ pub enum Frame {
     Headers {
         /// The id of the stream to which the headers belong.
         id: u32,
-        /// Whether the sender closes its side of the stream.
+        /// Whether this is the sender's last frame on the stream (the SPDY flag `FIN`).
         fin: bool,
         /// The additional headers, compressed with zlib.
         block: Bytes,
@@ -91,7 +91,7 @@ pub enum Frame {
     Data {
         /// The id of the stream to which the data belongs.
         id: u32,
-        /// Whether the sender closes its side of the stream.
+        /// Whether this is the sender's last frame on the stream (the SPDY flag `FIN`).
         fin: bool,
         /// The bytes that this frame carries.
         payload: Bytes,
