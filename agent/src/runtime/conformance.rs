@@ -141,7 +141,7 @@ async fn check_invalid_requests(fixture: &Fixture) {
             runtime.create(&fixture.container_spec("b")).await,
             Err(RuntimeError::Conflict(_))
         ),
-        "the name is taken"
+        "creating the container must fail, because the name is taken by another container"
     );
     let unknown = ContainerSpec { image: "skiff/none:1".into(), ..fixture.container_spec("c") };
     assert!(
@@ -152,7 +152,7 @@ async fn check_invalid_requests(fixture: &Fixture) {
         ExecOptions { command: vec!["true".into()], stdout: true, ..ExecOptions::default() };
     assert!(
         matches!(runtime.exec(&id, &command).await, Err(RuntimeError::Conflict(_))),
-        "it does not run"
+        "an exec in the container must fail, because it does not run"
     );
     assert!(matches!(runtime.disk_use("none").await, Err(RuntimeError::NotFound(_))));
     assert!(matches!(runtime.lift_cpu_limit("none").await, Err(RuntimeError::NotFound(_))));

@@ -169,7 +169,8 @@ impl TcpListeners {
             }
             if self.tcp.len() > 2 * MAX_SOCKETS {
                 return Err(io::Error::other(
-                    "there are too many listening TCP sockets for IPv4 and IPv6 together",
+                    "cannot list the sockets: there are too many listening TCP sockets for IPv4 \
+                     and IPv6 together",
                 ));
             }
             datagram = datagram.get(message.length() as usize..).unwrap_or_default();

@@ -88,9 +88,11 @@ pub(super) async fn start_exec_session(
             output: Box::pin(pieces.filter_map(|piece| async { convert_docker_output(piece) })),
             input,
         }),
-        StartExecResults::Detached => {
-            Err(RuntimeError::Refused("the runtime did not attach to the command".into()))
-        }
+        StartExecResults::Detached => Err(RuntimeError::Refused(
+            "the runtime did not attach to the command, so the command's input and output \
+             are not available"
+                .into(),
+        )),
     }
 }
 

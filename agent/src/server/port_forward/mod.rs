@@ -169,11 +169,17 @@ async fn forward_stream_pairs(
 /// The ways in which a new stream from the client can violate the port-forward protocol.
 #[derive(Debug, thiserror::Error)]
 enum InvalidStream {
-    #[error("the stream has no valid port header")]
+    #[error("the stream has no valid port header, so the port to forward to is unknown")]
     NoPort,
-    #[error("the stream's type is neither data nor error")]
+    #[error(
+        "invalid header `streamtype` in a port-forward request: the stream's type is neither \
+         data nor error"
+    )]
     UnknownType,
-    #[error("too many streams are waiting for their matching data or error stream")]
+    #[error(
+        "each forwarded connection needs a data stream and an error stream, but too many \
+         streams are waiting for their matching data or error stream"
+    )]
     TooManyWaiting,
     #[error("two streams of the same type have the same request id and port")]
     SameType,

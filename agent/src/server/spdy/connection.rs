@@ -229,7 +229,8 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 }
                 Frame::SynReply { .. } => {
                     return Err(SpdyError::Protocol(
-                        "the client replied to a stream that the server never opened",
+                        "the client replied to a stream that the server never opened; only the \
+                         client opens SPDY streams",
                     ));
                 }
                 Frame::Reset { id, .. } => {

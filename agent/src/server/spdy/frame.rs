@@ -111,7 +111,9 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     // Check the header before the payload has arrived, so that a false length cannot make the
     // server allocate much memory.
     if is_control && first & !CONTROL != VERSION {
-        return Err(SpdyError::Protocol("the frame has an unsupported protocol version"));
+        return Err(SpdyError::Protocol(
+            "cannot decode a SPDY control frame: the frame has an unsupported protocol version",
+        ));
     }
     let max_length = if is_control { MAX_CONTROL_PAYLOAD_BYTES } else { MAX_DATA_PAYLOAD_BYTES };
     if length > max_length {
