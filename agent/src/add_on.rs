@@ -3,7 +3,7 @@
 //!
 //! The module `pod` implements Kubernetes' rules and knows nothing about the mesh. It calls
 //! [`AddOn::on_sandbox`] while it sets up and removes a pod's network. An add-on that needs to
-//! observe a running pod gives the pod worker a [`Companion`]. The companion tells the worker what
+//! observe a running pod gives the pod worker a [`PodObserver`]. The companion tells the worker what
 //! it needs through plain data, the `CompanionRequests`.
 
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use skiff_api::pod::uid;
 
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::runtime::ContainerSpec;
 
 /// The types of the pod conditions that add-ons set.
@@ -44,7 +44,11 @@ pub(crate) type WakeWorker = Arc<dyn Fn() + Send + Sync>;
 pub(crate) trait AddOn: Send + Sync {
     /// Tells the add-on about a step of the sandbox's network. The pod worker waits until this call
     /// returns. If the call fails, the step fails and is tried again.
-    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError>;
+    async fn handle_sandbox_network_step(
+        &self,
+        pod: &Pod,
+        step: SandboxStep<'_>,
+    ) -> Result<(), AgentStepError>;
 
     /// Lets the add-on change the `ContainerSpec` of a container before the container is created.
     async fn extend_container_spec(
@@ -52,19 +56,19 @@ pub(crate) trait AddOn: Send + Sync {
         _: &Pod,
         _: &Container,
         _: &mut ContainerSpec,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), AgentStepError> {
         Ok(())
     }
 
     /// Creates the object that represents this add-on in one pod's worker. Returns `None` if the
     /// add-on does not observe running pods.
-    fn companion(self: Arc<Self>, _: WakeWorker) -> Option<Box<dyn Companion>> {
+    fn new_pod_observer(self: Arc<Self>, _: WakeWorker) -> Option<Box<dyn PodObserver>> {
         None
     }
 }
 
 /// The part of an add-on that lives in one pod's worker and observes that pod.
-pub(crate) trait Companion: Send + Sync {
+pub(crate) trait PodObserver: Send + Sync {
     /// Shows the companion the pod's current state, and returns the companion's requests. The pod
     /// worker calls this before each plan.
     fn observe_pod(
@@ -72,7 +76,7 @@ pub(crate) trait Companion: Send + Sync {
         pod: &Pod,
         sandbox: &Sandbox<'_>,
         now: Timestamp,
-    ) -> CompanionRequests;
+    ) -> PodObserverRequests;
 
     /// Adds the add-on's information, such as a condition, to the pod's next `status`.
     fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
@@ -92,9 +96,9 @@ pub(crate) struct Sandbox<'a> {
     pub(crate) grace: Option<Duration>,
 }
 
-/// The requests of a [`Companion`] to its pod worker.
+/// The requests of a [`PodObserver`] to its pod worker.
 #[derive(Default)]
-pub(crate) struct CompanionRequests {
+pub(crate) struct PodObserverRequests {
     /// If true, the pod worker must not start any container yet.
     pub(crate) holds_starts: bool,
     /// The grace period for containers that are stopped for a restart. If set, it overrides the
@@ -108,9 +112,15 @@ pub(crate) struct CompanionRequests {
 
 #[async_trait]
 impl AddOn for skiff_policy::Gate {
-    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError> {
+    async fn handle_sandbox_network_step(
+        &self,
+        pod: &Pod,
+        step: SandboxStep<'_>,
+    ) -> Result<(), AgentStepError> {
         match step {
-            SandboxStep::Attaching => self.before_attach(pod).await.map_err(StepError::other)?,
+            SandboxStep::Attaching => {
+                self.before_attach(pod).await.map_err(AgentStepError::other)?
+            }
             SandboxStep::Attached(addresses) => self.attached(pod, addresses).await,
             SandboxStep::Ending => {}
             SandboxStep::Detached => self.detached(uid(pod)).await,

@@ -97,11 +97,11 @@ pub async fn run_with_issuer(
     // Use a child token, so that all parts can be stopped as soon as one of them exits.
     let cancel = cancel.child_token();
     let _stop = cancel.clone().drop_guard();
-    let mut tasks = Tasks { running: JoinSet::new(), cancel: cancel.clone() };
+    let mut tasks = AgentTasks { running: JoinSet::new(), cancel: cancel.clone() };
 
     // Register the node, and report its status.
     let (runtime_tx, runtime_rx) = watch::channel(Some("not asked yet".to_owned()));
-    let registered = Agent::register(config, options, client, runtime_rx, &mut tasks).await?;
+    let registered = Agent::register_node(config, options, client, runtime_rx, &mut tasks).await?;
     let Some(mut agent) = registered else { return Ok(()) };
     let node = agent.node.clone();
     let api_back = agent.api_back.clone();
@@ -145,18 +145,18 @@ struct Agent<'a> {
     shutdown_tx: watch::Sender<bool>,
     /// Notified when the API server responds again after an outage.
     api_back: Arc<Notify>,
-    tasks: &'a mut Tasks,
+    tasks: &'a mut AgentTasks,
 }
 
 impl<'a> Agent<'a> {
     /// Registers the node, and starts its heartbeat. Returns `None` if the agent is cancelled
     /// first.
-    async fn register(
+    async fn register_node(
         config: Config,
         options: ContainerOptions,
         client: kube::Client,
         runtime_rx: watch::Receiver<Option<String>>,
-        tasks: &'a mut Tasks,
+        tasks: &'a mut AgentTasks,
     ) -> anyhow::Result<Option<Self>> {
         let docker =
             Docker::new(&config.docker_socket).with_seccomp_default(options.seccomp_default);
@@ -184,7 +184,7 @@ impl<'a> Agent<'a> {
         tasks.spawn("node", node.clone().run(registered, health, api_back.clone(), tasks.token()));
         let workers = Arc::new(PodWorkers::default());
         workers.unsafe_sysctls.get_or_init(|| options.allowed_unsafe_sysctls);
-        let images = open_images(&config, client.clone(), runtime.clone());
+        let images = new_image_manager(&config, client.clone(), runtime.clone());
         Ok(Some(Self {
             config,
             options,
@@ -287,7 +287,7 @@ impl<'a> Agent<'a> {
         probes: Probes,
     ) -> anyhow::Result<Context> {
         let network = self.open_network(pod_cidr).await?;
-        let devices = self.start_devices().await;
+        let devices = self.detect_devices_and_serve_plugins().await;
         let policies = self.start_network(network.clone());
         self.start_plugins(&devices);
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -312,7 +312,8 @@ impl<'a> Agent<'a> {
             memory_bytes: self.node.memory_bytes(),
             sandbox_image,
             netns: daemon::foreign_netns(engine),
-            least_oom_score: daemon::least_oom_score(engine).max(oom_score::least_for_containers()),
+            least_oom_score: daemon::least_oom_score(engine)
+                .max(oom_score::lowest_container_oom_score_adj()),
             app_armor: daemon::enforces_app_armor(),
             pressures: self.node.pressures(),
             shutting_down: self.shutdown_tx.subscribe(),
@@ -357,7 +358,7 @@ impl<'a> Agent<'a> {
     }
 
     /// Detects the devices that the runtime can give to containers, and serves device plug-ins.
-    async fn start_devices(&mut self) -> Arc<Devices> {
+    async fn detect_devices_and_serve_plugins(&mut self) -> Arc<Devices> {
         let Self { config, tasks, .. } = self;
         let hardware = Facts::read(&config.hardware_root);
         let offers = devices::offer::find(&hardware, self.runtime.as_ref(), config).await;
@@ -415,7 +416,7 @@ impl<'a> Agent<'a> {
         let Config { docker_socket, instance, .. } = &self.config;
         let mut cgroups = HostCgroups::new(self.runtime.clone(), docker_socket, instance);
         if !self.options.single_process_oom_kill
-            && let Some(oom_group_task) = cgroups.enable_oom_group_kills().await
+            && let Some(oom_group_task) = cgroups.kill_whole_containers_on_oom().await
         {
             self.tasks.spawn_cancellable("OOM groups", oom_group_task);
         }
@@ -425,12 +426,12 @@ impl<'a> Agent<'a> {
 
 /// The running parts of the agent. Each task returns its name when it exits, so that the exit can
 /// be logged.
-struct Tasks {
+struct AgentTasks {
     running: JoinSet<&'static str>,
     cancel: CancellationToken,
 }
 
-impl Tasks {
+impl AgentTasks {
     /// Returns the cancellation token that tells the tasks to stop.
     fn token(&self) -> CancellationToken {
         self.cancel.clone()
@@ -556,13 +557,13 @@ fn new_server_backend(
 }
 
 /// Creates the image manager, which can also fetch images from other nodes.
-fn open_images(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>) -> Images {
+fn new_image_manager(config: &Config, client: kube::Client, runtime: Arc<dyn Runtime>) -> Images {
     let peers = ClusterPeers::new(client, &config.node_name, &config.server_ca_pem);
     let records = PullRecords::open(&config.data_dir);
     Images::new(runtime)
         .with(Arc::new(peers), records)
         .within(config.image_gc)
-        .with_node_logins(config.data_dir.join("agent/config.json"))
+        .with_registry_credentials_file(config.data_dir.join("agent/config.json"))
 }
 
 async fn maintain_pod_network(

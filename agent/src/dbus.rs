@@ -26,13 +26,13 @@ pub(crate) mod testing {
     use std::process::{Child, Command, Stdio};
 
     /// A running `dbus-daemon`, which is killed when this value is dropped.
-    pub(crate) struct Bus {
+    pub(crate) struct TestDbusDaemon {
         /// The address at which clients connect to this bus.
         pub(crate) address: String,
         daemon: Child,
     }
 
-    impl Bus {
+    impl TestDbusDaemon {
         /// Starts a bus with its socket in `dir`.
         pub(crate) fn start(dir: &Path) -> Self {
             let mut daemon = Command::new("dbus-daemon")
@@ -47,7 +47,7 @@ pub(crate) mod testing {
         }
     }
 
-    impl Drop for Bus {
+    impl Drop for TestDbusDaemon {
         fn drop(&mut self) {
             // Ignore errors, because the daemon may have exited already.
             let _ = self.daemon.kill();

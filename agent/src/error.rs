@@ -9,7 +9,7 @@ use crate::runtime::RuntimeError;
 
 /// The reason why a step has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StepError {
+pub(crate) enum AgentStepError {
     /// A failure that is only a text. It comes from one of the agent's checks, or from a public
     /// interface that returns errors as strings.
     #[error("{0}")]
@@ -30,38 +30,38 @@ pub(crate) enum StepError {
     During { step: String, cause: Box<Self> },
 }
 
-impl StepError {
+impl AgentStepError {
     pub(crate) fn other(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Other(Box::new(cause))
     }
 
     /// Wraps `cause` in an error whose message is `<step>: <cause>`.
-    pub(crate) fn during(step: String, cause: impl Into<Self>) -> Self {
+    pub(crate) fn with_context(step: String, cause: impl Into<Self>) -> Self {
         Self::During { step, cause: Box::new(cause.into()) }
     }
 }
 
-impl From<String> for StepError {
+impl From<String> for AgentStepError {
     fn from(message: String) -> Self {
         Self::Message(message)
     }
 }
 
-impl From<&str> for StepError {
+impl From<&str> for AgentStepError {
     fn from(message: &str) -> Self {
         Self::Message(message.to_owned())
     }
 }
 
-impl From<kube::Error> for StepError {
+impl From<kube::Error> for AgentStepError {
     fn from(error: kube::Error) -> Self {
         Self::Api(Box::new(error))
     }
 }
 
 /// Converts the error to its message, for public functions that return errors as strings.
-impl From<StepError> for String {
-    fn from(error: StepError) -> Self {
+impl From<AgentStepError> for String {
+    fn from(error: AgentStepError) -> Self {
         error.to_string()
     }
 }
@@ -79,11 +79,14 @@ mod tests {
     #[test]
     fn messages_include_their_causes() {
         let status = kube::core::Status::failure("pods \"p\" is forbidden", "Forbidden");
-        let cases: [(StepError, &str); 4] = [
+        let cases: [(AgentStepError, &str); 4] = [
             (kube::Error::Api(status.boxed()).into(), "pods \"p\" is forbidden"),
             (anyhow::anyhow!("inner").context("outer").into(), "outer: inner"),
             (RuntimeError::Unavailable("gone".into()).into(), "container runtime is down: gone"),
-            (StepError::during("no cgroup".into(), io::Error::other("full")), "no cgroup: full"),
+            (
+                AgentStepError::with_context("no cgroup".into(), io::Error::other("full")),
+                "no cgroup: full",
+            ),
         ];
         for (error, expected) in cases {
             assert_eq!(String::from(error), expected);

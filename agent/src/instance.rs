@@ -32,26 +32,26 @@ const RECORD_FILE: &str = "agent/instance.json";
 /// Returns the instance ID of a data directory. If no ID is recorded, returns the first 8 hex
 /// digits of the SHA-256 of the directory's absolute path.
 pub fn instance_of(data_dir: &Path) -> String {
-    recorded_id(data_dir).unwrap_or_else(|| id_from_path_hash(data_dir))
+    saved_instance_id(data_dir).unwrap_or_else(|| id_from_path_hash(data_dir))
 }
 
 /// Determines the instance ID of the data directory, and saves it there. Call this before an agent
 /// starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
-    if record_has_other_inode(data_dir) {
+    if is_copy_of_other_data_dir(data_dir) {
         let pod_files = docker
             .containers_with_pod_files()
             .await
             .context("cannot look for this node's containers")?;
         check_original_has_no_running_pods(data_dir, &pod_files)?;
     }
-    let known = confirmed_id(data_dir, &docker).await;
+    let known = confirmed_instance_id(data_dir, &docker).await;
     let id = match known.context("cannot look for this node's containers")? {
         Some(id) => id,
         None => choose_id_and_remove_duplicates(data_dir, &docker).await?,
     };
-    match write_record(data_dir, &id, docker_socket) {
+    match write_instance_file(data_dir, &id, docker_socket) {
         // A node must be able to start on a full disk. The ID is still correct without the new
         // record, so only warn.
         Err(error) if instance_of(data_dir) == id => {
@@ -67,9 +67,9 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
 /// Returns whether the record contains the inode of another directory, which means that `data_dir`
 /// is a copy. Device numbers can change at a reboot, so only a record from the current boot is
 /// compared.
-fn record_has_other_inode(data_dir: &Path) -> bool {
-    read_record_field(data_dir, "boot_id") == Some(boot_id())
-        && read_record_field(data_dir, "inode") != device_and_inode(data_dir)
+fn is_copy_of_other_data_dir(data_dir: &Path) -> bool {
+    read_instance_file_field(data_dir, "boot_id") == Some(boot_id())
+        && read_instance_file_field(data_dir, "inode") != device_and_inode(data_dir)
 }
 
 /// Returns an error if `data_dir` is a copy of a directory whose pods are still running.
@@ -77,10 +77,10 @@ fn check_original_has_no_running_pods(
     data_dir: &Path,
     pod_files: &[ContainerWithPodFiles],
 ) -> anyhow::Result<()> {
-    let id = read_record_field(data_dir, "id");
+    let id = read_instance_file_field(data_dir, "id");
     match pod_files.iter().find(|pod| pod.is_running && Some(&pod.instance) == id.as_ref()) {
         Some(pod) if is_in_other_data_dir(data_dir, pod) => {
-            Err(original_still_running_error(data_dir, pod))
+            Err(original_data_dir_in_use_error(data_dir, pod))
         }
         Some(_) => bail!(
             "{dir} was copied or moved to another disk while its pods were running, and the \
@@ -93,7 +93,7 @@ fn check_original_has_no_running_pods(
     }
 }
 
-fn original_still_running_error(data_dir: &Path, pod: &ContainerWithPodFiles) -> anyhow::Error {
+fn original_data_dir_in_use_error(data_dir: &Path, pod: &ContainerWithPodFiles) -> anyhow::Error {
     anyhow::anyhow!(
         "{} is a copy of {original}, whose pods still run; stop these pods with \
          `skiff down --data-dir {}`",
@@ -106,19 +106,24 @@ fn original_still_running_error(data_dir: &Path, pod: &ContainerWithPodFiles) ->
 /// Returns the Docker socket that the node last used. If none is recorded or it no longer exists,
 /// returns `given`.
 pub(crate) fn docker_socket(data_dir: &Path, given: &Path) -> PathBuf {
-    recorded_socket(data_dir).unwrap_or_else(|| given.to_owned())
+    last_used_docker_socket(data_dir).unwrap_or_else(|| given.to_owned())
 }
 
 /// Returns the Docker socket that the node last used, if that socket still exists.
-pub(crate) fn recorded_socket(data_dir: &Path) -> Option<PathBuf> {
-    read_record_field(data_dir, "docker_socket").map(PathBuf::from).filter(|socket| socket.exists())
+pub(crate) fn last_used_docker_socket(data_dir: &Path) -> Option<PathBuf> {
+    read_instance_file_field(data_dir, "docker_socket")
+        .map(PathBuf::from)
+        .filter(|socket| socket.exists())
 }
 
 /// Returns the recorded instance ID. Returns `None` if there is no valid record, or if `data_dir`
 /// was moved and another directory uses the ID.
-async fn confirmed_id(data_dir: &Path, docker: &Docker) -> Result<Option<String>, RuntimeError> {
-    let Some(id) = recorded_id(data_dir) else { return Ok(None) };
-    let is_at_recorded_path = read_record_field(data_dir, "path")
+async fn confirmed_instance_id(
+    data_dir: &Path,
+    docker: &Docker,
+) -> Result<Option<String>, RuntimeError> {
+    let Some(id) = saved_instance_id(data_dir) else { return Ok(None) };
+    let is_at_recorded_path = read_instance_file_field(data_dir, "path")
         .is_some_and(|path| is_same_place(Path::new(&path), data_dir));
     let is_confirmed = is_at_recorded_path
         || !is_id_used_by_other_dir(data_dir, &id, &docker.containers_with_pod_files().await?);
@@ -132,9 +137,9 @@ fn is_id_used_by_other_dir(data_dir: &Path, id: &str, pod_files: &[ContainerWith
 
 /// Returns all instance IDs that the containers of this data directory may have.
 pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
-    match confirmed_id(data_dir, docker).await? {
+    match confirmed_instance_id(data_dir, docker).await? {
         Some(id) => Ok(vec![id]),
-        None => Ok(candidate_ids(data_dir, &docker.containers_with_pod_files().await?)),
+        None => Ok(possible_instance_ids(data_dir, &docker.containers_with_pod_files().await?)),
     }
 }
 
@@ -154,9 +159,9 @@ async fn choose_id_and_remove_duplicates(
     if let Some(pod) =
         running.find(|pod| has_pod_dir(data_dir, pod) && is_in_other_data_dir(data_dir, pod))
     {
-        return Err(original_still_running_error(data_dir, pod));
+        return Err(original_data_dir_in_use_error(data_dir, pod));
     }
-    let mut ids = candidate_ids(data_dir, &pod_files).into_iter();
+    let mut ids = possible_instance_ids(data_dir, &pod_files).into_iter();
     let chosen_id =
         ids.next().context("cannot find an unused instance ID for the data directory")?;
     for duplicate_id in ids {
@@ -176,7 +181,7 @@ async fn choose_id_and_remove_duplicates(
 /// Returns the possible instance IDs of a data directory that has no record. The IDs of its
 /// existing containers come first, in the order of `pod_files`. The last ID is the one that a new
 /// directory would get.
-fn candidate_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
+fn possible_instance_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
     let is_free = |id: &String| !is_id_used_by_other_dir(data_dir, id, pod_files);
     let is_ours = |pod: &&ContainerWithPodFiles| {
         is_same_place(&pod.data_dir, data_dir) || has_pod_dir(data_dir, pod)
@@ -199,7 +204,7 @@ fn is_in_other_data_dir(data_dir: &Path, pod: &ContainerWithPodFiles) -> bool {
     has_pod_dir(&pod.data_dir, pod) && !is_same_place(&pod.data_dir, data_dir)
 }
 
-fn read_record_field(data_dir: &Path, name: &str) -> Option<String> {
+fn read_instance_file_field(data_dir: &Path, name: &str) -> Option<String> {
     let record: Value =
         serde_json::from_slice(&std::fs::read(data_dir.join(RECORD_FILE)).ok()?).ok()?;
     record[name].as_str().map(str::to_owned)
@@ -207,15 +212,15 @@ fn read_record_field(data_dir: &Path, name: &str) -> Option<String> {
 
 /// Returns the recorded instance ID, or `None` if the record is missing, is damaged or was copied
 /// from another directory.
-fn recorded_id(data_dir: &Path) -> Option<String> {
-    let id = read_record_field(data_dir, "id")?;
-    let recorded_path = PathBuf::from(read_record_field(data_dir, "path")?);
+fn saved_instance_id(data_dir: &Path) -> Option<String> {
+    let id = read_instance_file_field(data_dir, "id")?;
+    let recorded_path = PathBuf::from(read_instance_file_field(data_dir, "path")?);
     let is_copy =
         recorded_path.join(RECORD_FILE).exists() && !is_same_place(&recorded_path, data_dir);
     (!is_copy && !id.is_empty()).then_some(id)
 }
 
-fn write_record(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()> {
+fn write_instance_file(data_dir: &Path, id: &str, docker_socket: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(data_dir.join("agent"))?;
     let text = json!({
         "id": id,
@@ -248,7 +253,7 @@ mod tests {
     fn the_id_follows_the_directory_but_not_a_copy() {
         let dir = tempfile::tempdir().unwrap();
         let path_of = |name| dir.path().join(name);
-        write_record(&path_of("data"), "own", &path_of("socket")).unwrap();
+        write_instance_file(&path_of("data"), "own", &path_of("socket")).unwrap();
         std::os::unix::fs::symlink("data", path_of("link")).unwrap();
         for spelling in ["data", "data/", "data/../data", "link"] {
             assert_eq!(instance_of(&path_of(spelling)), "own", "{spelling}");
@@ -284,11 +289,11 @@ mod tests {
         let cases =
             [("data/", &["2", "1"][..]), ("copy", &[]), ("moved", &["3"]), ("gone/", &["4"])];
         for (name, expected) in cases {
-            let mut ids = candidate_ids(&path_of(name), &found);
+            let mut ids = possible_instance_ids(&path_of(name), &found);
             assert_eq!(ids.pop(), Some(id_from_path_hash(&path_of(name))), "{name}");
             assert_eq!(ids, expected, "{name}");
         }
-        assert!(!candidate_ids(&path_of("new"), &found).contains(&taken));
+        assert!(!possible_instance_ids(&path_of("new"), &found).contains(&taken));
         assert!(
             is_id_used_by_other_dir(&path_of("copy"), "1", &found)
                 && !is_id_used_by_other_dir(&path_of("moved"), "3", &found)
@@ -300,7 +305,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [data, copy] = ["data", "copy"].map(|name| dir.path().join(name));
         for (place, pod) in [(&data, "pods/a"), (&copy, "pods/older")] {
-            write_record(place, "own", Path::new("socket")).unwrap();
+            write_instance_file(place, "own", Path::new("socket")).unwrap();
             fs::create_dir_all(place.join(pod)).unwrap();
         }
         let refusal = |dir: &Path, instance: &str, is_running| {
@@ -319,7 +324,7 @@ mod tests {
         {
             fs::write(copy.join(RECORD_FILE), record).unwrap();
             assert_eq!(
-                (record_has_other_inode(&data), record_has_other_inode(&copy)),
+                (is_copy_of_other_data_dir(&data), is_copy_of_other_data_dir(&copy)),
                 (false, differs)
             );
         }
@@ -329,7 +334,7 @@ mod tests {
     fn the_recorded_socket_counts_while_it_exists() {
         let dir = tempfile::tempdir().unwrap();
         let [data, used, given] = ["data", "used", "given"].map(|name| dir.path().join(name));
-        write_record(&data, "own", &used).unwrap();
+        write_instance_file(&data, "own", &used).unwrap();
         assert_eq!(docker_socket(&data, &given), given);
         fs::write(&used, "").unwrap();
         assert_eq!(docker_socket(&data, &given), used);

@@ -45,18 +45,21 @@ pub fn keep(data_dir: &Path, name: &str) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
     }
     skiff_files::replace(&file, format!("{name}\n").as_bytes(), Access::Public)?;
-    ignore_error_kind(io::ErrorKind::NotFound, std::fs::remove_file(last_name_file(data_dir)))
+    ignore_error_kind(
+        io::ErrorKind::NotFound,
+        std::fs::remove_file(previous_node_name_file(data_dir)),
+    )
 }
 
 /// Reads the stored node name. Returns `None` if the name file is empty.
 pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
-    read_name_file(&name_file(data_dir))
+    read_node_name_file(&name_file(data_dir))
 }
 
 /// The name that the node had before a teardown. The next start uses it, unless the user gives
 /// another name.
 pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
-    match read_name_file(&last_name_file(data_dir)) {
+    match read_node_name_file(&previous_node_name_file(data_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         name => name,
     }
@@ -64,14 +67,14 @@ pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Lets the node take another name after its pods have been removed. The stored name becomes the
 /// default that [`last`] returns.
-pub(crate) fn allow_new_name(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn allow_new_node_name(data_dir: &Path) -> io::Result<()> {
     ignore_error_kind(
         io::ErrorKind::NotFound,
-        skiff_files::rename(&name_file(data_dir), &last_name_file(data_dir)),
+        skiff_files::rename(&name_file(data_dir), &previous_node_name_file(data_dir)),
     )
 }
 
-fn read_name_file(file: &Path) -> io::Result<Option<String>> {
+fn read_node_name_file(file: &Path) -> io::Result<Option<String>> {
     let name = std::fs::read_to_string(file)?;
     Ok(Some(name.trim().to_owned()).filter(|name| !name.is_empty()))
 }
@@ -80,7 +83,7 @@ fn name_file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("node-name")
 }
 
-fn last_name_file(data_dir: &Path) -> PathBuf {
+fn previous_node_name_file(data_dir: &Path) -> PathBuf {
     data_dir.join("agent").join("last-node-name")
 }
 
@@ -109,8 +112,8 @@ mod tests {
         keep(dir.path(), "n1").unwrap();
         keep(dir.path(), "n1").unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap().as_deref(), Some("n1"));
-        allow_new_name(dir.path()).unwrap();
-        allow_new_name(dir.path()).unwrap();
+        allow_new_node_name(dir.path()).unwrap();
+        allow_new_node_name(dir.path()).unwrap();
         assert_eq!(kept(dir.path(), no_docker).await.unwrap(), None);
         assert_eq!(last(dir.path()).unwrap().as_deref(), Some("n1"));
         keep(dir.path(), "n2").unwrap();

@@ -22,7 +22,7 @@ pub fn protect() -> io::Result<()> {
 
 /// Returns the lowest `oom_score_adj` that a container may get. The value is above this process's
 /// value, even if this process could not protect itself.
-pub(crate) fn least_for_containers() -> i64 {
+pub(crate) fn lowest_container_oom_score_adj() -> i64 {
     (current_oom_score_adj() + 1).min(1000)
 }
 

@@ -44,11 +44,14 @@ pub(crate) fn is_paused() -> bool {
 
 /// Waits until slow motion allows the action `act`. If the user allowed it with a single step,
 /// returns a report in which the caller records the outcome.
-pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<JobReport> {
+pub(crate) async fn wait_until_user_allows_action(
+    client: &Client,
+    act: &Value,
+) -> Option<JobReport> {
     while is_paused() {
-        match post_slow_motion_request(client, "act", act).await {
+        match post_to_step_by_step_api(client, "act", act).await {
             Ok(ticket) => {
-                let outcome = Outcome::Changed(vec![
+                let outcome = PodActionOutcome::Changed(vec![
                     "  (the pod has ended or was deleted meanwhile)".to_owned(),
                 ]);
                 return ticket.as_u64().map(|ticket| JobReport {
@@ -66,7 +69,7 @@ pub(crate) async fn wait_for_permission(client: &Client, act: &Value) -> Option<
 }
 
 /// The outcome of a job on a pod, which a lab shows to the user.
-pub(crate) enum Outcome {
+pub(crate) enum PodActionOutcome {
     /// The job's changes to the node, as the lines of a diff.
     Changed(Vec<String>),
     /// The job failed with this error message.
@@ -78,29 +81,29 @@ pub(crate) enum Outcome {
 pub(crate) struct JobReport {
     client: Client,
     ticket: u64,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: PodActionOutcome,
 }
 
 impl Drop for JobReport {
     fn drop(&mut self) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let report = match &self.outcome {
-            Outcome::Changed(diff) => json!({"ticket": self.ticket, "diff": diff}),
-            Outcome::Failed(error) => json!({"ticket": self.ticket, "error": error}),
+            PodActionOutcome::Changed(diff) => json!({"ticket": self.ticket, "diff": diff}),
+            PodActionOutcome::Failed(error) => json!({"ticket": self.ticket, "error": error}),
         };
         let client = self.client.clone();
         // Ignore errors. If the report is lost, the only effect is that the step stays unfinished.
         runtime.spawn(async move {
             let _ = tokio::time::timeout(
                 REPORT_TIMEOUT,
-                post_slow_motion_request(&client, "finish", &report),
+                post_to_step_by_step_api(&client, "finish", &report),
             )
             .await;
         });
     }
 }
 
-async fn post_slow_motion_request(
+async fn post_to_step_by_step_api(
     client: &Client,
     operation: &str,
     input: &Value,

@@ -111,8 +111,12 @@ pub async fn teardown_with(
     };
     match containers.await {
         Ok(container_ids) => {
-            for result in
-                Box::pin(remove_containers_csi_users_first(&runtime, container_ids, data_dir)).await
+            for result in Box::pin(remove_containers_and_unmount_csi_volumes(
+                &runtime,
+                container_ids,
+                data_dir,
+            ))
+            .await
             {
                 match result {
                     Ok(()) => removed.containers += 1,
@@ -167,7 +171,7 @@ pub async fn teardown_with(
         }
     }
     if failures.is_empty()
-        && let Err(error) = crate::mesh::teardown(data_dir)
+        && let Err(error) = crate::mesh::remove_mesh_socket_dir(data_dir)
     {
         failures.push(format!("cannot remove the mesh's socket: {error}"));
     }
@@ -183,7 +187,7 @@ pub async fn teardown_with(
         failures = volume::local::unmount_all(&volume::persistent::volumes_dir(data_dir));
     }
     if failures.is_empty()
-        && let Err(error) = name::allow_new_name(data_dir)
+        && let Err(error) = name::allow_new_node_name(data_dir)
     {
         failures.push(format!("cannot release the node's name: {error}"));
     }
@@ -192,7 +196,7 @@ pub async fn teardown_with(
 
 /// Removes the containers `ids`. Pods with CSI volumes are removed first, because unmounting their
 /// volumes needs the pods of the CSI drivers.
-async fn remove_containers_csi_users_first(
+async fn remove_containers_and_unmount_csi_volumes(
     runtime: &Docker,
     mut ids: Vec<String>,
     data_dir: &Path,
@@ -234,7 +238,7 @@ async fn remove_containers_concurrently(
 /// does not know a pod that is still attached to the network. A teardown would otherwise remove the
 /// files of that pod while it runs.
 pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
-    if instance::recorded_socket(data_dir).is_some() {
+    if instance::last_used_docker_socket(data_dir).is_some() {
         return Ok(());
     }
     let runtime = Docker::new(docker_socket);

@@ -58,7 +58,7 @@ pub fn is_shared(address: IpAddr) -> bool {
             let listing = std::fs::read_to_string("/proc/thread-self/net/route");
             let routes: Vec<_> =
                 listing.unwrap_or_default().lines().filter_map(parse_route).collect();
-            is_shared_ipv4(ip, &routes)
+            is_hypervisor_nat_ipv4(ip, &routes)
         }
         // The address is shared if it has the NAT prefix of QEMU or VirtualBox, or if its interface
         // also has a shared IPv4 address.
@@ -74,7 +74,7 @@ pub fn is_shared(address: IpAddr) -> bool {
 /// QEMU uses 10.0.2.15. VirtualBox does too, and uses 10.0.3.15 and so on for further network
 /// cards. Lima uses 192.168.5.15. Each of these addresses is in a /24 network whose only router is
 /// `.2`. A real network may use the same numbers, so `routes` must match this layout too.
-fn is_shared_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
+fn is_hypervisor_nat_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
     let network = Ipv4Net::new_assert(ip, 24);
     let router = Ipv4Addr::new(a, b, c, 2);
@@ -235,7 +235,11 @@ mod tests {
             ("192.168.56.15", "192.168.56.0/24, 0.0.0.0/0 via 192.168.56.2", false),
         ] {
             let routes: Vec<_> = routes.split(", ").map(route).collect();
-            assert_eq!(is_shared_ipv4(ip.parse().unwrap(), &routes), expected, "{ip} {routes:?}");
+            assert_eq!(
+                is_hypervisor_nat_ipv4(ip.parse().unwrap(), &routes),
+                expected,
+                "{ip} {routes:?}"
+            );
         }
         let line = "eth0 0001F40A 0205A8C0 0003 0 0 0 00FFFFFF 0 0 0";
         assert_eq!(parse_route(line), Some(route("10.244.1.0/24 via 192.168.5.2")));

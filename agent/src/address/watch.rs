@@ -47,7 +47,7 @@ pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyho
     let default = own_in(family).ok();
     wait_for_address(family, move || {
         let found = towards(peer).ok().filter(|found| !is_shared(*found));
-        Ok(found.filter(|found| should_move_to_address(*found, current, default, peer.ip())))
+        Ok(found.filter(|found| should_change_node_address(*found, current, default, peer.ip())))
     })
 }
 
@@ -57,7 +57,7 @@ pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyho
 /// If `found` is the default route's address, then only the special route to this peer was lost. If
 /// `found` is the peer's own address, it is a floating address that has moved to this machine. The
 /// node does not move in these cases.
-fn should_move_to_address(
+fn should_change_node_address(
     found: IpAddr,
     current: IpAddr,
     default: Option<IpAddr>,
@@ -102,19 +102,20 @@ pub async fn moved(
 ) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
     loop {
-        let found = wait_for_address(family, || find_replacement_address(current, &pick)).await?;
+        let found =
+            wait_for_address(family, || find_new_node_address_if_lost(current, &pick)).await?;
         if is_offline(current) || !is_shared(found) {
             return Ok(found);
         }
         let better = wait_for_address(family, || Ok(pick().ok().filter(|ip| !is_shared(*ip))));
         timeout(DHCP_LEASE_TIMEOUT, better).await.ok().transpose()?;
-        if let Some(found) = find_replacement_address(current, &pick)? {
+        if let Some(found) = find_new_node_address_if_lost(current, &pick)? {
             return Ok(found);
         }
     }
 }
 
-fn find_replacement_address(
+fn find_new_node_address_if_lost(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
 ) -> anyhow::Result<Option<IpAddr>> {
@@ -224,7 +225,7 @@ mod tests {
         let cases = [(lan, vpn, true), (vpn, vpn, false), (vpn, lan, false), (vpn, master, false)];
         for (current, found, moves) in cases {
             assert_eq!(
-                should_move_to_address(found, current, Some(lan), master),
+                should_change_node_address(found, current, Some(lan), master),
                 moves,
                 "{current} to {found}"
             );
@@ -237,7 +238,7 @@ mod tests {
         let found = IpAddr::from([192, 0, 2, 7]);
         assert_eq!(moved(lost, || Ok(found)).await.unwrap(), found);
         let fallback = Ipv4Addr::LOCALHOST.into();
-        assert_eq!(find_replacement_address(fallback, || Ok(found)).unwrap(), Some(found));
-        assert_eq!(find_replacement_address(fallback, || Ok(fallback)).unwrap(), None);
+        assert_eq!(find_new_node_address_if_lost(fallback, || Ok(found)).unwrap(), Some(found));
+        assert_eq!(find_new_node_address_if_lost(fallback, || Ok(fallback)).unwrap(), None);
     }
 }

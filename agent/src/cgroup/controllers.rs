@@ -66,7 +66,7 @@ impl Controller {
     }
 
     /// Returns one message that says that this controller is missing, and how to enable it.
-    pub(crate) fn missing_warning(self) -> String {
+    pub(crate) fn warning_about_missing_controller(self) -> String {
         format!("{}: {}", self.problem(), self.cure())
     }
 
@@ -80,7 +80,7 @@ impl Controller {
         }
     }
 
-    fn unenforced_label_key(self) -> String {
+    fn label_key_for_missing_controller(self) -> String {
         format!("skiff.unenforced.{}", self.name())
     }
 }
@@ -104,14 +104,18 @@ pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> 
 /// that compute a pod's plan and status do no I/O, so they read the information from these labels.
 pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Controller]) {
     container.labels.extend(
-        missing.iter().map(|controller| (controller.unenforced_label_key(), String::new())),
+        missing
+            .iter()
+            .map(|controller| (controller.label_key_for_missing_controller(), String::new())),
     );
 }
 
 /// Returns the controllers that the container's labels record as missing.
-pub(crate) fn missing_from_labels(container: &Container) -> Vec<Controller> {
+pub(crate) fn missing_cgroup_controllers_from_labels(container: &Container) -> Vec<Controller> {
     Controller::ALL
         .into_iter()
-        .filter(|controller| container.labels.contains_key(&controller.unenforced_label_key()))
+        .filter(|controller| {
+            container.labels.contains_key(&controller.label_key_for_missing_controller())
+        })
         .collect()
 }

@@ -10,7 +10,7 @@ use zbus::Connection;
 use zbus::object_server::SignalEmitter;
 use zbus::zvariant::{OwnedObjectPath, OwnedValue};
 
-use crate::dbus::testing::Bus;
+use crate::dbus::testing::TestDbusDaemon;
 
 const PATH: &str = "/org/freedesktop/systemd1";
 
@@ -19,7 +19,7 @@ type Units = Arc<Mutex<BTreeMap<String, Limits>>>;
 
 /// A private D-Bus on which the fake systemd service runs.
 pub(super) struct FakeSystemd {
-    pub(super) bus: Bus,
+    pub(super) bus: TestDbusDaemon,
     _service: Connection,
     units: Units,
 }
@@ -27,12 +27,12 @@ pub(super) struct FakeSystemd {
 impl FakeSystemd {
     /// Starts a fake systemd that has no slices yet. The socket of its bus is created in `dir`.
     pub(super) async fn start(dir: &Path) -> Self {
-        let bus = Bus::start(dir);
+        let bus = TestDbusDaemon::start(dir);
         let units = Units::default();
         let service = zbus::connection::Builder::address(bus.address.as_str())
             .and_then(|service| service.name("org.freedesktop.systemd1"))
-            .and_then(|service| service.serve_at(PATH, Manager(units.clone())))
-            .and_then(|service| service.serve_at("/unit", Unit))
+            .and_then(|service| service.serve_at(PATH, FakeSystemdManager(units.clone())))
+            .and_then(|service| service.serve_at("/unit", FakeSystemdUnit))
             .unwrap();
         Self { bus, _service: service.build().await.unwrap(), units }
     }
@@ -63,9 +63,9 @@ fn no_such_unit_error(name: &str) -> SystemdError {
     SystemdError::NoSuchUnit(format!("Unit {name} not loaded."))
 }
 
-struct Manager(Units);
+struct FakeSystemdManager(Units);
 
-impl Manager {
+impl FakeSystemdManager {
     async fn emit_job_finished(emitter: &SignalEmitter<'_>, unit: &str) -> OwnedObjectPath {
         let path = OwnedObjectPath::try_from("/job/7").unwrap();
         // The real systemd also signals the end of unrelated jobs, so send such a signal first.
@@ -77,7 +77,7 @@ impl Manager {
 }
 
 #[zbus::interface(name = "org.freedesktop.systemd1.Manager")]
-impl Manager {
+impl FakeSystemdManager {
     fn subscribe(&self) {}
 
     fn get_unit(&self, name: &str) -> Result<OwnedObjectPath, SystemdError> {
@@ -137,10 +137,10 @@ impl Manager {
     ) -> zbus::Result<()>;
 }
 
-struct Unit;
+struct FakeSystemdUnit;
 
 #[zbus::interface(name = "org.freedesktop.systemd1.Unit")]
-impl Unit {
+impl FakeSystemdUnit {
     #[zbus(property)]
     fn active_state(&self) -> &str {
         "active"

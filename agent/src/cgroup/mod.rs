@@ -104,10 +104,10 @@ impl HostCgroups {
 
     /// Returns the task that makes the OOM killer kill all processes of a container together.
     /// Returns `None` if this machine does not support that.
-    pub(crate) async fn enable_oom_group_kills(
+    pub(crate) async fn kill_whole_containers_on_oom(
         &mut self,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let hierarchies = self.hierarchies().await.ok()?;
+        let hierarchies = self.read_cgroup_hierarchies().await.ok()?;
         let root = hierarchies
             .unified_mount_point()
             .filter(|_| !self.missing.contains(&Controller::Memory))?;
@@ -122,7 +122,7 @@ impl HostCgroups {
 
     /// Reads the cgroup hierarchies that the Docker daemon sees. The result is not cached, because
     /// Docker has another process ID after a restart.
-    async fn hierarchies(&self) -> anyhow::Result<Hierarchies> {
+    async fn read_cgroup_hierarchies(&self) -> anyhow::Result<Hierarchies> {
         let socket = self.docker_socket.clone();
         let read = run_blocking(move || Hierarchies::of_process(daemon::process(&socket))).await;
         read.context("cannot read where cgroups are mounted")
@@ -137,7 +137,7 @@ impl HostCgroups {
             "{uid:?} cannot name a cgroup, because a pod's UID must consist of letters, digits \
              and dashes"
         );
-        let hierarchies = self.hierarchies().await?;
+        let hierarchies = self.read_cgroup_hierarchies().await?;
         let runc = match hierarchies.is_unified() {
             true => self.runtime.runc_version().await?,
             // cgroup v1 uses CPU shares directly, so runc's version does not matter.
@@ -172,7 +172,7 @@ impl HostCgroups {
     }
 
     async fn remove_cgroup(&self, uid: &str) -> anyhow::Result<()> {
-        let hierarchies = self.hierarchies().await?;
+        let hierarchies = self.read_cgroup_hierarchies().await?;
         let slice = self.names.slice_name(uid);
         if hierarchies.has(&format!("{}/{slice}", files::SYSTEM_SLICE)) {
             Systemd::connect(None).await?.stop(&slice).await?;
@@ -191,7 +191,7 @@ impl HostCgroups {
 impl PodCgroups for HostCgroups {
     fn before_start(&self, id: &str, sandbox: &Container) {
         if let Some(groups) = &self.oom_groups {
-            groups.expect_container(id, sandbox);
+            groups.watch_starting_container(id, sandbox);
         }
     }
 
@@ -211,7 +211,7 @@ impl PodCgroups for HostCgroups {
     }
 
     async fn find(&self) {
-        let Ok(hierarchies) = self.hierarchies().await else { return };
+        let Ok(hierarchies) = self.read_cgroup_hierarchies().await else { return };
         let names = self.names.clone();
         let listed = run_blocking(move || {
             let all = hierarchies.children();

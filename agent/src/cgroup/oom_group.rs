@@ -68,7 +68,7 @@ impl OomGroups {
 
     /// Starts to wait for the cgroup of the container `id`, which is about to start. That cgroup
     /// will be a sibling of the sandbox's cgroup.
-    pub(super) fn expect_container(&self, id: &str, sandbox: &Container) {
+    pub(super) fn watch_starting_container(&self, id: &str, sandbox: &Container) {
         if let Some(sibling) = self.cgroup_of(sandbox) {
             let dir = sibling.to_string_lossy().replace(&sandbox.id, id);
             self.add(id, dir.into(), Some(Instant::now()));
@@ -91,7 +91,7 @@ impl OomGroups {
     pub(super) async fn run(&self) -> io::Error {
         let mut watches = HashSet::new();
         loop {
-            let needed = self.ensure_oom_group_everywhere();
+            let needed = self.configure_all_watched_cgroups();
             for &watch in watches.difference(&needed) {
                 // Remove the watch explicitly, because only some kernels remove it together with
                 // the cgroup.
@@ -130,7 +130,7 @@ impl OomGroups {
 
     /// Sets `memory.oom.group` in all watched cgroups, and forgets the cgroups that were removed.
     /// Returns the inotify watches that are still needed.
-    fn ensure_oom_group_everywhere(&self) -> HashSet<i32> {
+    fn configure_all_watched_cgroups(&self) -> HashSet<i32> {
         let mut watches = HashSet::new();
         self.groups.lock().retain(|id, group| {
             // Add the watches before checking the file, so that no change after the check is
@@ -234,7 +234,9 @@ mod tests {
             done = tokio::time::timeout(scaled(Duration::from_secs(60)), systemd) => done.unwrap(),
         }
         fs::remove_file(root.path().join("c")).unwrap();
-        assert!(groups.ensure_oom_group_everywhere().is_empty() && groups.groups.lock().is_empty());
+        assert!(
+            groups.configure_all_watched_cgroups().is_empty() && groups.groups.lock().is_empty()
+        );
     }
 
     #[tokio::test]
@@ -248,7 +250,7 @@ mod tests {
             }
             create_fake_cgroup(root.path(), 1, &survivor.id().to_string());
             groups.add("c", root.path().join("c"), None);
-            groups.ensure_oom_group_everywhere();
+            groups.configure_all_watched_cgroups();
             kill_process(Pid::from_child(&survivor), Signal::TERM).unwrap();
             assert_eq!(survivor.wait().unwrap().signal(), Some(expected.as_raw()));
         }

@@ -44,7 +44,7 @@ impl Systemd {
         limits: &Limits,
         unified: Option<Conversion>,
     ) -> anyhow::Result<()> {
-        let mut unit_properties = slice_properties(limits, unified);
+        let mut unit_properties = systemd_properties_for_limits(limits, unified);
         if self.is_active(slice).await {
             let set = self.manager.call("SetUnitProperties", &(slice, true, unit_properties)).await;
             return set.with_context(|| format!("systemd cannot update the limits of {slice}"));
@@ -119,7 +119,7 @@ fn is_no_such_unit(error: &zbus::Error) -> bool {
 
 /// Converts `limits` to the properties of a systemd slice. `unified` is the formula for CPU weights
 /// on cgroup v2, and `None` on cgroup v1.
-fn slice_properties(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
+fn systemd_properties_for_limits(limits: &Limits, unified: Option<Conversion>) -> Vec<Property> {
     let number = |value: i64| u64::try_from(value).unwrap_or_default();
     let limit_or_infinity = |value: Option<i64>| Value::from(value.map_or(INFINITY, number));
     let shares = limits.cpu_shares.unwrap_or(1024);
@@ -156,7 +156,8 @@ mod tests {
             ..Limits::default()
         };
         let properties_for = |unified: bool| -> Vec<(&str, u64)> {
-            let all = slice_properties(&limits, unified.then_some(Conversion::Linear)).into_iter();
+            let all = systemd_properties_for_limits(&limits, unified.then_some(Conversion::Linear))
+                .into_iter();
             all.map(|(name, value)| (name, u64::try_from(value).unwrap())).collect()
         };
         let quota = ("CPUQuotaPerSecUSec", 20_000);
@@ -180,7 +181,8 @@ mod tests {
         for memory in [64 << 20, 32 << 20] {
             let limits = Limits { memory_bytes: Some(memory), ..Limits::default() };
             systemd.ensure(slice, "u", &limits, Some(Conversion::Fitted)).await.unwrap();
-            let expected = slice_properties(&limits, Some(Conversion::Fitted)).into_iter();
+            let expected =
+                systemd_properties_for_limits(&limits, Some(Conversion::Fitted)).into_iter();
             let expected =
                 expected.map(|(name, value)| (name.to_owned(), u64::try_from(value).unwrap()));
             assert_eq!(fake.limits(slice), Some(expected.collect()));

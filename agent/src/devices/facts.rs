@@ -65,7 +65,7 @@ impl Facts {
         if let Some(first) = self.nvidia.first() {
             put("nvidia.com/gpu.present", Some("true".to_owned()));
             put("nvidia.com/gpu.count", Some(self.nvidia.len().to_string()));
-            put("nvidia.com/gpu.product", first.model.as_deref().and_then(product_label_value));
+            put("nvidia.com/gpu.product", first.model.as_deref().and_then(gpu_model_label_value));
             let version = self.nvidia_driver.as_deref().unwrap_or_default();
             put("nvidia.com/cuda.driver-version.full", self.nvidia_driver.clone());
             let mut numbers = version.split('.').filter(|text| !text.is_empty());
@@ -76,7 +76,7 @@ impl Facts {
         }
         if let Some(first) = self.amd.first() {
             put("amd.com/gpu.count", Some(self.amd.len().to_string()));
-            put("amd.com/gpu.product-name", first.model.as_deref().and_then(product_label_value));
+            put("amd.com/gpu.product-name", first.model.as_deref().and_then(gpu_model_label_value));
             let gib = first.memory_bytes.map(|bytes| (bytes + (1 << 29)) >> 30);
             put("amd.com/gpu.vram", gib.map(|gib| format!("{gib}G")));
         }
@@ -141,7 +141,7 @@ fn driver_version(text: &str) -> Option<String> {
 }
 
 /// Converts a GPU's model name to a label value, in which dashes replace the spaces.
-fn product_label_value(model: &str) -> Option<String> {
+fn gpu_model_label_value(model: &str) -> Option<String> {
     let words: Vec<_> = model.split_whitespace().collect();
     label_value(&words.join("-"))
 }

@@ -51,7 +51,7 @@ pub struct Devices {
     assignments: Mutex<BTreeMap<String, AssignedDevices>>,
     /// Notified when devices are released.
     released: Notify,
-    pub(crate) plugins: Arc<plugin::Plugins>,
+    pub(crate) plugins: Arc<plugin::DevicePlugins>,
 }
 
 // Unwind safety is part of this type's public API. It must be implemented explicitly, because the
@@ -100,7 +100,7 @@ impl Devices {
     /// Works like [`Self::new`], and also loads the saved assignments of device plug-ins from the
     /// data directory.
     pub(crate) fn open(config: &Config, offers: Offers) -> Self {
-        let plugins = Arc::new(plugin::Plugins::open(config, &offers));
+        let plugins = Arc::new(plugin::DevicePlugins::open(config, &offers));
         Self { plugins, ..Self::new(offers) }
     }
 
@@ -180,7 +180,7 @@ impl Devices {
 
     /// Releases the devices of a pod whose containers have stopped.
     pub fn release(&self, uid: &str) {
-        self.plugins.release(uid);
+        self.plugins.release_pod_devices(uid);
         if self.assignments.lock().remove(uid).is_some() {
             self.released.notify_waiters();
         }

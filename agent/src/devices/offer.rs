@@ -62,7 +62,8 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
     if !facts.nvidia.is_empty() && !pools.contains_key(NVIDIA_GPU) {
         match supports_nvidia_driver(runtime, config).await {
             Ok(true) => {
-                pools.insert(NVIDIA_GPU.into(), Pool { driver: NVIDIA, ids: nvidia_ids(facts) });
+                pools
+                    .insert(NVIDIA_GPU.into(), Pool { driver: NVIDIA, ids: nvidia_gpu_ids(facts) });
             }
             Ok(false) => warn!(
                 gpus = facts.nvidia.len(),
@@ -114,7 +115,7 @@ fn group_cdi_devices(cdi_names: &[String]) -> BTreeMap<String, Pool> {
 
 /// Returns the UUIDs of the NVIDIA GPUs. If any UUID is unknown, returns the driver's index of each
 /// GPU instead.
-fn nvidia_ids(facts: &Facts) -> Vec<String> {
+fn nvidia_gpu_ids(facts: &Facts) -> Vec<String> {
     let uuids: Option<Vec<String>> = facts.nvidia.iter().map(|gpu| gpu.uuid.clone()).collect();
     uuids.unwrap_or_else(|| (0..facts.nvidia.len()).map(|number| number.to_string()).collect())
 }
@@ -205,8 +206,8 @@ mod tests {
     fn gpus_without_a_uuid_are_identified_by_index() {
         let gpu = |uuid: Option<&str>| Gpu { uuid: uuid.map(str::to_owned), ..Gpu::default() };
         let facts = |gpus: Vec<Gpu>| Facts { nvidia: gpus, ..Facts::default() };
-        assert_eq!(nvidia_ids(&facts(vec![gpu(Some("a")), gpu(Some("b"))])), ["a", "b"]);
-        assert_eq!(nvidia_ids(&facts(vec![gpu(Some("a")), gpu(None)])), ["0", "1"]);
+        assert_eq!(nvidia_gpu_ids(&facts(vec![gpu(Some("a")), gpu(Some("b"))])), ["a", "b"]);
+        assert_eq!(nvidia_gpu_ids(&facts(vec![gpu(Some("a")), gpu(None)])), ["0", "1"]);
     }
 
     #[tokio::test]

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::limits;
-use super::measure::{self, MeasuredParts};
+use super::measure::{self, DiskUsageScope};
 use crate::config::Config;
 use crate::node::Kind;
 use crate::pod::disk_limits::{has_disk_limits, pod_limit};
@@ -61,7 +61,7 @@ async fn exceeded_limit_message(
     // Do not measure for ranking. That would count exited containers too, and a pod cannot free
     // their disk space.
     let place =
-        MeasuredParts { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
+        DiskUsageScope { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
     match measure::disk_usage_by_pod(runtime, config, std::slice::from_ref(pod), Kind::Disk, place)
         .await
     {

@@ -39,7 +39,7 @@ pub(super) async fn memory_or_process_usage(
 
 /// Selects the parts of a pod whose disk usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct MeasuredParts {
+pub(super) struct DiskUsageScope {
     pub(super) volumes: bool,
     /// Whether to measure the writable layers and the logs of containers.
     pub(super) containers: bool,
@@ -58,7 +58,7 @@ pub(super) async fn disk_usage_by_pod(
     config: &Config,
     pods: &[Arc<Pod>],
     kind: Kind,
-    parts: MeasuredParts,
+    parts: DiskUsageScope,
 ) -> Result<BTreeMap<String, PodUse>> {
     let mut uses: BTreeMap<String, PodUse> =
         pods.iter().map(|pod| (uid(pod).to_owned(), PodUse::default())).collect();
@@ -103,9 +103,9 @@ async fn container_disk_usage(
     runtime: &dyn Runtime,
     container: &Container,
     kind: Kind,
-    parts: MeasuredParts,
+    parts: DiskUsageScope,
 ) -> Result<u64> {
-    let mut taken = layer_and_log_usage(runtime, container, kind).await?;
+    let mut taken = measure_writable_layer_and_log(runtime, container, kind).await?;
     if parts.for_ranking {
         for (_, dir) in runtime.anonymous_volumes(&container.id).await.unwrap_or_default() {
             taken += directory_usage(dir, kind).await.unwrap_or_default();
@@ -123,7 +123,7 @@ async fn directory_usage(dir: PathBuf, kind: Kind) -> Option<u64> {
 
 /// Returns the bytes in a container's writable layer and log. For [`Kind::Inodes`], returns the
 /// number of files in the writable layer instead.
-async fn layer_and_log_usage(
+async fn measure_writable_layer_and_log(
     runtime: &dyn Runtime,
     container: &Container,
     kind: Kind,
@@ -177,7 +177,7 @@ mod tests {
         let spec = crate::runtime::ContainerSpec { image: "db".into(), ..Default::default() };
         let container = runtime.inspect(&runtime.create(&spec).await.unwrap()).await.unwrap();
         for (kind, for_ranking) in [(Kind::Disk, true), (Kind::Inodes, true), (Kind::Disk, false)] {
-            let place = MeasuredParts { for_ranking, ..MeasuredParts::default() };
+            let place = DiskUsageScope { for_ranking, ..DiskUsageScope::default() };
             let taken = container_disk_usage(&runtime, &container, kind, place).await.unwrap();
             assert_eq!(taken > 0, for_ranking, "{kind:?}");
         }

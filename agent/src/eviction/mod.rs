@@ -45,7 +45,7 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
-use measure::MeasuredParts;
+use measure::DiskUsageScope;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
@@ -154,7 +154,7 @@ impl Evictor {
         let kind = Kind::of(shortage.signal);
         let is_disk = matches!(kind, Kind::Disk | Kind::Inodes);
         for uid in self.evicted.iter().filter(|_| is_disk) {
-            if self.remove_evicted_files(uid).await? {
+            if self.remove_files_of_evicted_pod(uid).await? {
                 return Ok(());
             }
         }
@@ -163,9 +163,9 @@ impl Evictor {
             return Ok(());
         }
         let place = if is_disk {
-            self.pod_parts_on_disk(shortage.signal).await?
+            self.disk_usage_scope_for_signal(shortage.signal).await?
         } else {
-            MeasuredParts::default()
+            DiskUsageScope::default()
         };
         let removed =
             if place.containers { self.remove_unused_containers_and_images().await? } else { 0 };
@@ -176,7 +176,8 @@ impl Evictor {
             return Ok(());
         }
         let node = About::node(&self.config.node_name);
-        let advice = if place.containers { self.advice_on_loaded_images().await } else { None };
+        let advice =
+            if place.containers { self.advice_on_removing_user_images().await } else { None };
         // Add the advice to the node's Event too, because there may be no pod left to evict.
         let mut message = format!("Attempting to reclaim {}", kind.resource());
         if let Some(advice) = &advice {
@@ -203,7 +204,7 @@ impl Evictor {
 
     /// Returns advice on how to remove unused images that the user loaded, or `None` if there are
     /// no such images. An error is only logged, because it must not prevent an eviction.
-    async fn advice_on_loaded_images(&self) -> Option<String> {
+    async fn advice_on_removing_user_images(&self) -> Option<String> {
         match self.images.unused_loaded_images().await {
             Ok(unused) => loaded_images::removal_advice(&self.config.node_name, &unused),
             Err(error) => {
@@ -217,12 +218,12 @@ impl Evictor {
     ///
     /// Volumes are on the disk of the data directory. The writable layers and logs of containers
     /// are on the runtime's disk. These two may be the same disk.
-    async fn pod_parts_on_disk(&self, signal: Signal) -> Result<MeasuredParts> {
+    async fn disk_usage_scope_for_signal(&self, signal: Signal) -> Result<DiskUsageScope> {
         let root = self.runtime.version().await?.root_dir;
         let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
         let is_same_disk = device(Path::new(&root)) == device(&self.config.data_dir);
         let is_runtime_disk = matches!(signal, Signal::Imagefs | Signal::ImagefsInodes);
-        Ok(MeasuredParts {
+        Ok(DiskUsageScope {
             volumes: is_same_disk || !is_runtime_disk,
             containers: is_same_disk || is_runtime_disk,
             for_ranking: true,
@@ -261,7 +262,7 @@ impl Evictor {
     ///
     /// The pod's worker removes the files only after the API server has accepted the pod's final
     /// status. While the API server is unavailable, a node with a full disk cannot wait for that.
-    async fn remove_evicted_files(&self, uid: &str) -> Result<bool> {
+    async fn remove_files_of_evicted_pod(&self, uid: &str) -> Result<bool> {
         let dir = self.config.pod_dir(uid);
         if !dir.exists() {
             return Ok(false);

@@ -35,7 +35,7 @@ use tracing::{debug, info, warn};
 
 pub use self::node::{MAX_NODES, name};
 use self::node::{new_node, ready_node_status};
-use self::pod::{PodAddressAllocator, PodReport, plan_report};
+use self::pod::{PodAddressAllocator, PodReport, plan_pod_status_report};
 use crate::node::new_lease;
 use crate::pod::api::{delete_object, write_status};
 
@@ -65,7 +65,7 @@ pub async fn run(client: Client, count: u32, cancel: CancellationToken) {
         // Handle pods from the start, because pods may be bound to the first nodes while the other
         // nodes still register.
         tokio::join!(nodes.run_pods(), async {
-            nodes.register_all().await;
+            nodes.register_all_nodes().await;
             info!(nodes = nodes.count, "hollow nodes registered");
             nodes.renew_leases().await;
         })
@@ -90,10 +90,10 @@ impl HollowNodes {
         Api::namespaced(self.client.clone(), "kube-node-lease")
     }
 
-    async fn register_all(&self) {
+    async fn register_all_nodes(&self) {
         let all = stream::iter(1..=self.count);
         all.for_each_concurrent(CONCURRENCY, async |number| {
-            while let Err(error) = self.register_one(number).await {
+            while let Err(error) = self.register_node(number).await {
                 debug!(
                     node = name(number),
                     error = chain(&error),
@@ -107,7 +107,7 @@ impl HollowNodes {
 
     /// Creates one Node and its Lease. If they already exist from an earlier start, they are
     /// updated instead.
-    async fn register_one(&self, number: u32) -> kube::Result<()> {
+    async fn register_node(&self, number: u32) -> kube::Result<()> {
         let name = name(number);
         let now = Timestamp::now();
         let node = match self.nodes().create(&PostParams::default(), &new_node(number, now)).await {
@@ -197,7 +197,9 @@ impl HollowNodes {
                 continue;
             };
             let address = addresses.reserve_address(&pod, number);
-            let Some(report) = plan_report(&pod, address, Timestamp::now()) else { continue };
+            let Some(report) = plan_pod_status_report(&pod, address, Timestamp::now()) else {
+                continue;
+            };
             tasks.spawn(
                 send_pod_report(self.client.clone(), Arc::clone(&slots), pod, report).boxed(),
             );

@@ -29,7 +29,7 @@ pub(super) enum PodReport {
 
 /// Returns the next report about a pod, or `None` if there is nothing new to report. `address` is
 /// used if the pod has no address yet.
-pub(super) fn plan_report(
+pub(super) fn plan_pod_status_report(
     pod: &Pod,
     address: Option<Ipv4Addr>,
     now: Timestamp,
@@ -191,7 +191,10 @@ mod tests {
     #[test]
     fn a_bound_pod_is_ready_at_once() {
         let address = Some(Ipv4Addr::new(100, 64, 6, 1));
-        let first = with_reported_status(&bound_pod(), plan_report(&bound_pod(), address, at(5)));
+        let first = with_reported_status(
+            &bound_pod(),
+            plan_pod_status_report(&bound_pod(), address, at(5)),
+        );
         assert!(is_ready(&first) && phase(&first) == "Running");
         let status = first.status.clone().unwrap();
         assert_eq!(status.pod_ip.as_deref(), Some("100.64.6.1"));
@@ -202,20 +205,24 @@ mod tests {
                 .chain(&status.container_statuses.unwrap())
                 .all(|container| container.ready)
         );
-        assert_eq!(plan_report(&first, address, at(9)), None, "nothing is reported twice");
+        assert_eq!(
+            plan_pod_status_report(&first, address, at(9)),
+            None,
+            "nothing is reported twice"
+        );
 
         let mut marked = first.clone();
         for condition in marked.status.as_mut().unwrap().conditions.as_mut().unwrap() {
             condition.status = "False".into();
         }
         assert!(
-            is_ready(&with_reported_status(&marked, plan_report(&marked, None, at(9)))),
+            is_ready(&with_reported_status(&marked, plan_pod_status_report(&marked, None, at(9)))),
             "marked by the masters"
         );
 
         let mut deleted = first;
         deleted.metadata.deletion_timestamp = deleted.status.as_ref().unwrap().start_time.clone();
-        assert_eq!(plan_report(&deleted, None, at(9)), Some(PodReport::Gone));
+        assert_eq!(plan_pod_status_report(&deleted, None, at(9)), Some(PodReport::Gone));
     }
 
     #[test]
@@ -224,10 +231,10 @@ mod tests {
         let owner = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j"}]);
         pod.metadata.owner_references = from_json(owner);
         pod.spec.as_mut().unwrap().restart_policy = Some("Never".into());
-        let running = with_reported_status(&pod, plan_report(&pod, None, at(5)));
-        let done = with_reported_status(&running, plan_report(&running, None, at(6)));
+        let running = with_reported_status(&pod, plan_pod_status_report(&pod, None, at(5)));
+        let done = with_reported_status(&running, plan_pod_status_report(&running, None, at(6)));
         assert_eq!(phase(&done), "Succeeded");
-        assert_eq!(plan_report(&done, None, at(7)), None);
+        assert_eq!(plan_pod_status_report(&done, None, at(7)), None);
     }
 
     #[test]

@@ -70,7 +70,7 @@ fn plan_image_removals(
         .filter(|(_, record)| record.used <= unused_since)
         .filter_map(|(name, record)| {
             let image = images.iter().find(|image| image.id == record.id)?;
-            let is_removable = image_matches_record(name, image) && !in_use.contains(&image.id);
+            let is_removable = image_has_recorded_name(name, image) && !in_use.contains(&image.id);
             is_removable.then_some((record, name, image))
         })
         .collect();
@@ -94,7 +94,7 @@ fn plan_image_removals(
 
 /// Returns whether `image` still belongs to the pull record called `name`. If a newer pull has
 /// taken the image's tag, the record's name is the image id, and the image must have no tags.
-fn image_matches_record(name: &str, image: &Image) -> bool {
+fn image_has_recorded_name(name: &str, image: &Image) -> bool {
     let mut names = image.tags.iter().chain(&image.digests);
     if name == image.id {
         image.tags.is_empty()
@@ -111,7 +111,7 @@ impl Images {
             if let Err(error) = self.make_room().await {
                 warn!(%error, "image garbage collection failed");
             }
-            if let Err(error) = self.prune_stale_records().await {
+            if let Err(error) = self.remove_outdated_pull_records().await {
                 warn!(%error, "cannot remove outdated image pull records");
             }
             tokio::select! {
@@ -125,7 +125,7 @@ impl Images {
     /// Removes the records of images that no longer exist, and of interrupted pulls that brought no
     /// image. Otherwise such a record would wrongly apply to an image that the user pulls or builds
     /// later.
-    async fn prune_stale_records(&self) -> Result<(), RuntimeError> {
+    async fn remove_outdated_pull_records(&self) -> Result<(), RuntimeError> {
         let mut records = self.records.all();
         if !records.is_empty() {
             let ids = BTreeSet::from_iter(self.all().await?.into_iter().map(|image| image.id));
@@ -192,7 +192,7 @@ impl Images {
         let unused_since = earlier(now, signed(self.gc_thresholds.least_age));
         let mut removed = 0;
         for name in plan_image_removals(
-            &self.records.removable_records(),
+            &self.records.removable_image_records(),
             &images,
             in_use,
             bytes,
@@ -344,7 +344,7 @@ mod tests {
         fake.add_image("r.io/kept:1");
         fake.add_image("r.io/arrived:1");
         let _pull = images.cache_slot("r.io/running:1").lock_owned().await;
-        images.prune_stale_records().await.unwrap();
+        images.remove_outdated_pull_records().await.unwrap();
         let left = Vec::from_iter(images.records.all().into_keys());
         assert_eq!(left, ["r.io/arrived:1", "r.io/kept:1", "r.io/running:1"]);
     }

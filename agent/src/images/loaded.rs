@@ -31,7 +31,7 @@ mod tests {
     use jiff::Timestamp;
 
     use super::super::access::Access;
-    use super::super::pull_records::Origin;
+    use super::super::pull_records::ImageSource;
     use super::*;
     use crate::runtime::fake::FakeRuntime;
     use crate::runtime::{ContainerSpec, Runtime};
@@ -41,9 +41,11 @@ mod tests {
         let runtime = Arc::new(FakeRuntime::new());
         let images = Images::new(runtime.clone());
         runtime.add_image("users-own:1");
-        for (name, origin) in
-            [("idle:1", Origin::Loaded), ("used:1", Origin::Loaded), ("pulled:1", Origin::Registry)]
-        {
+        for (name, origin) in [
+            ("idle:1", ImageSource::Loaded),
+            ("used:1", ImageSource::Loaded),
+            ("pulled:1", ImageSource::Registry),
+        ] {
             runtime.add_image(name);
             let id = runtime.image(name).await.unwrap().unwrap().id;
             images.records.brought(name, &id, Access::Everybody, Timestamp::UNIX_EPOCH);

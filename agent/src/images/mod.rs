@@ -36,7 +36,7 @@ use tokio::time::Instant;
 
 use access::{Access, PullSecret};
 use peers::{Alone, Peers};
-use pull_records::{Origin, PullRecords};
+use pull_records::{ImageSource, PullRecords};
 
 pub use credentials::pull_secrets;
 pub use name::{normalized, reference};
@@ -218,7 +218,7 @@ impl Images {
     }
 
     /// Sets the file with the node's own registry credentials.
-    pub(crate) fn with_node_logins(self, file: PathBuf) -> Self {
+    pub(crate) fn with_registry_credentials_file(self, file: PathBuf) -> Self {
         Self { node_logins_file: Some(file), ..self }
     }
 
@@ -357,13 +357,13 @@ impl Images {
         let mut errors = Vec::new();
         for (credentials, access) in self.credentials_to_try(name, secrets).await {
             let pull = async {
-                self.record_private_pull_start(name, &access)?;
+                self.record_start_of_pull_with_secret(name, &access)?;
                 self.runtime.pull(name, credentials.as_ref(), on_progress).await
             };
             match pull.await {
                 Ok(image) => {
                     self.record_obtained_image(name, &image, verified_id, access);
-                    self.records.record_origin(&image.id, Origin::Registry);
+                    self.records.record_origin(&image.id, ImageSource::Registry);
                     return Ok(ObtainedImage { image, fallback: None });
                 }
                 Err(error) => errors.push(error.to_string()),
@@ -386,7 +386,7 @@ impl Images {
         {
             self.record_obtained_image(name, &image, verified_id, access);
             if image_to_keep.is_none() {
-                self.records.record_origin(&image.id, Origin::Node);
+                self.records.record_origin(&image.id, ImageSource::Node);
             }
             let fallback = Some(RegistryFallback { error, node, is_kept: image_to_keep.is_some() });
             return Ok(ObtainedImage { image, fallback });
@@ -436,7 +436,11 @@ impl Images {
     /// Records the start of a pull that may bring a private image, and fails if the record cannot
     /// be saved. No pod may use the image until the pull has succeeded, because the secret has not
     /// been checked yet.
-    fn record_private_pull_start(&self, name: &str, access: &Access) -> Result<(), RuntimeError> {
+    fn record_start_of_pull_with_secret(
+        &self,
+        name: &str,
+        access: &Access,
+    ) -> Result<(), RuntimeError> {
         if *access == Access::Everybody {
             return Ok(());
         }
@@ -477,7 +481,7 @@ impl Images {
             if let Some(image) = image_to_keep {
                 return Some((image.clone(), offer.node, Access::of([])));
             }
-            self.record_private_pull_start(name, &offer.access)
+            self.record_start_of_pull_with_secret(name, &offer.access)
                 .map_err(|error| errors.push(error.to_string()))
                 .ok()?;
             let (tar, transfer_error) = track_transfer_error(offer.tar);
@@ -524,7 +528,7 @@ impl Images {
         // other secrets.
         let was_pulled_by_neighbour =
             self.records.get(name).is_none_or(|record| record.id != image.id)
-                && self.records.is_restricted_by_neighbour(name, &image.id);
+                && self.records.is_restricted_by_other_lab_node(name, &image.id);
         if previous_id == Some(&image.id) && !is_new_digest && !was_pulled_by_neighbour {
             self.records.opened(&image.id, &access);
             self.records.used(name, Timestamp::now());
@@ -558,7 +562,7 @@ impl Images {
                     previous_image.map(|image| &image.id),
                     Access::Everybody,
                 );
-                self.records.record_origin(&image.id, Origin::Loaded);
+                self.records.record_origin(&image.id, ImageSource::Loaded);
             }
         }
         Ok(names)

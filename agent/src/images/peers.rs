@@ -122,7 +122,8 @@ impl Peers for ClusterPeers {
         let nodes = Api::<Node>::all(self.client.clone()).list(&ListParams::default()).await;
         let nodes = nodes.inspect_err(|error| debug!(%error, "cannot list other nodes"));
         let nodes = nodes.unwrap_or_default();
-        let candidates = candidate_nodes(&nodes, &self.node, name, sandbox_image::architecture());
+        let candidates =
+            nodes_to_request_image_from(&nodes, &self.node, name, sandbox_image::architecture());
         let wanted = Arc::new((name.to_owned(), pod.to_string()));
         let offers = futures::stream::iter(candidates).filter_map(move |candidate| {
             let wanted = wanted.clone();
@@ -170,7 +171,7 @@ struct CandidateNode {
 /// Chooses the nodes from which to request `image`. A node must have the architecture `arch`, must
 /// not be quarantined, and must be ready or list the image in its status. Nodes that list the image
 /// come first.
-fn candidate_nodes(
+fn nodes_to_request_image_from(
     nodes: &[Node],
     local_node: &str,
     image: &str,
@@ -325,7 +326,7 @@ mod tests {
                 json!({"unschedulable": cordoned, "taints": [{"key": "k", "effect": effect}]});
             node.spec = serde_json::from_value(spec).unwrap();
             assert_eq!(
-                candidate_nodes(&[node], "me", "web:1", "amd64").len(),
+                nodes_to_request_image_from(&[node], "me", "web:1", "amd64").len(),
                 asked,
                 "{cordoned} {effect}"
             );
@@ -349,7 +350,7 @@ mod tests {
             lists_image,
             ready,
         };
-        let found = candidate_nodes(&nodes, "me", "web:1", "amd64");
+        let found = nodes_to_request_image_from(&nodes, "me", "web:1", "amd64");
         assert_eq!(
             found,
             [

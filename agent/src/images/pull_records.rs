@@ -75,7 +75,7 @@ struct Saved {
 /// Where an image came from. If an image has arrived in several ways, the variant that is declared
 /// last takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Origin {
+pub(super) enum ImageSource {
     Node,
     /// The image came from another node or was loaded. Records written by Skiff 0.1.4 do not say
     /// which of the two happened.
@@ -85,12 +85,12 @@ pub(super) enum Origin {
 }
 
 impl Saved {
-    fn origin(&self) -> Option<Origin> {
+    fn origin(&self) -> Option<ImageSource> {
         Some(match (self.from_registry?, self.loaded) {
-            (true, _) => Origin::Registry,
-            (false, Some(true)) => Origin::Loaded,
-            (false, Some(false)) => Origin::Node,
-            (false, None) => Origin::NodeOrLoaded,
+            (true, _) => ImageSource::Registry,
+            (false, Some(true)) => ImageSource::Loaded,
+            (false, Some(false)) => ImageSource::Node,
+            (false, None) => ImageSource::NodeOrLoaded,
         })
     }
 }
@@ -101,7 +101,7 @@ pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
     /// The origin of each image, by image id. If both locks are needed, take `images` first.
-    origins: Mutex<HashMap<String, Origin>>,
+    origins: Mutex<HashMap<String, ImageSource>>,
     /// The directory of the lab that this node belongs to.
     lab_dir: Option<PathBuf>,
     /// Whether the last attempt to write the records file failed.
@@ -128,7 +128,7 @@ impl PullRecords {
     /// unchanged, and no pod may use a local image until that image is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join(RECORDS_FILE);
-        let images = match read_records_file(&file) {
+        let images = match read_pull_records_file(&file) {
             Ok(images) => images,
             Err(error) => {
                 let message = format!(
@@ -161,7 +161,7 @@ impl PullRecords {
 
     /// Records where the image with this id came from. Does nothing if the image has no pull
     /// record.
-    pub(super) fn record_origin(&self, id: &str, origin: Origin) {
+    pub(super) fn record_origin(&self, id: &str, origin: ImageSource) {
         self.edit_and_save(|images| {
             let mut origins = self.origins.lock();
             let origin = origins.get(id).map_or(origin, |known| origin.max(*known));
@@ -177,18 +177,18 @@ impl PullRecords {
     /// digest. This is only a guess, because the containerd image store gives every image a digest.
     pub(super) fn is_from_registry_or_loaded(&self, image: &Image) -> bool {
         let origin = self.origins.lock().get(&image.id).copied();
-        origin.map_or(!image.digests.is_empty(), |origin| origin >= Origin::Registry)
+        origin.map_or(!image.digests.is_empty(), |origin| origin >= ImageSource::Registry)
     }
 
     /// Returns whether the user loaded, or may have loaded, the image with this id. Garbage
     /// collection keeps such an image.
     pub(super) fn is_loaded(&self, id: &str) -> bool {
-        matches!(self.origins.lock().get(id), Some(Origin::Loaded | Origin::NodeOrLoaded))
+        matches!(self.origins.lock().get(id), Some(ImageSource::Loaded | ImageSource::NodeOrLoaded))
     }
 
     /// Returns the records of the images that garbage collection may remove. The tags of loaded
     /// images are left out, because this node may have the only copy of such an image.
-    pub(super) fn removable_records(&self) -> BTreeMap<String, PullRecord> {
+    pub(super) fn removable_image_records(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.all();
         records.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
         records
@@ -201,7 +201,7 @@ impl PullRecords {
 
     /// If the records file is unreadable, also lets the pods in `added` use the image, and returns
     /// all pods that may now use it. Returns `None` if the file is readable.
-    fn extend_verified_access(&self, id: &str, added: &Access) -> Option<Access> {
+    fn extend_in_memory_image_access(&self, id: &str, added: &Access) -> Option<Access> {
         let mut verified = self.unreadable.as_ref()?.verified.lock();
         let access = verified.entry(id.to_owned()).or_insert_with(|| Access::of([]));
         access.extend(added.clone());
@@ -269,7 +269,7 @@ impl PullRecords {
     /// Records that a pull brought the image `id`, and which pods may use it. If another image had
     /// this name before, that image's record is kept under its id.
     pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
-        self.extend_verified_access(id, &access);
+        self.extend_in_memory_image_access(id, &access);
         self.edit_and_save(|images| {
             let record = PullRecord { id: id.to_owned(), used: now, access, pulling: None };
             images.remove(&(canonical(name) + PRELOADED_SUFFIX));
@@ -284,7 +284,7 @@ impl PullRecords {
 
     /// Also lets the pods in `access` use the image `id`, which Skiff pulled earlier.
     pub fn opened(&self, id: &str, access: &Access) {
-        self.extend_verified_access(id, access);
+        self.extend_in_memory_image_access(id, access);
         self.edit_and_save(|images| {
             let mut changed = false;
             for record in images.values_mut().filter(|record| record.id == id) {
@@ -297,10 +297,10 @@ impl PullRecords {
     /// Returns which pods may use a local image. If the image has a tag that did not come from
     /// Skiff's pull, all pods may use the image.
     pub fn access(&self, image: &Image) -> Access {
-        if let Some(verified) = self.extend_verified_access(&image.id, &Access::of([])) {
+        if let Some(verified) = self.extend_in_memory_image_access(&image.id, &Access::of([])) {
             return verified;
         }
-        let neighbours = match self.read_neighbour_records() {
+        let neighbours = match self.read_pulls_of_other_lab_nodes() {
             Ok(records) => records,
             Err(error) => {
                 tracing::error!(%error, "pods may not use local images, because the pull records of another lab \
@@ -337,14 +337,18 @@ impl PullRecords {
 
     /// Returns whether another node of the same lab has pulled the image `id` under this name,
     /// using a pull secret.
-    pub(super) fn is_restricted_by_neighbour(&self, name: &str, id: &str) -> bool {
-        self.read_neighbour_records().unwrap_or_default().iter().any(|(record_name, record)| {
-            *record_name == canonical(name) && record.id == id && record.access != Access::Everybody
-        })
+    pub(super) fn is_restricted_by_other_lab_node(&self, name: &str, id: &str) -> bool {
+        self.read_pulls_of_other_lab_nodes().unwrap_or_default().iter().any(
+            |(record_name, record)| {
+                *record_name == canonical(name)
+                    && record.id == id
+                    && record.access != Access::Everybody
+            },
+        )
     }
 
     /// Reads the pull records of the other nodes of the lab. The list is empty outside a lab.
-    fn read_neighbour_records(&self) -> io::Result<Vec<(String, PullRecord)>> {
+    fn read_pulls_of_other_lab_nodes(&self) -> io::Result<Vec<(String, PullRecord)>> {
         let mut records = Vec::new();
         for machine in
             self.lab_dir.as_ref().map(std::fs::read_dir).transpose()?.into_iter().flatten()
@@ -353,7 +357,7 @@ impl PullRecords {
             if Some(&file) != self.file.as_ref() {
                 let with_file_name =
                     |error| io::Error::other(format!("{}: {error}", file.display()));
-                let saved = read_records_file(&file).map_err(with_file_name)?.into_iter();
+                let saved = read_pull_records_file(&file).map_err(with_file_name)?.into_iter();
                 records.extend(saved.map(|(name, saved)| (canonical(&name), saved.record)));
             }
         }
@@ -396,8 +400,8 @@ impl PullRecords {
         if edit(&mut images)
             && let Some(file) = &self.file
         {
-            let written =
-                write_records_file(file, &self.to_saved_records(&images)).inspect_err(|error| {
+            let written = write_pull_records_file(file, &self.to_saved_records(&images))
+                .inspect_err(|error| {
                     tracing::warn!(
                         %error,
                         file = %file.display(),
@@ -415,23 +419,23 @@ impl PullRecords {
         origins.retain(|id, _| images.values().any(|record| record.id == *id));
         let saved = |(name, record): (&String, &PullRecord)| {
             let origin = origins.get(&record.id).copied();
-            let from_registry = origin.map(|origin| origin == Origin::Registry);
-            let is_certain = |origin: &Origin| *origin != Origin::NodeOrLoaded;
-            let loaded = origin.filter(is_certain).map(|origin| origin == Origin::Loaded);
+            let from_registry = origin.map(|origin| origin == ImageSource::Registry);
+            let is_certain = |origin: &ImageSource| *origin != ImageSource::NodeOrLoaded;
+            let loaded = origin.filter(is_certain).map(|origin| origin == ImageSource::Loaded);
             (name.clone(), Saved { record: record.clone(), from_registry, loaded })
         };
         images.iter().map(saved).collect()
     }
 }
 
-fn read_records_file(file: &Path) -> io::Result<BTreeMap<String, Saved>> {
+fn read_pull_records_file(file: &Path) -> io::Result<BTreeMap<String, Saved>> {
     match std::fs::read(file) {
         Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(BTreeMap::new()),
         text => Ok(serde_json::from_slice(&text?)?),
     }
 }
 
-fn write_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io::Result<()> {
+fn write_pull_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }

@@ -135,7 +135,7 @@ async fn only_a_successful_pull_opens_the_image_of_an_interrupted_one() {
     let fake = Arc::new(FakeRuntime::new());
     let images = Images::new(fake.clone());
     let right = [pull_secret("right")];
-    images.record_private_pull_start("a:1", &Access::of(&right)).unwrap();
+    images.record_start_of_pull_with_secret("a:1", &Access::of(&right)).unwrap();
     fake.add_image("a:1");
     let image = images.now("a:1").await.unwrap().unwrap();
     for secrets in [vec![], vec![pull_secret("wrong")]] {
@@ -171,7 +171,7 @@ async fn a_private_pull_needs_its_record_but_the_nodes_login_does_not() {
     let logins = dir.path().join("config.json");
     fake.add_remote_image("a:1");
     let images = Images::new(fake).with(Arc::new(Alone), PullRecords::open(dir.path()));
-    let images = images.with_node_logins(logins.clone());
+    let images = images.with_registry_credentials_file(logins.clone());
     let error = images.pull("a:1", &[pull_secret("a")], &|_| {}).await.unwrap_err();
     assert!(error.to_string().contains("cannot record"), "{error}");
     std::fs::write(logins, r#"{"auths": {"docker.io": {"auth": "dTpw"}}}"#).unwrap();
@@ -265,10 +265,10 @@ async fn a_pull_outlasts_its_caller() {
 #[tokio::test]
 async fn another_nodes_image_never_replaces_a_pulled_or_loaded_one() {
     for (origin, is_kept, collected) in [
-        (Origin::Node, false, 1),
-        (Origin::NodeOrLoaded, false, 0),
-        (Origin::Registry, true, 1),
-        (Origin::Loaded, true, 0),
+        (ImageSource::Node, false, 1),
+        (ImageSource::NodeOrLoaded, false, 0),
+        (ImageSource::Registry, true, 1),
+        (ImageSource::Loaded, true, 0),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let fake = Arc::new(FakeRuntime::new());
@@ -300,7 +300,7 @@ async fn a_loaded_image_is_collected_only_without_its_tag() {
     assert_eq!(images.remove_unused(Timestamp::MAX).await.unwrap(), 0);
     let loaded = images.now("a:1").await.unwrap().unwrap().id;
     images.records.brought("a:1", "sha256:newer", Access::Everybody, Timestamp::now());
-    assert!(images.records.removable_records().contains_key(&loaded));
+    assert!(images.records.removable_image_records().contains_key(&loaded));
 }
 
 #[tokio::test(start_paused = true)]

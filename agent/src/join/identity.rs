@@ -85,7 +85,7 @@ impl Identity {
     /// The identity is also used while this machine's clock is obviously not set. The master's
     /// clock may then be wrong too, and a new certificate would expire as soon as the clocks are
     /// corrected.
-    pub(super) fn is_reusable_at_start(&self, now: Timestamp) -> bool {
+    pub(super) fn is_reusable_at_node_start(&self, now: Timestamp) -> bool {
         self.is_valid(now) || (now < EARLIEST_PLAUSIBLE && !self.has_expired(EARLIEST_PLAUSIBLE))
     }
 
@@ -230,8 +230,8 @@ mod tests {
         ] {
             assert_eq!(identity.is_valid(at(now)), valid, "{now}");
         }
-        assert!(identity.is_reusable_at_start(Timestamp::UNIX_EPOCH));
-        assert!(!identity.is_reusable_at_start(at("2026-01-31T00:00:00Z")));
+        assert!(identity.is_reusable_at_node_start(Timestamp::UNIX_EPOCH));
+        assert!(!identity.is_reusable_at_node_start(at("2026-01-31T00:00:00Z")));
     }
 
     #[test]

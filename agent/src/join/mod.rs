@@ -2,7 +2,7 @@
 //!
 //! The first start needs a join token. The token contains a pin, which is the hash of the cluster's
 //! CA certificate. With the pin, the node authenticates the server ([`pinned`]). The token's ID and
-//! secret then authorize a request for a client certificate ([`request`]), and [`identity_error`] stores
+//! secret then authorize a request for a client certificate ([`request`]), and [`node_identity_error`] stores
 //! that certificate.
 //!
 //! Later starts need no token. The node renews its certificate long before it expires, and each TLS
@@ -92,7 +92,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    fn identity_error(dir: &Path, why: impl ToString) -> Self {
+    fn node_identity_error(dir: &Path, why: impl ToString) -> Self {
         Self::Identity { path: dir.to_owned(), why: why.to_string() }
     }
 }
@@ -115,7 +115,7 @@ pub async fn join(
     let dir = data_dir.join(PKI_DIR);
     let now = skiff_clock::now();
     let identity = match (load_stored_identity(&dir, node_name, token.as_ref())?, token) {
-        (Some(stored), _) if stored.is_reusable_at_start(now) => stored,
+        (Some(stored), _) if stored.is_reusable_at_node_start(now) => stored,
         (stored, token) => {
             let new = match token {
                 Some(token) => {
@@ -132,7 +132,7 @@ pub async fn join(
             };
             match (new, stored) {
                 (Ok(new), _) => {
-                    new.save(&dir).map_err(|error| JoinError::identity_error(&dir, error))?;
+                    new.save(&dir).map_err(|error| JoinError::node_identity_error(&dir, error))?;
                     new
                 }
                 // The machine's clock is earlier than the start of the stored certificate. Keep the
@@ -147,8 +147,8 @@ pub async fn join(
         }
     };
     let ca_pem = identity.ca_pem.clone();
-    let current =
-        CurrentIdentity::new(&identity).map_err(|error| JoinError::identity_error(&dir, error))?;
+    let current = CurrentIdentity::new(&identity)
+        .map_err(|error| JoinError::node_identity_error(&dir, error))?;
     let current = Arc::new(current);
     let client = new_api_client(
         server,
@@ -213,7 +213,7 @@ pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
     let Ok(token) = token.parse::<JoinToken>() else { return false };
     let stored = load_stored_identity(&data_dir.join(PKI_DIR), &name, Some(&token));
-    matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_start(skiff_clock::now()))
+    matches!(stored, Ok(Some(identity)) if identity.is_reusable_at_node_start(skiff_clock::now()))
 }
 
 /// Loads the node's stored identity. Returns `None` if there is none, or if `token` is for another
@@ -224,7 +224,7 @@ fn load_stored_identity(
     token: Option<&JoinToken>,
 ) -> Result<Option<Identity>, JoinError> {
     Ok(Identity::load(dir, node_name)
-        .map_err(|error| JoinError::identity_error(dir, error))?
+        .map_err(|error| JoinError::node_identity_error(dir, error))?
         .filter(|identity| token.is_none_or(|token| token.is_for_ca(&identity.ca_pem))))
 }
 
@@ -298,7 +298,7 @@ mod tests {
         assert!(has_joined(dir, &token));
         assert!(!has_joined(dir, &token_for(b"another cluster")));
         assert!(!has_joined(dir, ""));
-        crate::name::allow_new_name(dir).unwrap();
+        crate::name::allow_new_node_name(dir).unwrap();
         assert!(!has_joined(dir, &token), "the next name may be another");
     }
 }

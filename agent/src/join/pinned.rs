@@ -46,14 +46,14 @@ pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<St
         .map_err(|_| untrusted("no answer before the timeout"))?;
     let stream = dialled.map_err(|error| untrusted(&explain_handshake_error(&error, host)))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let authority = chain.iter().find(|certificate| token.pin_matches(certificate));
+    let authority = chain.iter().find(|certificate| token.matches_ca_hash(certificate));
     Ok(identity::der_to_pem(authority.ok_or_else(|| {
         untrusted("the server did not present the CA certificate that the token refers to")
     })?))
 }
 
 fn trust_pinned_ca(token: JoinToken) -> Trust {
-    Trust::Pinned(Box::new(move |certificate| token.pin_matches(certificate)))
+    Trust::Pinned(Box::new(move |certificate| token.matches_ca_hash(certificate)))
 }
 
 /// Describes why a TLS handshake failed, and what the user can do about it.

@@ -76,12 +76,12 @@ impl Renewal {
             request::obtain_certificate(&self.client, &self.node_name, CertificatePurpose::Client)
                 .await?;
         let identity = Identity { ca_pem: self.identity.ca_pem.clone(), ..Identity::from(issued) };
-        let to_join_error = |error| JoinError::identity_error(&self.dir, error);
+        let to_join_error = |error| JoinError::node_identity_error(&self.dir, error);
         let now = skiff_clock::now();
         if identity.has_expired(now) || (self.identity.is_valid(now) && !identity.is_valid(now)) {
             let why = "the new certificate is not valid now; check the clocks of this node and the \
                  masters";
-            return Err(JoinError::identity_error(&self.dir, why));
+            return Err(JoinError::node_identity_error(&self.dir, why));
         }
         identity.save(&self.dir).map_err(to_join_error)?;
         self.current.replace(&identity).map_err(to_join_error)?;

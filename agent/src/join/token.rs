@@ -50,7 +50,7 @@ impl FromStr for JoinToken {
 
 impl JoinToken {
     /// Returns whether the token's pin is the SHA-256 hash of `certificate`, which is given as DER.
-    pub(super) fn pin_matches(&self, certificate: &[u8]) -> bool {
+    pub(super) fn matches_ca_hash(&self, certificate: &[u8]) -> bool {
         use sha2::{Digest, Sha256};
         let digest = Sha256::digest(certificate);
         let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -59,7 +59,7 @@ impl JoinToken {
 
     /// Returns whether this token is for the cluster that has the CA certificate `ca_pem`.
     pub(super) fn is_for_ca(&self, ca_pem: &str) -> bool {
-        identity::pem_to_der(ca_pem).is_ok_and(|der| self.pin_matches(&der))
+        identity::pem_to_der(ca_pem).is_ok_and(|der| self.matches_ca_hash(&der))
     }
 
     /// Returns the bearer token that is sent to the server. It consists of the ID and the secret,

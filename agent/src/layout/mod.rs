@@ -25,11 +25,11 @@ pub struct Layout {
 impl Layout {
     /// Returns the layout of the node that has this data directory. No directory is created.
     pub fn of(data_dir: &Path) -> Self {
-        let standard = Self::standard();
+        let standard = Self::at_standard_paths();
         if standard.belongs_to(data_dir) { standard } else { Self::in_data_dir(data_dir) }
     }
 
-    fn standard() -> Self {
+    fn at_standard_paths() -> Self {
         Self { kubelet: KUBELET.into(), log: LOG.into() }
     }
 
@@ -96,16 +96,16 @@ impl Layout {
         if path.as_ref() == Path::new(LOG) && !is_in_host_network_namespace() {
             return self.log_dir();
         }
-        Self::standard().translate_path(path.as_ref(), self)
+        Self::at_standard_paths().translate_path_to_layout(path.as_ref(), self)
     }
 
     /// Translates a real path on the host to the standard path that pods use for it. This is the
     /// reverse of [`Self::on_host`].
     pub fn in_pods(&self, path: impl AsRef<Path>) -> PathBuf {
-        self.translate_path(path.as_ref(), &Self::standard())
+        self.translate_path_to_layout(path.as_ref(), &Self::at_standard_paths())
     }
 
-    fn translate_path(&self, path: &Path, to: &Self) -> PathBuf {
+    fn translate_path_to_layout(&self, path: &Path, to: &Self) -> PathBuf {
         let roots = [Self::kubelet_dir, Self::pod_logs_dir, Self::container_logs_dir];
         let moved = roots.iter().find_map(|root| {
             let relative = path.strip_prefix(root(self)).ok()?;
@@ -138,7 +138,7 @@ mod tests {
         ] {
             assert_eq!(layout.on_host(named).to_str(), Some(real));
             assert_eq!(layout.in_pods(real), Path::new(named));
-            assert_eq!(Layout::standard().on_host(named), Path::new(named));
+            assert_eq!(Layout::at_standard_paths().on_host(named), Path::new(named));
         }
     }
 }

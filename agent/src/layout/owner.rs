@@ -38,7 +38,7 @@ impl Layout {
         let private_dir = Self::in_data_dir(data_dir).kubelet;
         if is_in_host_network_namespace()
             && !private_dir.exists()
-            && let Err(why) = Self::standard().take_ownership(data_dir)
+            && let Err(why) = Self::at_standard_paths().take_ownership(data_dir)
         {
             tracing::warn!(
                 %why,
@@ -57,10 +57,10 @@ impl Layout {
     /// All containers and mounts must have been removed before this call.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if self.has_kubelet() {
-            return remove_tree(&self.owner_link());
+            return remove_tree(&self.link_to_owning_data_dir());
         }
         // Descend four levels, because volumes are staged at `csi/DRIVER/VOLUME/globalmount`.
-        remove_staging_records(&self.staging_dir(), 4)?;
+        remove_vol_data_files_and_empty_dirs(&self.staging_dir(), 4)?;
         // A driver's socket is directly in `plugins/NAME`. Anything deeper is the driver's data,
         // and is kept.
         let mut dirs = list_dir(&self.plugins());
@@ -73,8 +73,8 @@ impl Layout {
         remaining
             .filter(|path| !path.ends_with("lost+found"))
             .try_for_each(|path| remove_if_empty(&path))?;
-        if list_dir(&self.kubelet) == [self.owner_link()] {
-            fs::remove_file(self.owner_link())?;
+        if list_dir(&self.kubelet) == [self.link_to_owning_data_dir()] {
+            fs::remove_file(self.link_to_owning_data_dir())?;
         }
         remove_if_empty(&self.kubelet)
     }
@@ -89,20 +89,22 @@ impl Layout {
     }
 
     pub(super) fn belongs_to(&self, data_dir: &Path) -> bool {
-        self.owner_link().read_link().is_ok_and(|owner| is_same_place(&owner, data_dir))
+        self.link_to_owning_data_dir()
+            .read_link()
+            .is_ok_and(|owner| is_same_place(&owner, data_dir))
     }
 
     /// Makes the node in `data_dir` the owner of this layout's directories. Fails if a kubelet or
     /// another node uses them.
     fn take_ownership(&self, data_dir: &Path) -> io::Result<()> {
-        let owner = self.owner_link().read_link().ok();
+        let owner = self.link_to_owning_data_dir().read_link().ok();
         let owner_with_pods =
             owner.as_ref().filter(|owner| !list_dir(&owner.join("pods")).is_empty());
         if self.belongs_to(data_dir) {
             if owner_with_pods.is_some() || !self.has_kubelet() {
                 return Ok(());
             }
-            fs::remove_file(self.owner_link())?;
+            fs::remove_file(self.link_to_owning_data_dir())?;
         }
         if self.has_kubelet() || (owner.is_none() && !self.is_unused()) {
             return Err(io::Error::other(
@@ -118,9 +120,9 @@ impl Layout {
             return Err(io::Error::other(why));
         }
         self.make_directories()?;
-        remove_tree(&self.owner_link())?;
-        symlink(std::path::absolute(data_dir)?, self.owner_link())?;
-        skiff_files::sync_parent(&self.owner_link())
+        remove_tree(&self.link_to_owning_data_dir())?;
+        symlink(std::path::absolute(data_dir)?, self.link_to_owning_data_dir())?;
+        skiff_files::sync_parent(&self.link_to_owning_data_dir())
     }
 
     /// Returns whether a real kubelet uses the directory. Empty files and directories are ignored,
@@ -163,17 +165,19 @@ impl Layout {
         ]
     }
 
-    fn owner_link(&self) -> PathBuf {
+    fn link_to_owning_data_dir(&self) -> PathBuf {
         self.kubelet.join(".skiff-owner")
     }
 }
 
 /// Removes the `vol_data.json` files of staged volumes, and empty directories, in `dir` and at most
 /// `depth` levels below it.
-fn remove_staging_records(dir: &Path, depth: u8) -> io::Result<()> {
+fn remove_vol_data_files_and_empty_dirs(dir: &Path, depth: u8) -> io::Result<()> {
     if depth > 0 && dir.is_dir() && !dir.is_symlink() {
         remove_tree(&dir.join("vol_data.json"))?;
-        list_dir(dir).iter().try_for_each(|inner| remove_staging_records(inner, depth - 1))?;
+        list_dir(dir)
+            .iter()
+            .try_for_each(|inner| remove_vol_data_files_and_empty_dirs(inner, depth - 1))?;
     }
     remove_if_empty(dir)
 }

@@ -10,34 +10,34 @@ use skiff_mesh_capture::Phase;
 use tokio::time::Instant;
 
 use super::condition::{MembershipView, set_condition};
-use super::membership::Membership;
+use super::membership::MeshMembership;
 use super::{Mesh, RESTART_GRACE, is_mesh_proxy};
-use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
+use crate::add_on::{PodObserver, PodObserverRequests, Sandbox, WakeWorker};
 use crate::runtime::labels;
 
-/// The mesh's [`Companion`] in a pod worker. It manages the mesh membership of that one pod.
-pub(super) struct MeshCompanion {
+/// The mesh's [`PodObserver`] in a pod worker. It manages the mesh membership of that one pod.
+pub(super) struct MeshPodObserver {
     mesh: Arc<Mesh>,
     wake: WakeWorker,
-    membership: Option<Membership>,
+    membership: Option<MeshMembership>,
     view: MembershipView,
 }
 
-impl Companion for MeshCompanion {
+impl PodObserver for MeshPodObserver {
     fn observe_pod(
         &mut self,
         pod: &Pod,
         sandbox: &Sandbox<'_>,
         now: Timestamp,
-    ) -> CompanionRequests {
+    ) -> PodObserverRequests {
         let restart_grace = is_mesh_proxy(pod).then_some(RESTART_GRACE);
         if is_mesh_proxy(pod) {
-            self.mesh.activate();
+            self.mesh.activate_mesh_on_node();
         }
         if spec(pod).host_network == Some(true) {
-            return CompanionRequests { restart_grace, ..CompanionRequests::default() };
+            return PodObserverRequests { restart_grace, ..PodObserverRequests::default() };
         }
-        let phase = self.ensure_membership(pod, sandbox);
+        let phase = self.ensure_mesh_membership(pod, sandbox);
         self.mesh.deadlines_tx.send_modify(|deadlines| match sandbox.grace.zip(sandbox.pid) {
             // Keep the earliest deadline. A forced deletion or a shutdown of the machine can move
             // it forward.
@@ -50,12 +50,18 @@ impl Companion for MeshCompanion {
             }
             None => _ = deadlines.remove(uid(pod)),
         });
-        let is_held =
-            !sandbox.has_begun && self.mesh.should_be_member(pod) && phase != Some(Phase::Member);
+        let is_held = !sandbox.has_begun
+            && self.mesh.should_be_mesh_member(pod)
+            && phase != Some(Phase::Member);
         self.view.phase = phase;
         self.view.is_held = is_held;
         let warning = self.view.take_warning(now).map(|obstacle| ("FailedJoinMesh", obstacle));
-        CompanionRequests { holds_starts: is_held, restart_grace, due: self.view.warn_at, warning }
+        PodObserverRequests {
+            holds_starts: is_held,
+            restart_grace,
+            due: self.view.warn_at,
+            warning,
+        }
     }
 
     fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp) {
@@ -63,12 +69,12 @@ impl Companion for MeshCompanion {
     }
 }
 
-impl MeshCompanion {
+impl MeshPodObserver {
     pub(super) fn new(mesh: Arc<Mesh>, wake: WakeWorker) -> Self {
         Self { mesh, wake, membership: None, view: MembershipView::default() }
     }
 
-    fn ensure_membership(&mut self, pod: &Pod, sandbox: &Sandbox<'_>) -> Option<Phase> {
+    fn ensure_mesh_membership(&mut self, pod: &Pod, sandbox: &Sandbox<'_>) -> Option<Phase> {
         let mesh = &self.mesh;
         let Sandbox { addresses, handler, has_begun, .. } = sandbox;
         let Some(pid) = sandbox.pid.filter(|_| !addresses.is_empty()) else {
@@ -85,7 +91,7 @@ impl MeshCompanion {
             membership.update(mesh, pod);
             return membership.phase();
         }
-        if !mesh.should_be_member(pod) && !mesh.hub.has_touched(uid(pod)) {
+        if !mesh.should_be_mesh_member(pod) && !mesh.hub.has_touched(uid(pod)) {
             return Some(Phase::Outside);
         }
         if labels::has_own_network_stack(handler) {
@@ -93,7 +99,7 @@ impl MeshCompanion {
                 "the runtime {handler} bypasses the mesh; label the pod {LABEL}={DISABLED}"
             )));
         }
-        match Membership::start(mesh, pod, pid, addresses, self.wake.clone()) {
+        match MeshMembership::start(mesh, pod, pid, addresses, self.wake.clone()) {
             Ok(membership) => self.membership = Some(membership),
             // This is tried again when the next warning Event is due. A running member is excluded
             // here, so that it keeps its rules and its condition.

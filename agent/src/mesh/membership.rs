@@ -18,7 +18,7 @@ use crate::add_on::WakeWorker;
 
 /// The mesh membership of one sandbox. It is created when the pod first should join the mesh.
 /// Dropping it stops its task, but leaves the capture rules in the sandbox.
-pub(crate) struct Membership {
+pub(crate) struct MeshMembership {
     pid: i32,
     desired_tx: watch::Sender<Desired>,
     phase_rx: watch::Receiver<Option<Phase>>,
@@ -26,7 +26,7 @@ pub(crate) struct Membership {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Membership {
+impl MeshMembership {
     /// Starts to manage the membership of the sandbox whose process is `pid`. Calls `wake` whenever
     /// the phase of the membership changes.
     pub(crate) fn start(
@@ -36,10 +36,10 @@ impl Membership {
         addresses: &[IpAddr],
         wake: WakeWorker,
     ) -> io::Result<Self> {
-        mesh.activate();
+        mesh.activate_mesh_on_node();
         let namespace = Namespace::open(format!("/proc/{pid}/ns/net").as_ref())?;
         let (desired_tx, desired_rx) =
-            watch::channel(desired_membership(mesh, pod, addresses.to_vec()));
+            watch::channel(desired_mesh_membership(mesh, pod, addresses.to_vec()));
         let (phase_tx, phase_rx) = watch::channel(None);
         let on_phase = move |phase| {
             if phase_tx.send_if_modified(|known| known.replace(phase) != *known) {
@@ -58,7 +58,7 @@ impl Membership {
 
     pub(crate) fn update(&self, mesh: &Mesh, pod: &Pod) {
         self.desired_tx.send_if_modified(|known| {
-            let new = desired_membership(mesh, pod, known.info.addresses.clone());
+            let new = desired_mesh_membership(mesh, pod, known.info.addresses.clone());
             std::mem::replace(known, new) != *known
         });
     }
@@ -70,7 +70,7 @@ impl Membership {
     }
 }
 
-fn desired_membership(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
+fn desired_mesh_membership(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired {
     let meta = &pod.metadata;
     let containers = all_containers(pod);
     let owner = meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
@@ -92,5 +92,5 @@ fn desired_membership(mesh: &Mesh, pod: &Pod, addresses: Vec<IpAddr>) -> Desired
         addresses,
         ..PodInfo::default()
     };
-    Desired { info, is_wanted: mesh.should_be_member(pod), is_announced: is_member(pod) }
+    Desired { info, is_wanted: mesh.should_be_mesh_member(pod), is_announced: is_member(pod) }
 }

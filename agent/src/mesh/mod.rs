@@ -36,11 +36,11 @@ use tracing::warn;
 
 pub(crate) use dial::{connect, connect_to_host};
 
-use self::companion::MeshCompanion;
+use self::companion::MeshPodObserver;
 use self::labels::NamespaceLabelCache;
-use crate::add_on::{AddOn, Companion, SandboxStep, WakeWorker};
+use crate::add_on::{AddOn, PodObserver, SandboxStep, WakeWorker};
 use crate::config::Config;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::runtime::labels::{BACK_OFF, STEADY, STOP_TIMEOUT};
 use crate::runtime::{ContainerSpec, Mount};
 
@@ -104,14 +104,14 @@ impl Mesh {
     }
 
     /// Signals that the node needs the mesh, so that [`Self::run`] stops waiting.
-    fn activate(&self) {
+    fn activate_mesh_on_node(&self) {
         self.needed.notify_one();
     }
 
     /// Reads the mesh label of a starting pod's namespace directly from the API. The watch could
     /// deliver the label later than the pod, and the pod's first connections would then be
     /// unencrypted.
-    async fn read_namespace_label(&self, pod: &Pod) -> Result<(), StepError> {
+    async fn read_namespace_label(&self, pod: &Pod) -> Result<(), AgentStepError> {
         if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
             return Ok(());
         }
@@ -124,7 +124,7 @@ impl Mesh {
             }
             // An API server that does not let nodes read Namespaces is too old to support the mesh.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
-            Ok(Err(error)) => StepError::from(error),
+            Ok(Err(error)) => AgentStepError::from(error),
             Err(_) => "no answer from the API server".into(),
         };
         // Ignore the failure if the pod has run before or the label is cached. Pods must be able to
@@ -134,7 +134,7 @@ impl Mesh {
         if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
             return Ok(());
         }
-        Err(StepError::during(
+        Err(AgentStepError::with_context(
             format!("cannot tell whether namespace {name} is in the mesh"),
             cause,
         ))
@@ -142,7 +142,7 @@ impl Mesh {
 
     /// Returns whether the pod should be a mesh member. While the label of its namespace is
     /// unknown, the pod's current mesh condition is used instead of the label.
-    fn should_be_member(&self, pod: &Pod) -> bool {
+    fn should_be_mesh_member(&self, pod: &Pod) -> bool {
         let was_enabled =
             || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
         let is_enabled =
@@ -152,7 +152,7 @@ impl Mesh {
 
     /// Returns the mount that gives the mesh proxy the directory with the agent's socket. Waits
     /// until the agent listens on that socket.
-    async fn socket_dir_mount(&self) -> Result<Mount, StepError> {
+    async fn socket_dir_mount(&self) -> Result<Mount, AgentStepError> {
         let source = self.directory.display();
         let mut listening_rx = self.listening_tx.subscribe();
         if timeout(RESPONSE_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
@@ -181,7 +181,11 @@ impl Mesh {
 
 #[async_trait]
 impl AddOn for Mesh {
-    async fn on_sandbox(&self, pod: &Pod, step: SandboxStep<'_>) -> Result<(), StepError> {
+    async fn handle_sandbox_network_step(
+        &self,
+        pod: &Pod,
+        step: SandboxStep<'_>,
+    ) -> Result<(), AgentStepError> {
         match step {
             SandboxStep::Attaching => self.read_namespace_label(pod).await?,
             SandboxStep::Ending => {
@@ -202,7 +206,7 @@ impl AddOn for Mesh {
         pod: &Pod,
         container: &Container,
         spec: &mut ContainerSpec,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), AgentStepError> {
         if is_mesh_proxy(pod) && container.image.as_deref() == Some(skiff_api::gateway::IMAGE) {
             spec.mounts.push(self.socket_dir_mount().await?);
             spec.labels.insert(BACK_OFF.into(), STEADY.into());
@@ -211,8 +215,8 @@ impl AddOn for Mesh {
         Ok(())
     }
 
-    fn companion(self: Arc<Self>, wake: WakeWorker) -> Option<Box<dyn Companion>> {
-        Some(Box::new(MeshCompanion::new(self, wake)))
+    fn new_pod_observer(self: Arc<Self>, wake: WakeWorker) -> Option<Box<dyn PodObserver>> {
+        Some(Box::new(MeshPodObserver::new(self, wake)))
     }
 }
 
@@ -224,7 +228,7 @@ fn is_mesh_proxy(pod: &Pod) -> bool {
 
 /// Removes the directory with the socket for the mesh proxy. All other state of the mesh disappears
 /// together with the sandboxes.
-pub(crate) fn teardown(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_mesh_socket_dir(data_dir: &Path) -> io::Result<()> {
     let directory = socket_directory(data_dir);
     if directory.exists() { skiff_files::remove_tree(&directory) } else { Ok(()) }
 }

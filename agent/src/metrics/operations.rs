@@ -49,7 +49,7 @@ const STORAGE_ERRORS: Metric = Metric(
 
 type SeriesByMetric<T> = BTreeMap<Metric, BTreeMap<Vec<(String, String)>, T>>;
 
-struct MetricValues {
+struct RecordedMetricValues {
     counters: SeriesByMetric<u64>,
     /// For each histogram series, the number of observations in each bucket, and the sum of all
     /// observed times.
@@ -57,7 +57,7 @@ struct MetricValues {
     deadlines: BTreeMap<Metric, Timestamp>,
 }
 
-static COUNTS: Mutex<MetricValues> = Mutex::new(MetricValues {
+static COUNTS: Mutex<RecordedMetricValues> = Mutex::new(RecordedMetricValues {
     counters: BTreeMap::new(),
     histograms: BTreeMap::new(),
     deadlines: BTreeMap::new(),
@@ -67,14 +67,14 @@ impl Metric {
     /// Adds `amount` to a counter. Adding zero creates the series in advance, so that Prometheus'
     /// `rate()` sees its first increase.
     pub(crate) fn add(self, labels: Labels<'_>, amount: u64) {
-        *self.series_entry(&mut COUNTS.lock().counters, labels) += amount;
+        *self.get_or_create_time_series(&mut COUNTS.lock().counters, labels) += amount;
     }
 
     /// Adds the time since `began` to a histogram.
-    pub(crate) fn observe(self, labels: Labels<'_>, began: Instant) {
+    pub(crate) fn observe_time_since(self, labels: Labels<'_>, began: Instant) {
         let seconds = began.elapsed().as_secs_f64();
         let mut counts = COUNTS.lock();
-        let (buckets, sum) = self.series_entry(&mut counts.histograms, labels);
+        let (buckets, sum) = self.get_or_create_time_series(&mut counts.histograms, labels);
         buckets[BUCKET_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
         *sum += seconds;
     }
@@ -84,7 +84,7 @@ impl Metric {
         COUNTS.lock().deadlines.insert(self, end);
     }
 
-    fn series_entry<'a, T: Default>(
+    fn get_or_create_time_series<'a, T: Default>(
         self,
         all: &'a mut SeriesByMetric<T>,
         labels: Labels<'_>,
@@ -102,7 +102,7 @@ pub(crate) fn record_runtime_call<T, E>(
     result: Result<T, E>,
 ) -> Result<T, E> {
     let labels = [("operation_type", operation)];
-    RUNTIME.observe(&labels, began);
+    RUNTIME.observe_time_since(&labels, began);
     RUNTIME_CALLS.add(&labels, 1);
     RUNTIME_ERRORS.add(&labels, result.is_err().into());
     result
@@ -121,13 +121,13 @@ pub(crate) async fn record_storage_call<T, E>(
     let status = if result.is_ok() { "success" } else { "fail-unknown" };
     let labels =
         [("operation_name", operation), ("volume_plugin", plugin.as_str()), ("status", status)];
-    STORAGE.observe(&labels, began);
+    STORAGE.observe_time_since(&labels, began);
     STORAGE_ERRORS.add(&labels[..2], result.is_err().into());
     result
 }
 
 pub(super) fn metric_families() -> Vec<Family> {
-    fn borrowed(labels: &[(String, String)]) -> Vec<(&str, &str)> {
+    fn borrow_labels(labels: &[(String, String)]) -> Vec<(&str, &str)> {
         labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
     }
     let counts = COUNTS.lock();
@@ -137,13 +137,13 @@ pub(super) fn metric_families() -> Vec<Family> {
         // counters lack this suffix, so they are exported as gauges.
         let start = if name.ends_with("_total") { Family::counter } else { Family::gauge };
         let mut family = start(name, help);
-        series.iter().for_each(|(labels, number)| family.add(&borrowed(labels), number));
+        series.iter().for_each(|(labels, number)| family.add(&borrow_labels(labels), number));
         families.push(family);
     }
     for (Metric(name, help), series) in &counts.histograms {
         let mut family = Family::histogram(name, help);
         for (labels, (buckets, sum)) in series {
-            family.add_buckets(&borrowed(labels), &BUCKET_BOUNDS, buckets, *sum);
+            family.add_buckets(&borrow_labels(labels), &BUCKET_BOUNDS, buckets, *sum);
         }
         families.push(family);
     }

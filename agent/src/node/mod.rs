@@ -128,7 +128,10 @@ impl NodeAgent {
             runtime,
             recorder,
             machine,
-            warnings: missing.into_iter().map(Controller::missing_warning).collect(),
+            warnings: missing
+                .into_iter()
+                .map(Controller::warning_about_missing_controller)
+                .collect(),
             policy_warning_tx: watch::Sender::default(),
             pressure_tracker,
             pressures_tx,

@@ -15,7 +15,7 @@ use super::runtime_outage::{RuntimeOutage, containers_still_running};
 use super::{Health, NodeAgent, NodeFacts, RuntimeFacts, advertised, condition};
 use crate::revision::{Revision, revision_of};
 use crate::{
-    config::Config, devices, error::StepError, events::Severity, publish::publish_if_changed,
+    config::Config, devices, error::AgentStepError, events::Severity, publish::publish_if_changed,
 };
 
 /// The number of times that the Lease is renewed within its duration. With several renewals, the
@@ -340,7 +340,7 @@ fn gpu_resources_in_capacity(registered: &Node) -> Vec<String> {
 async fn call_with_timeout<T>(
     config: &Config,
     call: impl Future<Output = kube::Result<T>>,
-) -> Result<T, StepError> {
+) -> Result<T, AgentStepError> {
     let period = config.lease_duration.checked_div(RENEWALS_PER_LEASE).unwrap_or_default();
     let response = tokio::time::timeout(MIN_REQUEST_TIMEOUT.max(period), call).await;
     Ok(response.map_err(|_| "the API does not answer within the timeout")??)

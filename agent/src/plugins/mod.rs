@@ -26,7 +26,7 @@ use tokio_stream::StreamMap;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 const GET_INFO: &str = "/pluginregistration.Registration/GetInfo";
 const NOTIFY: &str = "/pluginregistration.Registration/NotifyRegistrationStatus";
@@ -54,7 +54,7 @@ pub(crate) struct Plugin {
 pub(crate) trait PluginHandler: Send + Sync {
     /// Accepts a plug-in, or returns an error that is sent to the plug-in for its log. After an
     /// error, the registration is retried.
-    async fn register(&self, plugin: &Plugin) -> Result<(), StepError>;
+    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError>;
     /// Removes a plug-in. This is called once after each `register`: when the registration fails or
     /// is interrupted, when the socket disappears, or when the agent stops.
     fn deregister(&self, plugin: &Plugin);
@@ -162,7 +162,7 @@ async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
     }
 }
 
-async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuard, StepError> {
+async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuard, AgentStepError> {
     let info = grpc::call(socket, GET_INFO, (), TIMEOUT).await;
     let PluginInfo { kind, name, endpoint, versions } =
         info.map_err(|status| grpc::format_status(&status))?;
@@ -179,7 +179,7 @@ async fn register(socket: &Path, handlers: &Handlers) -> Result<RegistrationGuar
         }
         None => Err(format!("Skiff does not support plug-ins of the type {kind:?}").into()),
     };
-    let error = outcome.as_ref().err().map(StepError::to_string).unwrap_or_default();
+    let error = outcome.as_ref().err().map(AgentStepError::to_string).unwrap_or_default();
     let status = RegistrationStatus { is_registered: outcome.is_ok(), error };
     let notified: Result<(), _> = grpc::call(socket, NOTIFY, status, TIMEOUT).await;
     let registration = outcome?;
@@ -257,7 +257,7 @@ mod tests {
 
     #[async_trait]
     impl PluginHandler for Log {
-        async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
+        async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
             self.record(format!("+{}", plugin.name));
             Ok(())
         }

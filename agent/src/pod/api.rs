@@ -24,7 +24,7 @@ use super::apply::find_image;
 use super::context::Context;
 use super::read_write_once_pod::is_read_write_once_pod;
 use super::report::is_agent_condition;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::images::Policy;
 use crate::pod::fields;
@@ -66,7 +66,7 @@ pub async fn delete_object(client: &Client, pod: &Pod) -> Result<(), String> {
 pub(super) async fn create_mirror_pod(
     ctx: &Context,
     mirror: &Pod,
-) -> Result<Option<Arc<Pod>>, StepError> {
+) -> Result<Option<Arc<Pod>>, AgentStepError> {
     match pods_api(&ctx.client, mirror).create(&PostParams::default(), mirror).await {
         Ok(created) => Ok(Some(Arc::new(created))),
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(None),
@@ -85,8 +85,8 @@ pub(crate) async fn write_status(
     client: &Client,
     pod: &Pod,
     status: &PodStatus,
-) -> Result<Option<Revision>, StepError> {
-    let patch = status_patch(pod, status).map_err(StepError::other)?;
+) -> Result<Option<Revision>, AgentStepError> {
+    let patch = status_patch(pod, status).map_err(AgentStepError::other)?;
     let params = PatchParams::default();
     let patch = Patch::Strategic(patch);
     match pods_api(client, pod).patch_status_for_metadata(fields::name(pod), &params, &patch).await

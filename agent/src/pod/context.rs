@@ -27,7 +27,7 @@ use crate::add_on::{AddOn, SandboxStep};
 use crate::cgroup::PodCgroups;
 use crate::config::Config;
 use crate::devices::Devices;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Recorder;
 use crate::images::Images;
 use crate::metrics::Metrics;
@@ -140,9 +140,9 @@ impl Context {
         &self,
         pod: &Pod,
         step: SandboxStep<'_>,
-    ) -> Result<(), StepError> {
+    ) -> Result<(), AgentStepError> {
         for add_on in self.add_ons() {
-            add_on.on_sandbox(pod, step).await?;
+            add_on.handle_sandbox_network_step(pod, step).await?;
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Context {
     /// preempted to make room. Returns the reason for the rejection if the pod still does not fit.
     fn check_fit_or_preempt(&self, pod: &Pod, node: &NodeFacts) -> Option<Refusal> {
         let others = self.pods.pods_reserving_resources(uid(pod));
-        if let Some(shortage) = self.devices.plugins.find_shortage(pod, &others) {
+        if let Some(shortage) = self.devices.plugins.find_device_shortage(pod, &others) {
             return Some(Refusal::new("UnexpectedAdmissionError", shortage.to_string()));
         }
         // The resources of device plug-ins were checked above, so the general check ignores them.

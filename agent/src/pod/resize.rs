@@ -253,7 +253,8 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
 /// Returns the desired limits of a running container if its current limits differ from them, and
 /// `None` if nothing needs to change. Limits that the kernel cannot enforce are ignored.
 pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
-    let missing_controllers = controllers::missing_from_labels(&attempt.container);
+    let missing_controllers =
+        controllers::missing_cgroup_controllers_from_labels(&attempt.container);
     let desired = enforceable_limits(
         resources::limits(spec, container.resources.as_ref()),
         &missing_controllers,

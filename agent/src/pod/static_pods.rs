@@ -30,7 +30,7 @@ use skiff_yaml::mistakes::{self, Written};
 use tokio::net::unix::pipe;
 use tracing::warn;
 
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The annotation that contains the hash of a static pod's manifest. This hash is also the pod's
 /// UID.
@@ -82,7 +82,7 @@ impl ManifestDir {
         let mut pods = BTreeMap::new();
         for (file, content) in self.read_visible_files() {
             let parsed = content
-                .map_err(StepError::Io)
+                .map_err(AgentStepError::Io)
                 .and_then(|bytes| parse_manifest(&bytes, &file, &self.node_name));
             match parsed {
                 Ok(pod) if pods.values().any(|earlier| has_same_name(earlier, &pod)) => {
@@ -126,11 +126,11 @@ impl ManifestDir {
 }
 
 /// Parses a manifest in YAML or JSON, and returns it as a static pod of the node called `node`.
-fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, StepError> {
-    let text = skiff_yaml::decode(bytes).map_err(StepError::other)?;
+fn parse_manifest(bytes: &[u8], file: &Path, node: &str) -> Result<Pod, AgentStepError> {
+    let text = skiff_yaml::decode(bytes).map_err(AgentStepError::other)?;
     let hash = manifest_hash(bytes, file, node);
     let to_pod = |manifest: Result<Value, skiff_yaml::Error>| {
-        build_static_pod(manifest.map_err(StepError::other)?, node, &hash)
+        build_static_pod(manifest.map_err(AgentStepError::other)?, node, &hash)
     };
 
     // First read the YAML as Kubernetes does.
@@ -196,7 +196,7 @@ fn manifest_hash(bytes: &[u8], file: &Path, node: &str) -> String {
 
 /// Turns a parsed manifest into a static pod. Appends the node's name to the pod's name, fills in
 /// the default values, and validates the result.
-fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepError> {
+fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, AgentStepError> {
     if (pod["apiVersion"].as_str(), pod["kind"].as_str()) != (Some("v1"), Some("Pod")) {
         return Err("the manifest must have `apiVersion: v1` and `kind: Pod`".into());
     }
@@ -221,7 +221,7 @@ fn build_static_pod(mut pod: Value, node: &str, hash: &str) -> Result<Pod, StepE
         return Err(format!("{}: {}", error.field, error.detail).into());
     }
     pod.put(&["metadata", "uid"], json!(hash));
-    skiff_codec::decode(&pod).map_err(StepError::other)
+    skiff_codec::decode(&pod).map_err(AgentStepError::other)
 }
 
 /// Whether the two pods have the same namespace and the same name.

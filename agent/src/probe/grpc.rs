@@ -13,7 +13,7 @@ use skiff_http::grpc::{Client, Code, Error, MetadataValue, Request};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::http::{MAX_BODY_BYTES, Purpose, dial_error_message};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The value of the field `status` in the health check response of a healthy service.
 const SERVING: i32 = 1;
@@ -33,7 +33,7 @@ pub(super) async fn check_health(
     address: SocketAddr,
     service: &str,
     timeout: Duration,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let exchange = async {
         let stream = crate::mesh::connect(address).await.map_err(|error| {
             let error = dial_error_message(&address.to_string(), &error);
@@ -42,12 +42,13 @@ pub(super) async fn check_health(
         let socket = stream.as_fd().try_clone_to_owned()?;
         let _shutdown = ShutdownOnDrop(socket.into());
         let (sender, task) =
-            skiff_http::connect_http2(stream, |_| {}).await.map_err(StepError::other)?;
+            skiff_http::connect_http2(stream, |_| {}).await.map_err(AgentStepError::other)?;
         let _task = AbortOnDropHandle::new(task);
-        let origin = format!("http://{address}").parse::<http::Uri>().map_err(StepError::other)?;
+        let origin =
+            format!("http://{address}").parse::<http::Uri>().map_err(AgentStepError::other)?;
         let client = Client { sender, origin, max_answer_bytes: MAX_BODY_BYTES };
         match is_serving(&client, service).await {
-            Ok(true) => Ok::<_, StepError>(()),
+            Ok(true) => Ok::<_, AgentStepError>(()),
             Ok(false) | Err(Error::Malformed(..)) => {
                 Err("service unhealthy (responded with \"NOT_SERVING\")".into())
             }

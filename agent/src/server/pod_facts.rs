@@ -19,7 +19,7 @@ use super::SharedBackend;
 use super::backend::BackendError;
 use super::sockets::{self, Sockets};
 use crate::blocking;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Container, State, labels};
@@ -95,7 +95,7 @@ async fn describe_pod_sockets_and_images(
 async fn listening_sockets_of_pod(
     pod: &Value,
     sandbox: Option<&Container>,
-) -> Result<Sockets, StepError> {
+) -> Result<Sockets, AgentStepError> {
     let Some(sandbox @ &Container { state: State::Running { pid, .. }, .. }) = sandbox else {
         return Err("the pod is not running".into());
     };
@@ -107,9 +107,9 @@ async fn listening_sockets_of_pod(
         sockets::read_listening_sockets(pid)
     })
     .await;
-    let read = read.map_err(StepError::other)?;
+    let read = read.map_err(AgentStepError::other)?;
     let mut sockets = read.map_err(|error| {
-        StepError::during("the node cannot list the pod's sockets".into(), error)
+        AgentStepError::with_context("the node cannot list the pod's sockets".into(), error)
     })?;
     sockets.of_node = pod["spec"]["hostNetwork"] == true;
     if conditions::find(conditions::of(&pod["status"]), mesh::CONDITION).is_some() {

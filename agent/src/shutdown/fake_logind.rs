@@ -14,7 +14,7 @@ use zbus::Connection;
 use zbus::object_server::SignalEmitter;
 use zbus::zvariant;
 
-use crate::dbus::testing::Bus;
+use crate::dbus::testing::TestDbusDaemon;
 
 const PATH: &str = "/org/freedesktop/login1";
 
@@ -22,7 +22,7 @@ const PATH: &str = "/org/freedesktop/login1";
 pub struct FakeLogind {
     /// The address at which clients connect to the fake's bus.
     pub address: String,
-    _daemon: Bus,
+    _daemon: TestDbusDaemon,
     bus: Connection,
     state: Arc<Mutex<State>>,
 }
@@ -41,7 +41,7 @@ impl FakeLogind {
     /// Starts a fake logind whose maximum delay is `delay`, until a reload finds another value in
     /// `conf_dir`. The socket of its bus is created in `dir`.
     pub async fn start(dir: &Path, conf_dir: &Path, delay: Duration) -> Self {
-        let daemon = Bus::start(dir);
+        let daemon = TestDbusDaemon::start(dir);
         let address = daemon.address.clone();
         let conf_dir = conf_dir.to_owned();
         let state = State { locks: vec![], delay, conf_dir, begun: false };

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Container;
 
 use super::record::{Ready, Record};
 use super::{hanging, normalize_mount_path};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
 
 /// The volumes that drivers have set up for a pod, by name.
@@ -23,7 +23,7 @@ impl DriverVolumeAccess {
     pub(crate) async fn check_volumes(
         container: &Container,
         pod_dir: &Path,
-    ) -> Result<Self, StepError> {
+    ) -> Result<Self, AgentStepError> {
         let records = Record::read_all(pod_dir)?;
         let completed =
             records.into_iter().filter_map(|record| Some((record.volume, record.ready?)));

@@ -26,7 +26,7 @@ use super::ownership::{FsGroupChangePolicy, apply_fs_group_by_policy};
 use super::record::{self, Ready, Record};
 use super::{Lookup, Prepared, VolumeError, Volumes, data_dir_of, marks, mounts};
 use crate::boot::boot_id;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::metrics::operations::record_storage_call;
 use crate::selinux;
 
@@ -144,7 +144,7 @@ impl Drivers {
         wanted: WantedVolume<'_>,
         records: &[Record],
         is_intact: bool,
-    ) -> Result<(Prepared, Timestamp), StepError> {
+    ) -> Result<(Prepared, Timestamp), AgentStepError> {
         let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
         let claimed = match claim_name_of(pod, volume) {
             Some(claim) => Some(lookup.claimed_volume(&claim, volume.ephemeral.is_some()).await?),
@@ -190,7 +190,7 @@ impl Drivers {
 
     /// Tears down the volumes of a pod whose containers have exited. If one volume fails, the other
     /// volumes are still torn down, and the error lists all failures.
-    pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), StepError> {
+    pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), AgentStepError> {
         self.mark_volumes_outdated(record::pod_uid_of(pod_dir));
         if !super::has_driver_records(pod_dir) {
             return Ok(());
@@ -213,7 +213,11 @@ impl Drivers {
         Ok(skiff_files::remove_tree(&record::records_dir(pod_dir))?)
     }
 
-    async fn tear_down_volume(&self, record: &Record, pod_dir: &Path) -> Result<(), StepError> {
+    async fn tear_down_volume(
+        &self,
+        record: &Record,
+        pod_dir: &Path,
+    ) -> Result<(), AgentStepError> {
         let driver = self.find_driver(|driver| driver.plugin_name() == record.plugin);
         let driver = driver
             .ok_or_else(|| format!("this agent has no volume driver named {}", record.plugin))?;
@@ -275,7 +279,7 @@ fn plan_record(
     volume: &str,
     plugin: &str,
     persistent: Option<String>,
-) -> Result<Record, StepError> {
+) -> Result<Record, AgentStepError> {
     let new_record =
         Record { volume: volume.into(), plugin: plugin.into(), persistent, ready: None };
     let directory_name =
@@ -308,7 +312,7 @@ fn plan_record(
 
 /// Checks that the driver has really provided the mount or the block device. If a container used a
 /// mount point without a mount, it would write to the node's disk.
-async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(), StepError> {
+async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(), AgentStepError> {
     let path = ready.path.display();
     let was_mount = before.is_some_and(|before| before.is_mount && before.path == ready.path);
     if was_mount && !ready.is_mount {
@@ -330,7 +334,7 @@ async fn apply_fs_group_and_labels(
     mounted: &MountedVolume,
     read_only: bool,
     persistent: Option<String>,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let is_persistent = persistent.is_some();

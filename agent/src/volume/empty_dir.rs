@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skiff_api::pod::{memory_limit, parse_quantity, spec};
 
 use super::mounts;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The storage medium of an `emptyDir` volume, with its size limit or page size.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) fn resolve_medium(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     allocatable: &BTreeMap<String, Quantity>,
-) -> Result<Medium, StepError> {
+) -> Result<Medium, AgentStepError> {
     let bytes = |quantity: Option<&Quantity>| {
         quantity.and_then(parse_quantity).map(|size| size.bytes()).filter(|size| *size > 0)
     };
@@ -61,7 +61,7 @@ pub(super) fn resolve_medium(
 
 /// Returns the size in bytes of the huge pages that the pod's containers request. Fails unless they
 /// request exactly one page size.
-fn requested_huge_page_size(pod: &Pod) -> Result<i64, StepError> {
+fn requested_huge_page_size(pod: &Pod) -> Result<i64, AgentStepError> {
     let spec = spec(pod);
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let requests =

@@ -17,7 +17,7 @@ use super::mount_points::{
 use super::mounts::{
     RESPONSE_TIMEOUT, detach_and_remove_tree, in_host_namespace, run_with_hang_timeout, unmount,
 };
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
 
@@ -136,14 +136,14 @@ pub(crate) async fn prepare_propagation_and_log_mounts(
     mounts: &mut Vec<Mount>,
     data_dir: &Path,
     logs_dir: Option<PathBuf>,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     for Mount { source, propagation, .. } in mounts.iter() {
         if *propagation != Propagation::Private {
             let shared =
                 run_with_hang_timeout(Path::new(source), RESPONSE_TIMEOUT, make_mount_shared).await;
             shared.map_err(|error| {
                 let step = format!("mountPropagation needs {source} on a shared mount");
-                StepError::during(step, error)
+                AgentStepError::with_context(step, error)
             })?;
         }
     }

@@ -64,7 +64,7 @@ use skiff_api::pod::{all_containers, spec};
 use skiff_api::reasons;
 
 use crate::env::Sources;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::runtime::Tar;
 
 pub(crate) use access::DriverVolumeAccess;
@@ -298,7 +298,7 @@ async fn prepare_volume_without_driver(
     volumes: &mut Volumes,
 ) -> Result<Prepared, VolumeError> {
     let WantedVolume { volume, pod_dir, lookup, .. } = wanted;
-    let failed = |error: StepError| VolumeError::Mount {
+    let failed = |error: AgentStepError| VolumeError::Mount {
         volume: volume.name.clone(),
         message: error.into(),
     };
@@ -321,7 +321,7 @@ async fn prepare_non_image_volume(
     wanted: WantedVolume<'_>,
     sources: &Sources,
     volumes: &mut Volumes,
-) -> Result<Prepared, StepError> {
+) -> Result<Prepared, AgentStepError> {
     let WantedVolume { pod, volume, pod_dir, lookup } = wanted;
     let fs_group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
     let dir = volume_path(pod_dir, &volume.name);

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::NFSVolumeSource;
 
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::{hanging, mounts};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The timeout for one mount attempt. Without it, the kernel would wait three minutes for a server
 /// that does not respond.
@@ -59,7 +59,7 @@ impl Driver for NfsDriver {
         nfs_source_of(source).is_some()
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         let export = nfs_source_of(request.source).filter(|_| !request.source.is_block());
         let export = export.ok_or("NFS cannot provide block devices; use volumeMode Filesystem")?;
         let read_only = request.read_only || export.read_only == Some(true);
@@ -77,7 +77,7 @@ pub(crate) async fn mount_export(
     path: &str,
     options: &[String],
     target: &Path,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let source = format_mount_source(server, path);
     ensure_nfs_mount(&source, &mount_helper_options(options), target).await.map_err(|error| {
         let message = error.to_string();

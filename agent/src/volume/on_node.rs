@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
 use super::persistent;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The timeout for slow work on a disk, such as creating a file system or replaying its journal.
 const DISK_OPERATION_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -29,7 +29,7 @@ impl Driver for NodeLocalDriver {
         source.spec().is_some_and(|spec| spec.local.is_some() || spec.host_path.is_some())
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         if let Some(local) = request.source.spec().and_then(|spec| spec.local.as_ref())
             && is_block_device(Path::new(&local.path)).await?
         {

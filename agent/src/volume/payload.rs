@@ -11,7 +11,7 @@ use skiff_api::pod::spec;
 
 use super::Lookup;
 use crate::env::{Sources, field_value, resource_value};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The files of a volume, by their path in the volume.
 pub type Files = BTreeMap<String, FileContent>;
@@ -63,7 +63,7 @@ pub(super) async fn collect_payload(
     volume: &Volume,
     sources: &Sources,
     lookup: &dyn Lookup,
-) -> Result<Option<Payload>, StepError> {
+) -> Result<Option<Payload>, AgentStepError> {
     let mut payload = Payload::default();
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
@@ -114,7 +114,7 @@ async fn add_projection_files(
     sources: &Sources,
     lookup: &dyn Lookup,
     payload: &mut Payload,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     if let Some(source) = &projection.config_map {
         let map = lookup.config_map(&source.name).await?;
         let object = ObjectForErrors { kind: "configmap", pod, name: &source.name };
@@ -185,7 +185,7 @@ fn add_files_for_keys(
     optional: Option<bool>,
     object: &ObjectForErrors<'_>,
     files: &mut Files,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let is_optional = optional == Some(true);
     let ObjectForErrors { kind, pod, name } = object;
     let Some(data) = data else {
@@ -218,7 +218,7 @@ fn add_downward_api_files(
     default_mode: i32,
     sources: &Sources,
     files: &mut Files,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let empty_container = Container::default();
     for item in items.unwrap_or_default() {
         let content = if let Some(field) = &item.field_ref {

@@ -17,7 +17,7 @@ use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, siz
 
 use super::local::StoredVolume;
 use super::{host_path, run_blocking};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// The directory or file on this node that stores a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>)
 pub(super) fn locate_on_node(
     volume: &PersistentVolume,
     volumes_dir: &Path,
-) -> Result<NodeVolumeSource, StepError> {
+) -> Result<NodeVolumeSource, AgentStepError> {
     let spec = volume.spec.as_ref().ok_or("the volume has no spec")?;
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err(format!("block devices are {UNSUPPORTED_VOLUME}").into());

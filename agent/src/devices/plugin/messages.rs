@@ -26,7 +26,7 @@ pub(super) struct RegisterRequest {
 }
 
 #[derive(Message)]
-pub(super) struct PluginOptions {
+pub(super) struct DevicePluginOptions {
     #[prost(bool, tag = "1")]
     pub(super) pre_start_required: bool,
     #[prost(bool, tag = "2")]

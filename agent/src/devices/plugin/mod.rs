@@ -39,7 +39,7 @@ use super::allocate::{Short, requested_device_counts};
 use super::{Devices, Offers};
 use crate::blocking;
 use crate::config::Config;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// Time that a container waits for a plug-in to restart, or for a terminating pod to release its
 /// devices. After that, the container reports the problem.
@@ -47,7 +47,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device plug-ins of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Plugins {
+pub(crate) struct DevicePlugins {
     state: watch::Sender<State>,
     data_dir: PathBuf,
     /// The path of the file in which the state is saved. The lock is held while the file is
@@ -58,7 +58,7 @@ pub(crate) struct Plugins {
     boot_id: String,
 }
 
-impl Plugins {
+impl DevicePlugins {
     /// Loads the resources and the device assignments that the previous agent saved.
     pub(super) fn open(config: &Config, offers: &Offers) -> Self {
         let file = config.data_dir.join("agent/devices.json");
@@ -109,11 +109,11 @@ impl Plugins {
 
     /// Checks whether there are enough devices for a new `pod` in addition to the pods in `others`.
     /// Returns the shortage if there are not.
-    pub(crate) fn find_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
+    pub(crate) fn find_device_shortage(&self, pod: &Pod, others: &[Arc<Pod>]) -> Option<Short> {
         self.state.borrow().find_shortage(pod, others)
     }
 
-    pub(super) fn release(&self, uid: &str) {
+    pub(super) fn release_pod_devices(&self, uid: &str) {
         self.state.send_if_modified(|state| {
             state.resources.values_mut().filter_map(|resource| resource.pods.remove(uid)).count()
                 > 0
@@ -125,15 +125,15 @@ impl Plugins {
     async fn prepare_devices(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<Access, StepError> {
+    ) -> Result<Access, AgentStepError> {
         let known = self.state.borrow().assignment(request).cloned();
         // Device paths and CDI names may change at a reboot. So reuse an assignment only if it was
         // made since the last boot, and otherwise call the plug-in again.
         let assignment = match known.filter(|known| known.boot_id.as_ref() == Some(&self.boot_id)) {
             Some(known) => known,
-            None => self.allocate(request).await?,
+            None => self.allocate_devices_from_plugin(request).await?,
         };
-        self.save_state().await?;
+        self.save_device_assignments().await?;
         if self.state.borrow().needs_pre_start(request) {
             let plugin = self.wait_for_state(|state| state.connected_plugin(request)).await?;
             plugin.call::<_, ()>(messages::PRE_START, DeviceIds { ids: assignment.ids }).await?;
@@ -141,10 +141,10 @@ impl Plugins {
         Ok(assignment.access)
     }
 
-    async fn allocate(
+    async fn allocate_devices_from_plugin(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<state::Assignment, StepError> {
+    ) -> Result<state::Assignment, AgentStepError> {
         let ready = |state: &State| {
             state.device_candidates(request).and_then(|_| state.connected_plugin(request))
         };
@@ -162,7 +162,7 @@ impl Plugins {
             preferred.extend(response.containers.into_iter().flat_map(|container| container.ids));
         }
         let mut reserved = Ok(Vec::new());
-        self.state.send_modify(|state| reserved = state.reserve(request, &preferred));
+        self.state.send_modify(|state| reserved = state.reserve_devices(request, &preferred));
         let ids = reserved?;
 
         // Request the mounts, device files and variables for these devices from the plug-in.
@@ -180,14 +180,14 @@ impl Plugins {
     /// result of `get`.
     async fn wait_for_state<T>(
         &self,
-        get: impl Fn(&State) -> Result<T, StepError>,
-    ) -> Result<T, StepError> {
+        get: impl Fn(&State) -> Result<T, AgentStepError>,
+    ) -> Result<T, AgentStepError> {
         let mut state_rx = self.state.subscribe();
         drop(timeout(STATE_TIMEOUT, state_rx.wait_for(|state| get(state).is_ok())).await);
         get(&self.state.borrow())
     }
 
-    async fn save_state(&self) -> Result<(), StepError> {
+    async fn save_device_assignments(&self) -> Result<(), AgentStepError> {
         let file = self.file.clone();
         let state_rx = self.state.subscribe();
         let saved = blocking::spawn_catching_panics(Work::Pod, "device assignments", move || {
@@ -200,10 +200,10 @@ impl Plugins {
                 skiff_files::ensure(&file, &text, skiff_files::Access::Private)
             };
             write().map_err(|error| {
-                StepError::during(format!("cannot write {}", file.display()), error)
+                AgentStepError::with_context(format!("cannot write {}", file.display()), error)
             })
         });
-        saved.await.map_err(StepError::other)?
+        saved.await.map_err(AgentStepError::other)?
     }
 }
 
@@ -213,7 +213,7 @@ impl Devices {
         &self,
         pod: &Pod,
         container: &Container,
-    ) -> Result<Access, StepError> {
+    ) -> Result<Access, AgentStepError> {
         let mut combined = Access::default();
         for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
             let holders = self.built_in_devices_by_pod(&resource);
@@ -231,10 +231,9 @@ impl Devices {
                 built_in,
             };
             let granted = self.plugins.prepare_devices(&request).await;
-            combined.merge(
-                granted
-                    .map_err(|error| StepError::during(format!("cannot get {resource}"), error))?,
-            );
+            combined.merge(granted.map_err(|error| {
+                AgentStepError::with_context(format!("cannot get {resource}"), error)
+            })?);
         }
         Ok(combined)
     }

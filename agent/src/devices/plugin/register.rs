@@ -22,10 +22,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
-use super::Plugins;
-use super::messages::{self, DeviceList, PluginOptions, RegisterRequest, VERSION};
+use super::DevicePlugins;
+use super::messages::{self, DeviceList, DevicePluginOptions, RegisterRequest, VERSION};
 use super::state::Resource;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::layout::Layout;
 use crate::plugins::{Plugin, PluginHandler, grpc};
 
@@ -40,13 +40,17 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct Connection {
     socket: PathBuf,
-    pub(super) options: PluginOptions,
+    pub(super) options: DevicePluginOptions,
     /// Held during an allocation, because plug-ins expect only one allocation at a time.
     pub(super) allocation_lock: tokio::sync::Mutex<()>,
 }
 
 impl Connection {
-    pub(super) async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, StepError>
+    pub(super) async fn call<Q, A>(
+        &self,
+        method: &'static str,
+        request: Q,
+    ) -> Result<A, AgentStepError>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
@@ -59,7 +63,7 @@ impl Connection {
     }
 }
 
-impl Plugins {
+impl DevicePlugins {
     /// Accepts and watches device plug-ins until `cancel` fires. Calls `changed` whenever the
     /// node's resources may have changed.
     pub(crate) async fn run(self: Arc<Self>, changed: impl Fn(), cancel: CancellationToken) {
@@ -112,7 +116,7 @@ impl Plugins {
         name: &str,
         socket: PathBuf,
         versions: &[String],
-    ) -> Result<(), StepError> {
+    ) -> Result<(), AgentStepError> {
         if !versions.iter().any(|version| version == VERSION) {
             return Err(format!(
                 "the plug-in's API versions {versions:?} are not supported; use {VERSION}"
@@ -127,8 +131,13 @@ impl Plugins {
         }
         let begun = Instant::now();
         let options = loop {
-            match grpc::call::<(), PluginOptions>(&socket, messages::OPTIONS, (), CALL_TIMEOUT)
-                .await
+            match grpc::call::<(), DevicePluginOptions>(
+                &socket,
+                messages::OPTIONS,
+                (),
+                CALL_TIMEOUT,
+            )
+            .await
             {
                 Ok(options) => break options,
                 Err(status)
@@ -179,7 +188,7 @@ impl Plugins {
             self.state.send_if_modified(|state| {
                 state.expire_disconnected_plugins(Instant::now(), &self.built_in)
             });
-            if let Err(error) = self.save_state().await {
+            if let Err(error) = self.save_device_assignments().await {
                 warn!(error = error.to_string(), "cannot save the device assignments of plug-ins");
             }
             changed();
@@ -228,8 +237,8 @@ impl Plugins {
 }
 
 #[async_trait]
-impl PluginHandler for Plugins {
-    async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
+impl PluginHandler for DevicePlugins {
+    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
         let socket = Layout::of(&self.data_dir).on_host(&plugin.endpoint);
         self.connect(&plugin.name, socket, &plugin.versions).await
     }

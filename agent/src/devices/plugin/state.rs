@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::messages::{Access, Device, DeviceCandidates, HEALTHY};
 use super::register::Connection;
 use crate::devices::Short;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 
 /// Time for which the devices of a disconnected plug-in still count in the node's capacity, as in
 /// the kubelet.
@@ -141,7 +141,7 @@ impl State {
     pub(super) fn connected_plugin(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<Arc<Connection>, StepError> {
+    ) -> Result<Arc<Connection>, AgentStepError> {
         let plugin =
             self.resources.get(request.resource).and_then(|resource| resource.plugin.clone());
         plugin.ok_or_else(|| {
@@ -167,7 +167,7 @@ impl State {
     pub(super) fn device_candidates(
         &self,
         request: &ContainerDeviceRequest<'_>,
-    ) -> Result<DeviceCandidates, StepError> {
+    ) -> Result<DeviceCandidates, AgentStepError> {
         self.connected_plugin(request)?;
         let resource = &self.resources[request.resource];
         let mut free = resource.healthy.clone();
@@ -186,7 +186,7 @@ impl State {
         for (pod, containers) in &resource.pods {
             for (name, Assignment { ids, .. }) in containers {
                 if pod != uid(request.pod)
-                    || can_run_concurrently(request.pod, name, request.container)
+                    || can_containers_run_concurrently(request.pod, name, request.container)
                 {
                     free.retain(|id| !ids.contains(id));
                 } else {
@@ -210,11 +210,11 @@ impl State {
 
     /// Reserves devices for the container, and returns their IDs. The devices that the container
     /// must reuse are taken first, then the `preferred` devices, and then any other free devices.
-    pub(super) fn reserve(
+    pub(super) fn reserve_devices(
         &mut self,
         request: &ContainerDeviceRequest<'_>,
         preferred: &[String],
-    ) -> Result<Vec<String>, StepError> {
+    ) -> Result<Vec<String>, AgentStepError> {
         let DeviceCandidates { available, must_include, .. } = self.device_candidates(request)?;
         let mut free: BTreeSet<String> = available.iter().cloned().collect();
         let wanted = must_include.iter().chain(preferred).chain(&available);
@@ -233,7 +233,7 @@ impl State {
 
 /// Returns whether two different containers of a pod can run at the same time. They cannot if the
 /// earlier one is an init container that is not a sidecar.
-fn can_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool {
+fn can_containers_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool {
     let mut inits = spec(pod).init_containers.iter().flatten();
     first != second
         && inits.find(|init| init.name == first || init.name == second).is_none_or(is_sidecar)
@@ -290,7 +290,7 @@ mod tests {
                 built_in: words(built_in),
             };
             assert_eq!(
-                state.reserve(&request, &words(preferred)).ok(),
+                state.reserve_devices(&request, &words(preferred)).ok(),
                 expected.map(words),
                 "{step}"
             );

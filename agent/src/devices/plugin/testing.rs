@@ -11,8 +11,8 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::messages::{
-    self, AllocateResponse, Device, DeviceIds, DeviceIdsPerContainer, DeviceList, PluginOptions,
-    PreferredAllocationRequest, RegisterRequest,
+    self, AllocateResponse, Device, DeviceIds, DeviceIdsPerContainer, DeviceList,
+    DevicePluginOptions, PreferredAllocationRequest, RegisterRequest,
 };
 use super::register::CALL_TIMEOUT;
 use crate::layout::Layout;
@@ -57,7 +57,10 @@ impl FakePlugin {
             };
             match request.uri().path() {
                 messages::OPTIONS => grpc::handle_unary_request(request, |(): ()| {
-                    ready(Ok(PluginOptions { pre_start_required: true, has_preference: true }))
+                    ready(Ok(DevicePluginOptions {
+                        pre_start_required: true,
+                        has_preference: true,
+                    }))
                 })
                 .boxed(),
                 messages::PREFERRED => {

@@ -9,7 +9,7 @@ use skiff_api::pod::{spec, uid};
 use super::super::context::Context;
 use super::super::resources::{memory_limit_of, pod_limits};
 use crate::cgroup::controllers::enforceable_limits;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::runtime::{Container, Limits, labels};
 
@@ -18,16 +18,17 @@ use crate::runtime::{Container, Limits, labels};
 pub(super) async fn ensure_pod_cgroup(
     ctx: &Context,
     pod: &Pod,
-) -> Result<Option<String>, StepError> {
+) -> Result<Option<String>, AgentStepError> {
     let Some(limits) = pod_limits(pod, ctx.config.pod_pids, &ctx.allocatable) else {
         return Ok(None);
     };
 
     let started_at = std::time::Instant::now();
     let result = ctx.cgroups.ensure(uid(pod), &limits).await;
-    crate::metrics::operations::CGROUPS.observe(&[("operation_type", "update")], started_at);
+    crate::metrics::operations::CGROUPS
+        .observe_time_since(&[("operation_type", "update")], started_at);
     result.map(Some).map_err(|error| {
-        StepError::during("cannot create or update the pod's cgroup".into(), error)
+        AgentStepError::with_context("cannot create or update the pod's cgroup".into(), error)
     })
 }
 
@@ -45,7 +46,11 @@ pub(super) fn warn_of_unenforceable_limits(
         if !controller.is_needed_for(&limits) {
             continue;
         }
-        let message = format!("On node {} {}", ctx.config.node_name, controller.missing_warning());
+        let message = format!(
+            "On node {} {}",
+            ctx.config.node_name,
+            controller.warning_about_missing_controller()
+        );
         ctx.recorder.pod(pod, Some(container), Severity::Warning, "LimitNotEnforced", message);
     }
 }
@@ -84,7 +89,7 @@ async fn check_usage_fits_memory_limit(
     pod: &Pod,
     id: &str,
     limits: &Limits,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let container = ctx.runtime.inspect(id).await?;
 
     // The resize is dangerous only if it adds a memory limit or lowers the limit.

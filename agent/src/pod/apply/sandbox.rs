@@ -28,7 +28,7 @@ use super::super::vanished;
 use super::{Failed, Ready, Shared, cgroup, create_container, declared_volumes};
 use crate::add_on::SandboxStep;
 use crate::env::Sources;
-use crate::error::{StepError, ignore_error_kind};
+use crate::error::{AgentStepError, ignore_error_kind};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, RuntimeError, State, labels, sandbox_image};
 use crate::selinux;
@@ -214,7 +214,10 @@ async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Faile
     let Some(name) = &spec(pod).runtime_class_name else { return Ok(String::new()) };
     let classes = Api::<RuntimeClass>::all(ctx.client.clone());
     let class = classes.get(name).await.map_err(|error| {
-        sandbox_failure(StepError::during(format!("{RUNTIME_CLASS} {name:?} not read"), error))
+        sandbox_failure(AgentStepError::with_context(
+            format!("{RUNTIME_CLASS} {name:?} not read"),
+            error,
+        ))
     })?;
     Ok(class.handler)
 }
@@ -394,7 +397,7 @@ pub async fn prepare_volumes(
 
 /// Makes the volume drivers tear down the pod's volumes. A failure is returned, and also recorded
 /// as a warning Event.
-pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), StepError> {
+pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), AgentStepError> {
     let pod_dir = ctx.config.pod_dir(uid(pod));
     let result = Box::pin(ctx.pods.drivers.tear_down(&pod_dir)).await;
 

@@ -26,7 +26,7 @@ use super::image::find_container_image;
 use super::sandbox::{downward_api_sources, with_devices_label};
 use super::{Failed, Start, cgroup, create_container, declared_volumes, termination_message_path};
 use crate::env::{self, EnvFile, FileKey, Sources};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::images;
 use crate::runtime::{Container, ContainerSpec, Image, labels};
@@ -263,7 +263,7 @@ async fn apply_seccomp_and_selinux(
     desired: &Spec,
     start: &Start,
     spec: &mut ContainerSpec,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     // Docker applies its seccomp profile by default. Turn that off if neither the node's settings
     // nor the pod request a profile.
     let context = desired.security_context.clone().unwrap_or_default();
@@ -303,7 +303,7 @@ async fn read_localhost_seccomp_profile(
     ctx: &Context,
     pod: &Pod,
     container: &Spec,
-) -> Result<Option<String>, StepError> {
+) -> Result<Option<String>, AgentStepError> {
     let context = container.security_context.clone().unwrap_or_default();
     let Some(profile) = container::seccomp_profile(pod, &context) else { return Ok(None) };
     if profile.type_ != "Localhost" {
@@ -316,7 +316,7 @@ async fn read_localhost_seccomp_profile(
         Ok(text) => Ok(Some(text)),
         Err(error) => {
             let step = format!("cannot load seccomp profile {:?}", path.display());
-            Err(StepError::during(step, error))
+            Err(AgentStepError::with_context(step, error))
         }
     }
 }
@@ -346,7 +346,7 @@ async fn read_env_sources(
     pod: &Pod,
     container: &Spec,
     ips: &[IpAddr],
-) -> Result<Sources, StepError> {
+) -> Result<Sources, AgentStepError> {
     let mut sources = downward_api_sources(ctx, pod, ips);
 
     // Do not start the container until the Services are known. Without the variable

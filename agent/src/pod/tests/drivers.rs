@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeLocation, VolumeSource};
 
 /// A fake volume driver that provides inline `csi` volumes as plain directories.
@@ -24,7 +24,7 @@ impl Driver for FakeDriver {
         matches!(source, VolumeSource::Inline(volume) if volume.csi.is_some())
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         std::fs::create_dir_all(&request.place.dir).unwrap();
         self.calls.lock().unwrap().push("up");
         if self.set_up_hangs.load(Ordering::Relaxed) {
@@ -33,7 +33,7 @@ impl Driver for FakeDriver {
         Ok(MountedVolume { path: request.place.dir.clone(), ..MountedVolume::default() })
     }
 
-    async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), StepError> {
+    async fn tear_down(&self, _place: &VolumeLocation) -> Result<(), AgentStepError> {
         if self.tear_down_fails.load(Ordering::Relaxed) {
             return Err("asked to".into());
         }

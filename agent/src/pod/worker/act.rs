@@ -19,7 +19,7 @@ use super::super::model::Work;
 use super::super::plan::{Action, Plan};
 use super::paced::NodeChangingJob;
 use super::{JobResult, Worker};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::probe::KillRequest;
 use crate::runtime::{Limits, labels};
@@ -107,7 +107,7 @@ impl Worker {
         let gate = self.student_approval_gate(NodeChangingJob::ReleaseSandbox);
         self.spawn_job(gate.run(async move {
             let result = apply::release_sandbox(&ctx, &pod, sandbox).await;
-            JobResult::Released(result.map_err(StepError::from))
+            JobResult::Released(result.map_err(AgentStepError::from))
         }));
     }
 
@@ -129,7 +129,7 @@ impl Worker {
         let gate = self.student_approval_gate(NodeChangingJob::CleanUp);
         self.spawn_job(gate.run(async move {
             let result = apply::clean_up(&ctx, &pod, sandbox).await;
-            JobResult::Cleaned(result.map_err(StepError::from))
+            JobResult::Cleaned(result.map_err(AgentStepError::from))
         }));
     }
 
@@ -157,7 +157,7 @@ impl Worker {
 
         self.spawn_job(async move {
             let result = api::delete_object(&ctx.client, &pod).await;
-            JobResult::Deleted(result.map_err(StepError::from))
+            JobResult::Deleted(result.map_err(AgentStepError::from))
         });
     }
 
@@ -250,7 +250,7 @@ impl Worker {
         let gate = self.student_approval_gate(NodeChangingJob::Resize { name: &name });
         self.spawn_job(gate.run(async move {
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
-            JobResult::Resize { name, id, result: result.map_err(StepError::from) }
+            JobResult::Resize { name, id, result: result.map_err(AgentStepError::from) }
         }));
     }
 

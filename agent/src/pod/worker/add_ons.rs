@@ -13,17 +13,17 @@ use super::super::context::Context;
 use super::super::inbox::Inbox;
 use super::super::plan::grace_left;
 use super::Worker;
-use crate::add_on::{Companion, CompanionRequests, Sandbox, WakeWorker};
+use crate::add_on::{PodObserver, PodObserverRequests, Sandbox, WakeWorker};
 use crate::events::Severity;
 use crate::runtime::{State, labels};
 
 /// Creates a companion for each add-on that wants to follow a pod. A companion can wake the pod's
 /// worker through `inbox`.
-pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn Companion>> {
+pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn PodObserver>> {
     let inbox = inbox.clone();
     let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
     let add_ons = ctx.pods.add_ons.get().into_iter().flatten();
-    add_ons.filter_map(|add_on| add_on.clone().companion(wake.clone())).collect()
+    add_ons.filter_map(|add_on| add_on.clone().new_pod_observer(wake.clone())).collect()
 }
 
 impl Worker {
@@ -52,7 +52,7 @@ impl Worker {
         };
 
         // Call each add-on, and combine the requests of all add-ons.
-        let mut combined = CompanionRequests::default();
+        let mut combined = PodObserverRequests::default();
         for companion in &mut self.add_ons.companions {
             let requests = companion.observe_pod(&self.pod, &sandbox, now);
             if let Some((reason, message)) = requests.warning {

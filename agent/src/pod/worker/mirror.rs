@@ -15,7 +15,7 @@ use super::super::api;
 use super::super::static_pods::mirror_of;
 use super::retry::Retry;
 use super::{JobResult, Worker};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::revision::revision_of;
 
 /// Tracks whether a static pod has a mirror pod in the API.
@@ -119,7 +119,7 @@ impl Worker {
     /// pod already existed.
     pub(super) fn on_mirror_created(
         &mut self,
-        result: Result<Option<Arc<Pod>>, StepError>,
+        result: Result<Option<Arc<Pod>>, AgentStepError>,
         now: Timestamp,
     ) {
         // While the request to create the mirror pod was running, a watch event may have changed

@@ -65,7 +65,7 @@ use super::model::{Disruption, Observed};
 use super::plan::{Plan, outcome, plan_pod_with};
 use super::report::ReportedStatus;
 use super::status::disruption_of;
-use crate::add_on::{Companion, CompanionRequests};
+use crate::add_on::{PodObserver, PodObserverRequests};
 use crate::events::Severity;
 use crate::publish::publish_if_changed;
 use crate::runtime::Container;
@@ -129,9 +129,9 @@ pub struct Worker {
 /// The state through which add-ons influence the plan for one pod (see `add_ons.rs`).
 pub(super) struct AddOnState {
     /// One companion for each add-on that follows this pod. The worker calls them before each plan.
-    pub(super) companions: Vec<Box<dyn Companion>>,
+    pub(super) companions: Vec<Box<dyn PodObserver>>,
     /// The combined requests of all add-ons for the next plan.
-    requests: CompanionRequests,
+    requests: PodObserverRequests,
 }
 
 /// The state from which `pod/report.rs` decides whether and when to write the pod's status.
@@ -206,7 +206,7 @@ impl Worker {
         Self {
             add_ons: AddOnState {
                 companions: add_ons::create_companions(&ctx, &inbox),
-                requests: CompanionRequests::default(),
+                requests: PodObserverRequests::default(),
             },
             ctx,
             inbox,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{JobResult, Worker};
 use crate::pod::fields;
 use crate::runtime::State;
-use crate::slow_motion::{self, Outcome};
+use crate::slow_motion::{self, PodActionOutcome};
 
 /// A background task of a pod worker that changes the node. In the teaching mode "slow motion",
 /// such a task waits until the student lets it continue.
@@ -58,7 +58,8 @@ impl StudentApprovalGate {
     fn run_boxed(self, job: BoxFuture<'static, JobResult>) -> BoxFuture<'static, JobResult> {
         let Some(Announcement { client, description }) = self.0 else { return job };
         Box::pin(async move {
-            let mut report = slow_motion::wait_for_permission(&client, &description).await;
+            let mut report =
+                slow_motion::wait_until_user_allows_action(&client, &description).await;
             let result = job.await;
             if let Some(report) = &mut report {
                 report.outcome = describe_job_result(&result);
@@ -135,16 +136,16 @@ impl Worker {
 /// Describes the result of a pod worker's background task for a student who follows the cluster
 /// step by step. The description is either the task's error, or the task's changes to the node as
 /// the lines of a diff.
-fn describe_job_result(result: &JobResult) -> Outcome {
+fn describe_job_result(result: &JobResult) -> PodActionOutcome {
     match result {
         JobResult::SetUp(Err(failed)) | JobResult::Start { result: Err(failed), .. } => {
-            Outcome::Failed(format!("{}: {}", failed.reason, failed.message))
+            PodActionOutcome::Failed(format!("{}: {}", failed.reason, failed.message))
         }
-        JobResult::Stop { result: Err(error), .. } => Outcome::Failed(error.to_string()),
+        JobResult::Stop { result: Err(error), .. } => PodActionOutcome::Failed(error.to_string()),
         JobResult::Resize { result: Err(error), .. }
         | JobResult::Released(Err(error))
-        | JobResult::Cleaned(Err(error)) => Outcome::Failed(error.to_string()),
-        _ => Outcome::Changed(describe_node_changes(result)),
+        | JobResult::Cleaned(Err(error)) => PodActionOutcome::Failed(error.to_string()),
+        _ => PodActionOutcome::Changed(describe_node_changes(result)),
     }
 }
 

@@ -54,7 +54,7 @@ impl Worker {
             // or for the API server.
             if matches!(result, JobResult::SetUp(..) | JobResult::Start { .. }) {
                 crate::metrics::operations::POD_WORKER
-                    .observe(&[("operation_type", "sync")], started_at);
+                    .observe_time_since(&[("operation_type", "sync")], started_at);
             }
         });
         self.jobs.tasks.spawn(subtask(Work::Pod, move || name.clone(), job))

@@ -18,7 +18,7 @@ use super::super::apply::{self, Failed, Ready};
 use super::super::model::{FAILED_HOOK, Failure};
 use super::super::report::ReportedStatus;
 use super::Worker;
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::Severity;
 use crate::revision::Revision;
 use crate::runtime::{Container, RuntimeError, labels};
@@ -36,23 +36,23 @@ pub(in crate::pod) enum JobResult {
     /// The result of stopping a container. `Ok(None)` means that the container no longer exists.
     Stop { name: String, id: String, result: Result<Option<Container>, RuntimeError> },
     /// The result of changing the resource limits of a container.
-    Resize { name: String, id: String, result: Result<Container, StepError> },
+    Resize { name: String, id: String, result: Result<Container, AgentStepError> },
     /// The result of running the postStart hook of a container.
-    PostStartHook { name: String, id: String, result: Result<(), StepError> },
+    PostStartHook { name: String, id: String, result: Result<(), AgentStepError> },
     /// The delay after a failed inspection is over, so the worker inspects the container with this
     /// id again.
     Inspect(String),
     /// The result of removing the sandbox and disconnecting the pod from the network.
-    Released(Result<(), StepError>),
+    Released(Result<(), AgentStepError>),
     /// The result of removing everything that belongs to the pod from this node.
-    Cleaned(Result<(), StepError>),
+    Cleaned(Result<(), AgentStepError>),
     /// The result of deleting the Pod object from the API.
-    Deleted(Result<(), StepError>),
+    Deleted(Result<(), AgentStepError>),
     /// The result of creating the mirror pod. `Ok(None)` means that a mirror pod already existed.
-    Mirrored(Result<Option<Arc<Pod>>, StepError>),
+    Mirrored(Result<Option<Arc<Pod>>, AgentStepError>),
     /// The status that the job tried to write, and the result of that write. The result contains
     /// the pod's new revision, or `None` if the pod is gone.
-    Reported(Box<PodStatus>, Result<Option<Revision>, StepError>),
+    Reported(Box<PodStatus>, Result<Option<Revision>, AgentStepError>),
 }
 
 impl Worker {
@@ -176,13 +176,18 @@ impl Worker {
 
         self.spawn_job(async move {
             let result = apply::run_hook(&ctx, &pod, &name, &id, &hook, &ips).await;
-            JobResult::PostStartHook { name, id, result: result.map_err(StepError::from) }
+            JobResult::PostStartHook { name, id, result: result.map_err(AgentStepError::from) }
         });
     }
 
     /// Handles the result of a container's postStart hook. If the hook has failed, the container
     /// must be killed.
-    fn on_post_start_hook_finished(&mut self, name: &str, id: &str, result: Result<(), StepError>) {
+    fn on_post_start_hook_finished(
+        &mut self,
+        name: &str,
+        id: &str,
+        result: Result<(), AgentStepError>,
+    ) {
         // A failed hook stays pending, so that the container never counts as started.
         let health = self.observed.health.entry(id.to_owned()).or_default();
         health.hook_pending = result.is_err();
@@ -222,7 +227,7 @@ impl Worker {
         &mut self,
         name: &str,
         id: &str,
-        result: Result<Container, StepError>,
+        result: Result<Container, AgentStepError>,
         now: Timestamp,
     ) {
         self.observed.busy.remove(name);
@@ -246,7 +251,7 @@ impl Worker {
     fn on_status_write_finished(
         &mut self,
         status: PodStatus,
-        result: Result<Option<Revision>, StepError>,
+        result: Result<Option<Revision>, AgentStepError>,
         now: Timestamp,
     ) {
         self.reporting.is_writing = false;
@@ -269,7 +274,7 @@ impl Worker {
     /// back-off.
     fn on_removal_step_finished(
         &mut self,
-        result: Result<(), StepError>,
+        result: Result<(), AgentStepError>,
         failure_message: &str,
         now: Timestamp,
     ) -> bool {

@@ -99,7 +99,7 @@ impl Runtime for Docker {
 
         // If this was a list of all of the node's containers, the cache is now complete.
         if let Some(cache) = self.cache_for_labels(labels) {
-            operations::RELIST.observe(&[], started_at);
+            operations::RELIST.observe_time_since(&[], started_at);
             cache.finish_listing().await;
         }
         Ok(containers)

@@ -49,7 +49,7 @@ use tracing::warn;
 use super::driver::{
     Driver, MountedVolume, SetUpRequest, StorageUsage, VolumeLocation, VolumeSource,
 };
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::{About, Recorder, Severity};
 use crate::layout::Layout;
 use client::DriverClient;
@@ -105,11 +105,11 @@ impl Driver for Csi {
         }
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         Ok(self.stage_and_publish(request).await?)
     }
 
-    async fn tear_down(&self, place: &VolumeLocation) -> Result<(), StepError> {
+    async fn tear_down(&self, place: &VolumeLocation) -> Result<(), AgentStepError> {
         Ok(self.unpublish_and_unstage(place).await?)
     }
 
@@ -117,7 +117,7 @@ impl Driver for Csi {
         &self,
         place: &VolumeLocation,
         path: &Path,
-    ) -> Result<Option<StorageUsage>, StepError> {
+    ) -> Result<Option<StorageUsage>, AgentStepError> {
         let Some(record) = Record::read(place)? else { return Ok(None) };
         let client = self.connect(&record.driver_name).await?;
         Ok(client.volume_usage(&record.volume_handle, path).await.map_err(anyhow::Error::from)?)

@@ -26,7 +26,7 @@ use tracing::warn;
 use super::client::{DriverClient, GET_INFO};
 use super::proto::{NodeInfo, StringMap};
 use super::{Csi, CsiState, watch_single_object, with_api_timeout};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::events::{About, Severity};
 use crate::plugins::{Plugin, PluginHandler};
 
@@ -40,7 +40,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 
 #[async_trait]
 impl PluginHandler for Csi {
-    async fn register(&self, plugin: &Plugin) -> Result<(), StepError> {
+    async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError> {
         self.add_driver(plugin).await.map_err(|error| {
             let message = format!("CSI driver {} is not registered: {error:#}", plugin.name);
             let node = About::node(&self.node);

@@ -25,7 +25,7 @@ use skiff_api::shared_volume::{EXPORTED_DIR, NFS_PORT};
 use skiff_api::volume::LOCAL_VOLUMES_DIR;
 use skiff_client::Api;
 
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::volume::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use crate::volume::mount_points::nfs_mounts_below;
 use crate::volume::mounts;
@@ -44,11 +44,14 @@ impl Driver for InlineNfsDriver {
         matches!(source, VolumeSource::Inline(_)) && NfsDriver.handles(source)
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         let forbidden =
             ForbiddenExports::read_for_pod(&self.0, request.pod, request.data_dir).await;
         let forbidden = forbidden.map_err(|error| {
-            StepError::during("cannot check whether the pod may use this server".into(), error)
+            AgentStepError::with_context(
+                "cannot check whether the pod may use this server".into(),
+                error,
+            )
         })?;
         let Some(forbidden) = forbidden else {
             return NfsDriver.set_up(request).await;

@@ -32,7 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mount_points::is_mount_point;
 use super::{mounts, nfs};
-use crate::error::StepError;
+use crate::error::AgentStepError;
 pub(crate) use inline::InlineNfsDriver;
 pub(crate) use keeper::teardown;
 use keeper::{AssignmentJob, SharedVolumeManager};
@@ -103,7 +103,7 @@ impl Driver for Shared {
         matches!(source, VolumeSource::Persistent(volume) if is_shared(volume))
     }
 
-    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, StepError> {
+    async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
         let VolumeSource::Persistent(volume) = request.source else {
             return Err("a shared volume can only be used through a claim".into());
         };
@@ -136,7 +136,7 @@ impl Driver for Shared {
                     mounts::run_with_hang_timeout(target, mounts::RESPONSE_TIMEOUT, bind).await;
                 bound.map_err(|error| {
                     let step = format!("cannot mount {path} of node {home}");
-                    StepError::during(step, error)
+                    AgentStepError::with_context(step, error)
                 })?;
                 Ok(MountedVolume { relabel: true, ..mounted })
             }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use skiff_api::shared_volume::NasDirectory;
 
-use crate::error::StepError;
+use crate::error::AgentStepError;
 use crate::volume::driver::VolumeSource;
 use crate::volume::mount_points::is_mount_point;
 use crate::volume::{mounts, nfs};
@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 pub(crate) async fn ensure_nas_directory(
     data_dir: &Path,
     desired: &NasDirectory,
-) -> Result<(), StepError> {
+) -> Result<(), AgentStepError> {
     let (server, parent, name) = split_nas_path(&desired.volume).ok_or(
         "Skiff did not create this directory: spec.nfs.path must end in the volume's name",
     )?;
