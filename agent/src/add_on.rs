@@ -1,10 +1,12 @@
-//! The interface through which add-ons (NetworkPolicies and the mesh) take part in a pod's
-//! lifecycle.
+//! The interface through which the agent's optional features take part in a pod's lifecycle. These
+//! features, NetworkPolicies and the service mesh, are called add-ons.
 //!
 //! The module `pod` implements Kubernetes' rules and knows nothing about the mesh. It calls
-//! [`AddOn::on_sandbox`] while it sets up and removes a pod's network. An add-on that needs to
-//! observe a running pod gives the pod worker a [`PodObserver`]. The companion tells the worker what
-//! it needs through plain data, the `CompanionRequests`.
+//! [`AddOn::handle_sandbox_network_step`] while it sets up and removes a pod's network.
+//!
+//! Some add-ons also need to observe a running pod. Such an add-on gives a [`PodObserver`] to the
+//! task that manages the pod (the pod worker). The observer returns its requests to the worker as
+//! plain data, in `PodObserverRequests`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -42,8 +44,9 @@ pub(crate) type WakeWorker = Arc<dyn Fn() + Send + Sync>;
 /// An extension that takes part in the lifecycle of pods, such as the mesh.
 #[async_trait]
 pub(crate) trait AddOn: Send + Sync {
-    /// Tells the add-on about a step of the sandbox's network. The pod worker waits until this call
-    /// returns. If the call fails, the step fails and is tried again.
+    /// Lets this extension act when a pod's network is set up or removed. `step` says how far the
+    /// setup or removal has come. The pod worker waits until this call returns. If the call fails,
+    /// the step fails and is tried again.
     async fn handle_sandbox_network_step(
         &self,
         pod: &Pod,
@@ -60,17 +63,18 @@ pub(crate) trait AddOn: Send + Sync {
         Ok(())
     }
 
-    /// Creates the object that represents this add-on in one pod's worker. Returns `None` if the
-    /// add-on does not observe running pods.
+    /// Creates the object through which this extension observes one running pod. Returns `None` if
+    /// the extension does not observe running pods.
     fn new_pod_observer(self: Arc<Self>, _: WakeWorker) -> Option<Box<dyn PodObserver>> {
         None
     }
 }
 
-/// The part of an add-on that lives in one pod's worker and observes that pod.
+/// Observes one pod for an extension of the agent, such as the service mesh. The task that manages
+/// the pod owns the observer and calls it.
 pub(crate) trait PodObserver: Send + Sync {
-    /// Shows the companion the pod's current state, and returns the companion's requests. The pod
-    /// worker calls this before each plan.
+    /// Shows this observer the pod's current state, and returns what the observer asks the pod
+    /// worker to do. The pod worker calls this each time before it decides on its next actions.
     fn observe_pod(
         &mut self,
         pod: &Pod,
@@ -78,7 +82,8 @@ pub(crate) trait PodObserver: Send + Sync {
         now: Timestamp,
     ) -> PodObserverRequests;
 
-    /// Adds the add-on's information, such as a condition, to the pod's next `status`.
+    /// Adds what this observer reports about the pod, such as a condition, to the pod's next
+    /// `status`.
     fn add_to_status(&self, status: &mut PodStatus, pod: &Pod, now: Timestamp);
 }
 
@@ -96,7 +101,8 @@ pub(crate) struct Sandbox<'a> {
     pub(crate) grace: Option<Duration>,
 }
 
-/// The requests of a [`PodObserver`] to its pod worker.
+/// The requests that a [`PodObserver`] makes to the task that manages the pod, such as not to start
+/// containers yet.
 #[derive(Default)]
 pub(crate) struct PodObserverRequests {
     /// If true, the pod worker must not start any container yet.
@@ -104,7 +110,7 @@ pub(crate) struct PodObserverRequests {
     /// The grace period for containers that are stopped for a restart. If set, it overrides the
     /// pod's grace period.
     pub(crate) restart_grace: Option<Duration>,
-    /// The time at which the pod worker should call the companion again.
+    /// The time at which the pod worker should call `PodObserver::observe_pod` again.
     pub(crate) due: Option<Timestamp>,
     /// The reason and the message of a warning Event that the pod worker should record.
     pub(crate) warning: Option<(&'static str, String)>,

@@ -106,7 +106,7 @@ pub async fn run_with_issuer(
     let node = agent.node.clone();
     let api_back = agent.api_back.clone();
 
-    // Start the parts that need no pod network.
+    // Start the parts of the agent that work without the pod network.
     agent.start_eviction();
     agent.start_server(issuer).await?;
     let (objects, probes) = agent.start_watches();
@@ -278,7 +278,8 @@ impl<'a> Agent<'a> {
         (objects, probes)
     }
 
-    /// Starts the parts that need the podCIDR. Returns the context that all pod workers share.
+    /// Starts the remaining parts of the agent once the node has a podCIDR: the pod network,
+    /// devices, plug-ins and cgroups. Returns the context that all pod workers share.
     async fn prepare_pods(
         mut self,
         pod_cidr: Cidrs,

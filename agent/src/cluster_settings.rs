@@ -18,14 +18,15 @@ use skiff_files::Access;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// The file in the data directory that contains the node's copy of the settings.
+/// The file in the data directory that contains the node's copy of the cluster's settings, such as
+/// the list of masters.
 const LOCAL_COPY_FILE: &str = "cluster.json";
 /// Total time for which a starting node tries to read the settings from a master.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two attempts to read the settings.
+/// Pause between two attempts to read the cluster's settings from a master.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Timeout for one attempt to read the settings. It is needed because a master that hangs still
-/// accepts connections.
+/// Timeout for one attempt to read the cluster's settings from a master. The timeout is needed
+/// because a master that hangs still accepts connections.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reads the node's local copy of the cluster's settings. Returns `None` if the copy is missing or
@@ -36,7 +37,8 @@ pub fn remembered(data_dir: &Path) -> Option<ClusterSettings> {
 
 /// Returns the addresses of the masters from the node's local copy of the settings.
 pub fn remembered_masters(data_dir: &Path) -> Vec<SocketAddr> {
-    // If there is no usable copy, the caller still has the masters from the command line.
+    // Return an empty list if the node has no valid copy of the cluster's settings. The caller then
+    // still has the masters from the command line.
     remembered(data_dir).map_or_else(Vec::new, |info| info.masters)
 }
 
@@ -111,7 +113,7 @@ fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     }
 }
 
-/// Reads the settings from a master.
+/// Reads the cluster's settings, such as the list of masters, from their ConfigMap on a master.
 pub async fn read(client: &Client) -> anyhow::Result<ClusterSettings> {
     let api: Api<ConfigMap> = Api::namespaced(client.clone(), NAMESPACE);
     Ok(ClusterSettings::parse(&api.get(NAME).await?)?)

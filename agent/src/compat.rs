@@ -5,7 +5,8 @@ pub use skiff_pod_network as network;
 
 pub use crate::pod::restart_policy as restart;
 
-/// Functions that released versions exported from `probe::http`, which re-exports them.
+/// Helper functions for HTTP probes that exist only for compatibility with released versions of
+/// this crate. The module `probe::http` re-exports them.
 pub(crate) mod probe_http {
     use std::time::Duration;
 

@@ -33,7 +33,7 @@ pub(crate) mod testing {
     }
 
     impl TestDbusDaemon {
-        /// Starts a bus with its socket in `dir`.
+        /// Starts a private D-Bus daemon for a test, with its socket in `dir`.
         pub(crate) fn start(dir: &Path) -> Self {
             let mut daemon = Command::new("dbus-daemon")
                 .args(["--session", "--nofork", "--nopidfile", "--print-address"])

@@ -7,11 +7,12 @@ use std::io;
 
 use crate::runtime::RuntimeError;
 
-/// The reason why a step has failed.
+/// The reason why one of the agent's tasks has failed, such as setting up a pod, a volume or a
+/// plug-in.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentStepError {
-    /// A failure that is only a text. It comes from one of the agent's checks, or from a public
-    /// interface that returns errors as strings.
+    /// A failure that has a message but no underlying error value. It comes from one of the agent's
+    /// own checks, or from a function that returns its error as a `String`.
     #[error("{0}")]
     Message(String),
     #[error(transparent)]

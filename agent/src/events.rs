@@ -20,7 +20,7 @@ use tracing::info;
 #[derive(Clone)]
 pub struct Recorder(skiff_client::Recorder);
 
-/// A reference to the object that an Event is about.
+/// Identifies the object, such as a pod or a node, for which a Kubernetes Event is recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct About {
     kind: String,

@@ -35,8 +35,9 @@ pub fn instance_of(data_dir: &Path) -> String {
     saved_instance_id(data_dir).unwrap_or_else(|| id_from_path_hash(data_dir))
 }
 
-/// Determines the instance ID of the data directory, and saves it there. Call this before an agent
-/// starts.
+/// Determines the data directory's instance ID, and saves the ID in that directory. The instance ID
+/// is a label that tells this directory's containers apart from other containers in the same
+/// Docker. Call this before an agent starts.
 pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     let docker = Docker::new(docker_socket);
     if is_copy_of_other_data_dir(data_dir) {
@@ -52,8 +53,8 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         None => choose_id_and_remove_duplicates(data_dir, &docker).await?,
     };
     match write_instance_file(data_dir, &id, docker_socket) {
-        // A node must be able to start on a full disk. The ID is still correct without the new
-        // record, so only warn.
+        // Only warn if `instance.json` cannot be written but the directory's instance ID is correct
+        // without that write. A node must be able to start on a full disk.
         Err(error) if instance_of(data_dir) == id => {
             tracing::warn!(%error, "cannot update the file that records the instance ID");
             Ok(())
@@ -64,9 +65,9 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Returns whether the record contains the inode of another directory, which means that `data_dir`
-/// is a copy. Device numbers can change at a reboot, so only a record from the current boot is
-/// compared.
+/// Returns whether `data_dir` is a copy of another data directory. In a copy, `instance.json` still
+/// contains the device and inode numbers of the original. Device numbers can change at a reboot, so
+/// they are compared only if the file was written since the last boot.
 fn is_copy_of_other_data_dir(data_dir: &Path) -> bool {
     read_instance_file_field(data_dir, "boot_id") == Some(boot_id())
         && read_instance_file_field(data_dir, "inode") != device_and_inode(data_dir)
@@ -116,8 +117,9 @@ pub(crate) fn last_used_docker_socket(data_dir: &Path) -> Option<PathBuf> {
         .filter(|socket| socket.exists())
 }
 
-/// Returns the recorded instance ID. Returns `None` if there is no valid record, or if `data_dir`
-/// was moved and another directory uses the ID.
+/// Returns the ID that labels the containers of `data_dir`, as saved in `instance.json`. Returns
+/// `None` if that file is missing or invalid, or if `data_dir` was moved and another directory uses
+/// the ID.
 async fn confirmed_instance_id(
     data_dir: &Path,
     docker: &Docker,
@@ -135,7 +137,8 @@ fn is_id_used_by_other_dir(data_dir: &Path, id: &str, pod_files: &[ContainerWith
     pod_files.iter().any(|pod| pod.instance == id && is_in_other_data_dir(data_dir, pod))
 }
 
-/// Returns all instance IDs that the containers of this data directory may have.
+/// Each container has a label with the ID of its data directory (the instance ID). Returns all IDs
+/// that the containers of `data_dir` may have.
 pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<String>, RuntimeError> {
     match confirmed_instance_id(data_dir, docker).await? {
         Some(id) => Ok(vec![id]),
@@ -143,8 +146,9 @@ pub(crate) async fn all_ids(data_dir: &Path, docker: &Docker) -> Result<Vec<Stri
     }
 }
 
-/// Chooses the instance ID for a data directory that has no valid record. Removes the directory's
-/// containers that have other IDs, so that no pod runs twice.
+/// Chooses the ID that labels the containers of a data directory, if the directory has no valid
+/// `instance.json`. Removes the directory's containers that have other IDs, so that no pod runs
+/// twice.
 async fn choose_id_and_remove_duplicates(
     data_dir: &Path,
     docker: &Docker,
@@ -153,8 +157,9 @@ async fn choose_id_and_remove_duplicates(
         .containers_with_pod_files()
         .await
         .context("cannot look for this node's containers")?;
-    // Compare only the UIDs that the API server assigned, which contain dashes. Other pod UIDs can
-    // be equal on unrelated nodes.
+    // If this data directory has files of a pod that runs from another directory, this directory is
+    // a copy. Check only pods whose UID the API server assigned; such UIDs contain dashes. Other
+    // pod UIDs can be equal on unrelated nodes.
     let mut running = pod_files.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
     if let Some(pod) =
         running.find(|pod| has_pod_dir(data_dir, pod) && is_in_other_data_dir(data_dir, pod))
@@ -178,17 +183,18 @@ async fn choose_id_and_remove_duplicates(
     Ok(chosen_id)
 }
 
-/// Returns the possible instance IDs of a data directory that has no record. The IDs of its
-/// existing containers come first, in the order of `pod_files`. The last ID is the one that a new
-/// directory would get.
+/// Returns the IDs that could label the containers of a data directory that has no valid
+/// `instance.json`. The IDs of the directory's existing containers come first, in the order of
+/// `pod_files`. The last ID is the one that a new directory would get.
 fn possible_instance_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
     let is_free = |id: &String| !is_id_used_by_other_dir(data_dir, id, pod_files);
     let is_ours = |pod: &&ContainerWithPodFiles| {
         is_same_place(&pod.data_dir, data_dir) || has_pod_dir(data_dir, pod)
     };
     let used = pod_files.iter().filter(is_ours).map(|pod| pod.instance.clone()).filter(is_free);
-    // A directory that was moved away from this path may still use the hash of the path as its ID.
-    // In that case, hash again until the ID is unused.
+    // A new data directory gets the hash of its path as its instance ID. But a directory that was
+    // moved away from this path may still use that ID. In that case, hash again until the ID is
+    // unused.
     let next_hash = |id: &String| Some(id_from_path_hash(&data_dir.join(id)));
     let new = std::iter::successors(Some(id_from_path_hash(data_dir)), next_hash).find(is_free);
     let mut seen = std::collections::BTreeSet::new();
@@ -210,8 +216,8 @@ fn read_instance_file_field(data_dir: &Path, name: &str) -> Option<String> {
     record[name].as_str().map(str::to_owned)
 }
 
-/// Returns the recorded instance ID, or `None` if the record is missing, is damaged or was copied
-/// from another directory.
+/// Reads from `instance.json` the ID that labels the containers of this data directory. Returns
+/// `None` if the file is missing, is damaged or was copied from another directory.
 fn saved_instance_id(data_dir: &Path) -> Option<String> {
     let id = read_instance_file_field(data_dir, "id")?;
     let recorded_path = PathBuf::from(read_instance_file_field(data_dir, "path")?);

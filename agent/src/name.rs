@@ -25,8 +25,8 @@ pub async fn kept(data_dir: &Path, docker_socket: &Path) -> io::Result<Option<St
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         name => return name,
     }
-    // A data directory of an early version has no name file. Read the name from the labels of its
-    // containers instead.
+    // An early version of Skiff did not store the node's name in a file. For a data directory of
+    // that version, read the node's name from the labels of its containers.
     if !data_dir.join("pods").exists() {
         return Ok(None);
     }
@@ -56,8 +56,8 @@ pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
     read_node_name_file(&name_file(data_dir))
 }
 
-/// The name that the node had before a teardown. The next start uses it, unless the user gives
-/// another name.
+/// Returns the name that the node had before `skiff down` removed its pods. The next start uses
+/// this name, unless the user gives another name.
 pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
     match read_node_name_file(&previous_node_name_file(data_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -65,8 +65,8 @@ pub fn last(data_dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Lets the node take another name after its pods have been removed. The stored name becomes the
-/// default that [`last`] returns.
+/// Lets the node take another name after its pods have been removed. The old name is remembered
+/// (see [`last`]), and the next start uses it if the user gives no other name.
 pub(crate) fn allow_new_node_name(data_dir: &Path) -> io::Result<()> {
     ignore_error_kind(
         io::ErrorKind::NotFound,

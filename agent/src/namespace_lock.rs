@@ -22,13 +22,15 @@ pub enum NamespaceLockError {
     /// Another node already holds the lock.
     #[error("another skiff node runs in this network namespace; stop it first")]
     Held,
-    /// The kernel refused to bind the lock's socket for another reason.
+    /// The lock on the network namespace is a Unix socket. Binding this socket failed, but not
+    /// because another node holds the lock.
     #[error("cannot lock this network namespace")]
     Unavailable(#[source] io::Error),
 }
 
 impl NamespaceLock {
-    /// Takes the lock, unless another process holds it.
+    /// Takes the lock that allows only one node in this network namespace. Fails if another process
+    /// holds the lock.
     pub fn take() -> Result<Self, NamespaceLockError> {
         Self::take_with_name(NAME)
     }

@@ -10,8 +10,9 @@ const FILE: &str = "/proc/self/oom_score_adj";
 /// container, but the process can still be killed.
 const PROTECTED: i64 = -999;
 
-/// Lowers this process's `oom_score_adj`, so that the OOM killer prefers other processes. Fails
-/// without `CAP_SYS_RESOURCE`.
+/// Protects this process from the kernel's out-of-memory (OOM) killer. It lowers the process's
+/// `oom_score_adj`, so that the kernel prefers to kill other processes. Fails without
+/// `CAP_SYS_RESOURCE`.
 pub fn protect() -> io::Result<()> {
     if current_oom_score_adj() <= PROTECTED {
         Ok(())
@@ -21,7 +22,7 @@ pub fn protect() -> io::Result<()> {
 }
 
 /// Returns the lowest `oom_score_adj` that a container may get. The value is above this process's
-/// value, even if this process could not protect itself.
+/// own value, even if this process has failed to lower its own value.
 pub(crate) fn lowest_container_oom_score_adj() -> i64 {
     (current_oom_score_adj() + 1).min(1000)
 }

@@ -14,16 +14,19 @@ use kube::runtime::watcher::Config;
 use serde_json::{Value, json};
 use skiff_client::{Api, Cache, Reflector};
 
-/// Delay before a job requests permission again after a failed request.
+/// A paused agent asks the API server for permission before each action on a pod. If that request
+/// fails, the agent sends it again after this delay.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for the request that reports a job's outcome to the API server.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether this process's agent must treat slow motion as paused. Only [`follow`] sets this flag.
+/// Whether the agent must wait for the user's permission before each action on a pod. Only
+/// [`follow`] sets this flag.
 static PAUSED: AtomicBool = AtomicBool::new(false);
 
-/// Watches the ConfigMap of slow motion, so that the agent pauses when the lab is paused. Call this
-/// function before the agent starts. The returned future never completes.
+/// Watches the ConfigMap `skiff-slow-motion`, which says whether the user has paused the agents to
+/// follow their actions step by step. Call this function before the agent starts. The returned
+/// future never completes.
 pub fn follow(client: Client) -> impl Future<Output = ()> {
     PAUSED.store(true, Ordering::Relaxed);
     let by_name = Config::default().fields("metadata.name=skiff-slow-motion");
@@ -42,8 +45,9 @@ pub(crate) fn is_paused() -> bool {
     PAUSED.load(Ordering::Relaxed)
 }
 
-/// Waits until slow motion allows the action `act`. If the user allowed it with a single step,
-/// returns a report in which the caller records the outcome.
+/// While the user has paused the agent, waits until the user allows the action `act`. If the user
+/// allowed only this single action, returns a report in which the caller records the action's
+/// outcome.
 pub(crate) async fn wait_until_user_allows_action(
     client: &Client,
     act: &Value,
@@ -60,7 +64,8 @@ pub(crate) async fn wait_until_user_allows_action(
                     outcome,
                 });
             }
-            // This master does not offer slow motion, so continue without permission.
+            // This master does not support pausing agents, so perform the action without waiting
+            // for the user.
             Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => break,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -68,16 +73,18 @@ pub(crate) async fn wait_until_user_allows_action(
     None
 }
 
-/// The outcome of a job on a pod, which a lab shows to the user.
+/// The outcome of one action of the agent on a pod. It is shown to a user who follows the agent
+/// step by step.
 pub(crate) enum PodActionOutcome {
-    /// The job's changes to the node, as the lines of a diff.
+    /// The action on the pod made these changes to the node. They are given as the lines of a diff.
     Changed(Vec<String>),
     /// The job failed with this error message.
     Failed(String),
 }
 
-/// Tells the API server the outcome of a job that slow motion has allowed. The report is sent when
-/// this value is dropped, so it is also sent if the job is aborted.
+/// A user can pause the agent, and allow one action on a pod at a time. This value reports the
+/// outcome of such an action to the API server. The report is sent when the value is dropped, so it
+/// is also sent if the action is aborted.
 pub(crate) struct JobReport {
     client: Client,
     ticket: u64,
@@ -92,7 +99,8 @@ impl Drop for JobReport {
             PodActionOutcome::Failed(error) => json!({"ticket": self.ticket, "error": error}),
         };
         let client = self.client.clone();
-        // Ignore errors. If the report is lost, the only effect is that the step stays unfinished.
+        // Send the action's outcome to the API server, and ignore errors. If the request is lost,
+        // the only effect is that the user sees the action as unfinished.
         runtime.spawn(async move {
             let _ = tokio::time::timeout(
                 REPORT_TIMEOUT,

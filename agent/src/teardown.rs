@@ -27,12 +27,15 @@ pub struct Removed {
     pub images: usize,
 }
 
-/// The part of another Skiff installation that uses the pod network of this network namespace.
+/// A machine can have several Skiff installations, each with its own data directory. This type says
+/// how another installation uses the pod network of this network namespace: through a running node
+/// agent, or only through pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkUser {
-    /// The other installation's node agent is running.
+    /// The node agent of another Skiff data directory is running in this network namespace.
     Node,
-    /// The other installation's node agent is stopped, but its pods are still running.
+    /// Pods of another Skiff data directory are still running, although their node agent is
+    /// stopped.
     Pods,
 }
 
@@ -49,8 +52,9 @@ pub async fn network_user(data_dir: &Path, docker_socket: &Path) -> Option<Netwo
     let containers = runtime.list(&sandboxes).await.unwrap_or_default();
     let our_instance_ids = instance::all_ids(data_dir, &runtime).await.unwrap_or_default();
     for uid in foreign_pods(&containers, &our_instance_ids) {
-        // The pods of a lab are in other network namespaces, so check that this pod is attached to
-        // this namespace.
+        // Check that the pod is connected to the pod network of this network namespace. The same
+        // Docker also runs the pods of simulated machines (`skiff lab`), which are in other network
+        // namespaces.
         if network::is_plugged_in(uid).await.unwrap_or(false) {
             return Some(NetworkUser::Pods);
         }
@@ -67,9 +71,9 @@ fn foreign_pods<'a>(sandboxes: &'a [Container], our_instance_ids: &[String]) -> 
     sandboxes.iter().filter(is_foreign).map(|sandbox| sandbox.label(labels::POD_UID)).collect()
 }
 
-/// Removes the containers of the installation in `data_dir`, and the cgroups, files and mounts of
-/// its pods. Afterwards the node may take another name. Persistent volumes are kept, because they
-/// contain the user's data.
+/// Removes the pods of the node whose data directory is `data_dir`: their containers, cgroups,
+/// files and mounts. Persistent volumes are kept, because they contain the user's data. Afterwards,
+/// the user may start the node under a new node name.
 ///
 /// If `shared` is true, the pod network of this network namespace and the sandbox image are removed
 /// too. In that case, no other installation may be using them.
@@ -129,9 +133,10 @@ pub async fn teardown_with(
         }
         Err(error) => failures.push(format!("cannot remove the containers: {error}")),
     }
-    // Keep the files of pods whose containers could not be removed, because these containers may
-    // still use the files. If this directory is a copy and `pods` is a symbolic link, the
-    // original's containers may use the files too.
+    // Decide which pods' files to remove. Keep the files if any container could not be removed,
+    // because that container may still use them. Also keep the files that containers of another
+    // data directory use. This can happen if `data_dir` is a copy of that directory, and `pods` is
+    // a symbolic link.
     let mut ended_pods = if failures.is_empty() { config.pods_with_files() } else { Vec::new() };
     for pod in runtime.containers_with_pod_files().await.unwrap_or_default() {
         if is_same_place(&pod.data_dir.join("pods"), &data_dir.join("pods")) {

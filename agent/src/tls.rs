@@ -55,7 +55,7 @@ impl ServingCertificate {
         Ok(Self(RwLock::new(Arc::new(key))))
     }
 
-    /// Uses this certificate for later handshakes.
+    /// Replaces the server's certificate and key. All later TLS handshakes use the new ones.
     pub(crate) fn replace(&self, certificate_pem: &str, key_pem: &str) -> Result<(), TlsError> {
         let key = Arc::new(read_identity(certificate_pem.as_bytes(), key_pem.as_bytes())?);
         *self.0.write() = key;
@@ -136,7 +136,8 @@ pub(crate) enum Caller {
     ApiServer,
     /// The agent of another node.
     Node,
-    /// Any other client whose certificate the cluster's CA has signed.
+    /// A client that is neither the API server nor a node, but whose certificate the cluster's CA
+    /// has signed.
     Other,
     /// A client that presented no certificate.
     Anonymous,

@@ -34,8 +34,8 @@ impl TreeSize {
             size.files += 1;
             Ok(entry.is_dir())
         };
-        // The walk fails if the pod moves a directory in the meantime. In that case, return what
-        // has been counted so far.
+        // Visit all files below `root`. This fails if the pod moves a directory in the meantime. In
+        // that case, return what has been counted so far.
         if let Err(error) = tree::walk(root, count, |_, _| Ok(())) {
             tracing::debug!(
                 %error,

@@ -26,8 +26,8 @@ pub(super) enum Reachability {
     Vpn,
     /// A hypervisor's NAT gives this address to each of its virtual machines. See [`is_shared`].
     Shared,
-    /// The address is on the loopback interface, on a bridge for virtual machines, or on an
-    /// interface that is down.
+    /// Other machines probably cannot reach the address. It is on the loopback interface, on a
+    /// bridge for this machine's virtual machines, or on an interface that is down.
     Machine,
     /// The address is on an interface for pods or containers.
     Containers,
@@ -60,8 +60,9 @@ pub fn is_shared(address: IpAddr) -> bool {
                 listing.unwrap_or_default().lines().filter_map(parse_route).collect();
             is_hypervisor_nat_ipv4(ip, &routes)
         }
-        // The address is shared if it has the NAT prefix of QEMU or VirtualBox, or if its interface
-        // also has a shared IPv4 address.
+        // A hypervisor gives the same IPv6 address to all its virtual machines if the address has
+        // the NAT prefix of QEMU or VirtualBox. The same is assumed if the interface has such a NAT
+        // address in IPv4.
         IpAddr::V6(ip) => {
             matches!(ip.segments(), [0xfec0, 0, 0, 0, ..] | [0xfd17, 0x625c, 0xf037, ..])
                 || beside(address, Family::V4).is_some_and(is_shared)
@@ -78,8 +79,9 @@ fn is_hypervisor_nat_ipv4(ip: Ipv4Addr, routes: &[Route]) -> bool {
     let [a, b, c, _] = ip.octets();
     let network = Ipv4Net::new_assert(ip, 24);
     let router = Ipv4Addr::new(a, b, c, 2);
-    // Check only default routes, because a route to pods can lead through any node, including a
-    // node at `.2`.
+    // A hypervisor's NAT router has the address that ends in `.2`. Look for it only in default
+    // routes. In a real network, a node may have that address, and routes to its pods lead through
+    // it.
     let is_default_router = routes.contains(&(Ipv4Net::default(), router));
     let has_default_router =
         routes.iter().any(|(to, via)| to.prefix_len() == 0 && !via.is_unspecified());
@@ -112,8 +114,9 @@ pub fn beside(address: IpAddr, family: Family) -> Option<IpAddr> {
     stable_addresses(family).into_iter().find(|(name, _)| *name == interface).map(|(_, ip)| ip)
 }
 
-/// Returns the machine's stable addresses, each with its reachability and the name of its
-/// interface. The best address comes first.
+/// Returns the machine's long-lived addresses, which could serve as the node's address. The address
+/// that other machines can most likely reach comes first. Each address comes with this ranking and
+/// with the name of its interface.
 pub(super) fn ranked_addresses(family: Family) -> Vec<(Reachability, String, IpAddr)> {
     let links: Vec<_> = nix::ifaddrs::getifaddrs().into_iter().flatten().collect();
     let rank = |(name, ip): (String, IpAddr)| {

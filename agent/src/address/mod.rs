@@ -54,8 +54,9 @@ pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
 /// one.
 pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     let routed = towards(master)?;
-    // In a hypervisor's NAT network, the only other machine is the router at `.2`. If the master
-    // has another address in the same /24, the network is a real one.
+    // Some hypervisors put each virtual machine into its own NAT network, and give all of them the
+    // same address. The only other machine in such a network is the router, whose address ends in
+    // `.2`. So if the master has another address in the same /24, the network is a real one.
     let is_neighbour = match (routed, master.ip()) {
         (IpAddr::V4(local), IpAddr::V4(remote)) => {
             local != remote
@@ -70,8 +71,9 @@ pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     Ok(routed)
 }
 
-/// Returns the machine's IPv4 address if there is no peer to connect to. The first choice is the
-/// source address of the default route, then the best other address, and then the loopback address.
+/// Chooses this machine's own IPv4 address, for a node that has no master to connect to. The first
+/// choice is the source address of the default route. The second choice is the best other address,
+/// and the last choice is the loopback address.
 pub fn own() -> anyhow::Result<IpAddr> {
     Ok(best_address(Family::V4).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)))
 }
@@ -88,10 +90,11 @@ pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
     )
 }
 
-/// Returns the InternalIPs of a node, with the address of the cluster's primary family first.
+/// Returns the InternalIPs of a node, with the address of the cluster's primary IP family first.
 ///
-/// If `known` has no address of a family, the address is taken from the interface that has the
-/// first known address. The result may lack the secondary family.
+/// `known` contains the node's addresses that have already been chosen. If the cluster uses an IP
+/// family that `known` lacks, that family's address is taken from the network interface that has
+/// the first address in `known`. The result may lack an address of the secondary family.
 pub fn of_node(known: Ips, cluster_cidr: Cidrs) -> anyhow::Result<Ips> {
     let find = |family| known.get(family).or_else(|| beside(known.primary(), family));
     let family = cluster_cidr.family();
@@ -118,7 +121,8 @@ fn choose_address(
     let is_unique = |ip: &IpAddr| {
         !ranked.iter().any(|(reach, _, listed)| *reach == Reachability::Shared && listed == ip)
     };
-    // A NAT address that every virtual machine has is the last choice.
+    // Some hypervisors give the same NAT address to every virtual machine. Use such an address as
+    // the node's address only if there is no other usable address.
     let unique = routed.filter(is_unique).or(first_with_reach(Reachability::Vpn));
     unique.or(routed).or(first_with_reach(Reachability::Shared))
 }

@@ -21,13 +21,15 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// seeing an intermediate state does no harm.
 const BURST_DELAY: Duration = Duration::from_millis(200);
 
-/// Time after the start during which a new default route may still change the node's address. A
-/// later default route, such as that of a tethered phone, must not move a master out of a network
-/// that has no router.
+/// A node that starts without a default route can only guess its address. If a default route
+/// appears within this time after the start, the node switches to that route's address. A later
+/// default route is ignored, so that, for example, a tethered phone does not take a master out of a
+/// network that has no router.
 const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Time that DHCP gets to replace a lost address. After that, the node accepts a NAT address that
-/// every virtual machine has.
+/// Time for which a node that has lost its address waits for a new one from DHCP. Afterwards, the
+/// node also accepts a hypervisor's NAT address, such as 10.0.2.15. That is a poor choice, because
+/// all virtual machines have the same one.
 const DHCP_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the local address from which this machine reaches `peer`, like [`towards`]. If there is
@@ -51,12 +53,14 @@ pub fn rerouted(current: IpAddr, peer: SocketAddr) -> impl Future<Output = anyho
     })
 }
 
-/// Returns whether the node should move from `current` to `found`, the new source address of the
-/// route to `peer`.
+/// The route to `peer` now uses the local address `found`. Returns whether the node should change
+/// its address from `current` to `found`.
 ///
-/// If `found` is the default route's address, then only the special route to this peer was lost. If
-/// `found` is the peer's own address, it is a floating address that has moved to this machine. The
-/// node does not move in these cases.
+/// The node keeps its address in these cases:
+/// - `found` is the default route's address. Then the machine has only lost a more specific route
+///   to `peer`.
+/// - `found` is the address of `peer` itself. Then it is an address that several machines take
+///   turns to use, and this machine has it now.
 fn should_change_node_address(
     found: IpAddr,
     current: IpAddr,
@@ -66,10 +70,12 @@ fn should_change_node_address(
     found != current && Some(found) != default && found != peer && !is_offline(found)
 }
 
-/// Waits until [`own_in`] finds a better address than `current`, and returns that address.
+/// Waits until the node should change its address from `current` to the address that [`own_in`]
+/// chooses, and returns the new address. This happens if the machine loses `current`, or if
+/// `current` was only a guess and a default route appears soon after the start.
 ///
-/// If `current` is not the default route's address, it was only a guess. For example, a machine
-/// that still waits for DHCP may have chosen the address of a VPN.
+/// `current` was a guess if it is not the default route's address. For example, a machine that
+/// still waits for DHCP may have chosen the address of a VPN.
 pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     let family = Family::of(current);
     let settled_address = || {
@@ -91,11 +97,12 @@ pub async fn own_moved(current: IpAddr) -> anyhow::Result<IpAddr> {
     }
 }
 
-/// Waits until the machine has lost the address `current` and `pick` finds another address, which
-/// is returned.
+/// Waits until the machine has lost the address `current`, and `pick` finds another address.
+/// Returns the new address. The wait continues while the machine has no network.
 ///
-/// The wait continues while the machine has no network. `current` also counts as lost if it is the
-/// placeholder for an offline machine, or a NAT address that every virtual machine has.
+/// Two kinds of addresses are replaced even if the machine still has them:
+/// - the dummy address that a node uses while it has no network;
+/// - a NAT address that a hypervisor gives to all its virtual machines, such as 10.0.2.15.
 pub async fn moved(
     current: IpAddr,
     pick: impl Fn() -> anyhow::Result<IpAddr>,
@@ -126,12 +133,14 @@ fn find_new_node_address_if_lost(
     Ok(pick().ok().filter(|ip| !is_offline(*ip) && (is_lost || !is_shared(*ip))))
 }
 
-/// Waits for an address change that is only safe while this machine is the only one in its cluster,
-/// as `is_alone` reports. Returns the new address.
+/// Waits until a single-machine cluster should change its address, and returns the new address.
+/// `is_alone` must report whether this machine is still the only one in its cluster, because these
+/// changes are only safe then:
 ///
-/// There are two such changes. A machine that has lost its last address moves to the offline
-/// address. A machine whose address was only a guess moves to the default route's address, no
-/// matter how late that route appears.
+/// - The machine has lost its last address. It changes to a dummy address that works without a
+///   network.
+/// - The machine had no default route, so its address was only a guess. It changes to the default
+///   route's address, no matter how late that route appears.
 pub fn moved_alone(
     current: IpAddr,
     is_alone: impl Fn() -> bool,
@@ -154,8 +163,8 @@ pub async fn gained(address: IpAddr, family: Family) -> anyhow::Result<IpAddr> {
     wait_for_address(family, || Ok(beside(address, family))).await
 }
 
-/// Waits until the list of addresses that [`all`] returns differs from `known`, and returns the new
-/// list.
+/// Waits until the machine gains or loses an IP address, so that the result of [`all`] differs from
+/// `known`. Returns the new list of addresses.
 pub async fn all_changed(known: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
     let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
     retry_on_netlink_notifications(&groups, BURST_DELAY, || {

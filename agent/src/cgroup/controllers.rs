@@ -48,7 +48,8 @@ impl Controller {
         format!("the kernel has no {name} cgroup controller, so {name} limits are not enforced")
     }
 
-    /// Returns a message that tells the user how to enable this controller.
+    /// Returns a message that tells the user how to enable this cgroup controller (`cpu`, `memory`
+    /// or `pids`) in the kernel.
     pub fn cure(self) -> String {
         let otherwise = match self {
             Self::Cpu => "the kernel needs CONFIG_CFS_BANDWIDTH",
@@ -85,7 +86,8 @@ impl Controller {
     }
 }
 
-/// Removes from `limits` those limits that cannot be enforced without the `missing` controllers.
+/// Returns `limits` without those that the kernel cannot enforce. `missing` lists the cgroup
+/// controllers (`cpu`, `memory` or `pids`) that the kernel lacks.
 pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> Limits {
     for controller in missing {
         match controller {
@@ -100,8 +102,9 @@ pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> 
     limits
 }
 
-/// Records the `missing` controllers as labels in the agent's copy of a container. The functions
-/// that compute a pod's plan and status do no I/O, so they read the information from these labels.
+/// Adds a label to the agent's copy of a container for each cgroup controller that the kernel lacks
+/// (`missing`). The functions that compute a pod's next actions and its status do no I/O, so they
+/// learn from these labels which limits are not enforced.
 pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Controller]) {
     container.labels.extend(
         missing
@@ -110,7 +113,8 @@ pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Con
     );
 }
 
-/// Returns the controllers that the container's labels record as missing.
+/// Returns the cgroup controllers (`cpu`, `memory` or `pids`) that the kernel lacks, according to
+/// the container's labels.
 pub(crate) fn missing_cgroup_controllers_from_labels(container: &Container) -> Vec<Controller> {
     Controller::ALL
         .into_iter()

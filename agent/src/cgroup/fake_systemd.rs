@@ -43,7 +43,7 @@ impl FakeSystemd {
     }
 }
 
-/// Keeps only those properties of a unit whose values are numbers.
+/// Keeps only those properties of a systemd unit whose values are numbers.
 fn numeric_properties(properties: Vec<(String, OwnedValue)>) -> Limits {
     let all = properties.into_iter();
     all.filter_map(|(name, value)| Some((name, u64::try_from(value).ok()?))).collect()

@@ -17,7 +17,7 @@ pub const DOCKER: &str = "docker";
 /// Parent cgroup of containers with Docker's `systemd` driver.
 pub const SYSTEM_SLICE: &str = "system.slice";
 
-/// The controllers that limit pods.
+/// The names of the kernel's cgroup controllers that enforce the resource limits of pods.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// The name of the cgroup controller that limits huge pages.
 const HUGE_PAGES: &str = "hugetlb";
@@ -115,8 +115,8 @@ impl Hierarchies {
                 None => Err(missing_controller_error()),
             };
             match written {
-                // The controller is missing, but no limit was requested from it, so this is not an
-                // error.
+                // The kernel lacks the cgroup controller for this file. Ignore the error, because
+                // the value would not have set a limit anyway.
                 Err(error)
                     if error.kind() == ErrorKind::NotFound && sets_no_limit(file, &value) => {}
                 Err(error) => return Err(prefix_error(error, file)),
@@ -212,16 +212,18 @@ impl Hierarchies {
 /// use the same formula as runc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conversion {
-    /// The formula of runc up to version 1.3.1. The default of 1,024 shares becomes a weight of 39.
+    /// Converts CPU shares (cgroup v1) to a CPU weight (cgroup v2) as runc does up to version
+    /// 1.3.1. The default of 1,024 shares becomes a weight of 39.
     Linear,
-    /// The formula of runc since version 1.3.2. It maps the minimum, default and maximum shares to
-    /// the minimum, default and maximum weight. So 1,024 shares become the kernel's default weight
-    /// of 100.
+    /// Converts CPU shares (cgroup v1) to a CPU weight (cgroup v2) as runc does since version
+    /// 1.3.2. The minimum, default and maximum shares become the minimum, default and maximum
+    /// weight. So 1,024 shares become the kernel's default weight of 100.
     Fitted,
 }
 
 impl Conversion {
-    /// Returns the formula that this version of runc uses.
+    /// Returns the formula with which this version of runc converts CPU shares (cgroup v1) to a CPU
+    /// weight (cgroup v2).
     pub fn of_runc(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
         let mut next = || numbers.next().unwrap_or(0);
@@ -235,8 +237,8 @@ impl Conversion {
         match self {
             Self::Linear => 1 + (shares - 2) * 9_999 / 262_142,
             Self::Fitted => {
-                // With logarithmic scales on both axes, the curve is a parabola through the points
-                // (1, 0), (10, 2) and (18, 4).
+                // Compute the CPU weight from the shares. As a function of log2(shares),
+                // log10(weight) is a parabola through the points (1, 0), (10, 2) and (18, 4).
                 let log = (shares as f64).log2();
                 let exponent = (log * log + 125.0 * log - 126.0) / 612.0;
                 // Subtract a tiny amount, so that a floating-point error does not round an exact
@@ -284,8 +286,9 @@ fn format_page_size(bytes: i64) -> String {
     }
 }
 
-/// Returns whether writing `value` to `file` sets no limit. This is the case if the value means
-/// "unlimited", or if the file contains only a weight or a supporting setting.
+/// Returns whether writing `value` to the cgroup file `file` sets no resource limit. This is the
+/// case if the value means "unlimited", or if the file is not for a limit, such as the files for
+/// the CPU weight and the CPU period.
 fn sets_no_limit(file: &str, value: &str) -> bool {
     let is_auxiliary_file =
         ["cpu.shares", "cpu.weight", "cpu.cfs_period_us", "memory.use_hierarchy"].contains(&file);
@@ -303,8 +306,8 @@ fn ensure_file_value(dir: &Path, file: &str, value: &str) -> io::Result<()> {
 
 fn make_dir(dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir).map_err(|error| match error.kind() {
-        // Change the error's kind, because callers take `NotFound` to mean that a controller is
-        // missing.
+        // Do not return `NotFound`, because callers take that error to mean that the kernel lacks a
+        // cgroup controller, such as `memory`.
         ErrorKind::NotFound => io::Error::other(error),
         _ => error,
     })

@@ -47,14 +47,15 @@ use crate::volume::run_blocking;
 /// Manages the cgroups of one node's pods.
 #[async_trait]
 pub trait PodCgroups: Send + Sync {
-    /// Finds cgroups that an earlier agent created.
+    /// Searches the machine for pod cgroups that an earlier agent created, and remembers them.
+    /// Afterwards, `pods` includes their pods.
     async fn find(&self);
 
     /// Returns the UIDs of the pods that have a cgroup.
     fn pods(&self) -> BTreeSet<String>;
 
-    /// Creates the pod's cgroup or updates its limits. Returns the `CgroupParent` for
-    /// its containers.
+    /// Ensures that the pod `uid` has a cgroup with these limits, by creating or updating the
+    /// cgroup. Returns the value of Docker's `CgroupParent` for the pod's containers.
     async fn ensure(&self, uid: &str, limits: &Limits) -> Result<String, String>;
 
     /// Removes a pod's cgroup. The pod's containers must have been removed first.
@@ -300,7 +301,8 @@ impl FakeCgroups {
         self.inner.lock().missing.push(controller);
     }
 
-    /// Makes `ensure` fail with `reason`. With `None`, `ensure` succeeds again.
+    /// Makes every attempt to create or update a pod's cgroup fail with `reason`. With `None`, the
+    /// attempts succeed again.
     pub fn fail(&self, reason: Option<&str>) {
         self.inner.lock().failure = reason.map(str::to_owned);
     }

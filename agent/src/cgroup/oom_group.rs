@@ -35,8 +35,9 @@ const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Keeps `memory.oom.group` set in the cgroups of this node's containers.
 pub(super) struct OomGroups {
-    /// The root directory of the v2 hierarchy. It is kept open, because its path leads through
-    /// Docker's process in `/proc` and disappears when that process exits.
+    /// The root directory of cgroup v2, as the Docker daemon sees it. The directory is kept open,
+    /// because its path begins with `/proc/<Docker's PID>/root` and stops working when Docker
+    /// exits.
     root: File,
     inotify: Receiver,
     /// The watched cgroups, by container ID.
@@ -49,13 +50,14 @@ struct WatchedCgroup {
     /// The cgroup's number of OOM kills when the agent started to watch it. Only later kills need
     /// an action.
     kills: u64,
-    /// The time at which the container's start was announced. It becomes `None` when the cgroup
-    /// appears.
+    /// The time since which the agent has been waiting for the cgroup of a starting container to be
+    /// created. It becomes `None` when the cgroup exists.
     expected_since: Option<Instant>,
 }
 
 impl OomGroups {
-    /// Opens the v2 hierarchy at `root`.
+    /// Opens the root directory of cgroup v2 at `root`, and prepares to watch containers' cgroups
+    /// with inotify.
     pub(super) fn open(root: &Path) -> io::Result<Arc<Self>> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         Ok(Arc::new(Self {
@@ -66,8 +68,9 @@ impl OomGroups {
         }))
     }
 
-    /// Starts to wait for the cgroup of the container `id`, which is about to start. That cgroup
-    /// will be a sibling of the sandbox's cgroup.
+    /// Starts to watch for the cgroup of the container `id`, which is about to start. The agent can
+    /// then set `memory.oom.group` as soon as the cgroup is created. The cgroup will be in the same
+    /// directory as the sandbox's cgroup.
     pub(super) fn watch_starting_container(&self, id: &str, sandbox: &Container) {
         if let Some(sibling) = self.cgroup_of(sandbox) {
             let dir = sibling.to_string_lossy().replace(&sandbox.id, id);

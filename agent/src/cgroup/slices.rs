@@ -61,7 +61,8 @@ impl Systemd {
             .await
     }
 
-    /// Stops a slice, which also removes it. It is not an error if the slice does not exist.
+    /// Stops the systemd slice (the unit that manages a pod's cgroup) named `slice`, which also
+    /// removes it. It is not an error if the slice does not exist.
     pub async fn stop(&self, slice: &str) -> anyhow::Result<()> {
         self.run_job("StopUnit", slice, &(slice, "replace")).await
     }

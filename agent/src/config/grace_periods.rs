@@ -9,17 +9,18 @@ use skiff_api::pod::SYSTEM_CRITICAL;
 /// priority are stopped first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GracePeriods {
-    /// The groups of pods, in order of increasing priority.
+    /// The grace period for each range of pod priorities, with the lowest priority first.
     ranks: Vec<Rank>,
 }
 
-/// A range of pod priorities whose pods are stopped at the same time during a shutdown.
+/// One stage of a machine's shutdown: a range of pod priorities, and its grace period. All pods in
+/// this range are stopped at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rank {
-    /// The lowest pod priority that belongs to this rank. Pods whose priority is below that of
-    /// every rank belong to the lowest rank.
+    /// The lowest pod priority in this range of priorities. A pod whose priority is below all
+    /// ranges is stopped together with the lowest range.
     pub priority: i32,
-    /// The time that the pods of this rank get to stop.
+    /// The time that the pods in this range of priorities get to stop when the machine shuts down.
     pub grace: Duration,
 }
 
@@ -43,8 +44,9 @@ pub enum GraceError {
 }
 
 impl GracePeriods {
-    /// Divides the grace period `total` into two ranks. The last part, of length `critical`, is for
-    /// pods with a priority of 2000000000 or more. The rest is for all other pods.
+    /// Divides the shutdown's grace period `total` between two groups of pods. The last part, of
+    /// length `critical`, is for pods with a priority of 2000000000 or more. The rest is for all
+    /// other pods.
     pub fn new(total: Duration, critical: Duration) -> Result<Self, GraceError> {
         let others = total
             .checked_sub(critical)
@@ -55,7 +57,8 @@ impl GracePeriods {
         ])
     }
 
-    /// Creates grace periods from a list of ranks. Fails if two ranks have the same priority.
+    /// Creates the shutdown's grace periods from a list in which each item has a pod priority and
+    /// its grace period. Fails if two items have the same priority.
     pub fn by_priority(ranks: impl IntoIterator<Item = Rank>) -> Result<Self, GraceError> {
         let mut ranks: Vec<_> = ranks.into_iter().collect();
         ranks.sort_by_key(|rank| rank.priority);
@@ -65,12 +68,14 @@ impl GracePeriods {
         }
     }
 
-    /// Returns the ranks, with the lowest priority first.
+    /// Returns each range of pod priorities with its shutdown grace period. The lowest priority
+    /// comes first.
     pub fn ranks(&self) -> &[Rank] {
         &self.ranks
     }
 
-    /// Sum of all grace periods.
+    /// Returns the total time that pods get to stop when the machine shuts down. This is the sum of
+    /// the grace periods of all priorities.
     pub fn total(&self) -> Duration {
         self.ranks.iter().map(|rank| rank.grace).sum()
     }
@@ -80,8 +85,8 @@ impl GracePeriods {
         self.total().is_zero()
     }
 
-    /// Returns grace periods that last at most `limit` in total. The time is taken from the lowest
-    /// priorities first.
+    /// Returns a copy whose grace periods add up to at most `limit`. The grace period of the pods
+    /// with the lowest priority is shortened first, so that important pods keep their time.
     pub(crate) fn shortened_to(&self, limit: Duration) -> Self {
         let mut remaining = limit;
         let mut ranks = self.ranks.clone();

@@ -43,8 +43,8 @@ enum FlagError {
     Twice(&'static str),
 }
 
-/// An eviction signal, which is a resource whose free amount the agent measures. The most urgent
-/// signal comes first.
+/// A measurement that can cause the eviction of pods, such as the node's free memory. Kubernetes
+/// calls it an eviction signal. The variants are ordered by urgency, with the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signal {
     /// The available memory (`memory.available`).
@@ -191,13 +191,13 @@ pub struct Thresholds {
     pub hard: Bounds,
     /// Thresholds that cause an eviction only if they stay crossed for a grace period.
     pub soft: Bounds,
-    /// Grace periods of the soft thresholds.
+    /// For each soft threshold, the time for which it must stay crossed before pods are evicted.
     pub soft_grace: Graces,
     /// The maximum grace period, in seconds, of a pod that is evicted for a soft threshold. If it
     /// is negative, the pod's own grace period applies. Default: 0, which gives the pod one second.
     pub soft_pod_grace: i64,
-    /// For each signal, the amount that must be free in addition to the threshold before a shortage
-    /// counts as over.
+    /// For each measured resource, such as memory or disk space, an extra amount to free. A
+    /// shortage counts as over only when the threshold plus this amount is free.
     pub reclaim: Bounds,
     /// Time for which a node's pressure condition remains set after the shortage is over. Default:
     /// 5 minutes.

@@ -22,8 +22,8 @@ impl Allocation {
         self.0.is_empty()
     }
 
-    /// Returns the device IDs of one container by resource name, or `None` if the container has no
-    /// devices.
+    /// Returns the IDs of the devices that are assigned to `container`, by resource name. Returns
+    /// `None` if the container has no devices.
     pub fn of(&self, container: &str) -> Option<&BTreeMap<String, Vec<String>>> {
         self.0.get(container)
     }

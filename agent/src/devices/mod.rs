@@ -70,7 +70,8 @@ struct AssignedDevices {
 /// The reasons why the devices that a pod requests cannot be assigned to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// There are too few devices, even after the terminating pods have released theirs.
+    /// The node is short of devices, and would still have too few after the terminating pods have
+    /// released their devices.
     Short(Short),
     /// There will be enough devices when the terminating pods have released theirs.
     NotYet,
@@ -186,8 +187,8 @@ impl Devices {
         }
     }
 
-    /// Returns the pod's allocation as JSON, to be stored in a label of the pod's sandbox. Returns
-    /// `None` if the pod has no devices.
+    /// Returns the devices that are assigned to the pod's containers as JSON, to be stored in a
+    /// label of the pod's sandbox. Returns `None` if the pod has no devices.
     pub fn label(&self, pod: &Pod) -> Option<String> {
         let assignments = self.assignments.lock();
         assignments
@@ -200,8 +201,8 @@ impl Devices {
     pub async fn grant(&self, pod: &Pod, container: &Spec) -> Result<Granted, String> {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
-            // Register for the notification before trying to allocate, so that no release is
-            // missed.
+            // Start to listen for devices that other pods release before trying to allocate
+            // devices. Otherwise, a release between the attempt and the wait would be missed.
             released.as_mut().enable();
             match self.allocate(pod) {
                 Ok(()) => break,

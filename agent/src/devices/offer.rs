@@ -16,7 +16,8 @@ use super::facts::Facts;
 use crate::config::Config;
 use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, RuntimeError, labels, sandbox_image};
 
-/// The name of Docker's device driver that uses NVIDIA's hook.
+/// The name of Docker's device driver for NVIDIA GPUs. The driver needs the program
+/// `nvidia-container-runtime-hook` from NVIDIA's container toolkit.
 pub const NVIDIA: &str = "nvidia";
 /// The name of Docker's device driver for devices that are requested by their Container Device
 /// Interface (CDI) name.
@@ -113,8 +114,8 @@ fn group_cdi_devices(cdi_names: &[String]) -> BTreeMap<String, Pool> {
     kinds.into_iter().map(|(kind, devices)| (kind.to_owned(), pool(kind, devices))).collect()
 }
 
-/// Returns the UUIDs of the NVIDIA GPUs. If any UUID is unknown, returns the driver's index of each
-/// GPU instead.
+/// Returns an ID for each NVIDIA GPU of the machine. The IDs are the GPUs' UUIDs. If any UUID is
+/// unknown, the IDs are the GPUs' numbers (0, 1, and so on) instead.
 fn nvidia_gpu_ids(facts: &Facts) -> Vec<String> {
     let uuids: Option<Vec<String>> = facts.nvidia.iter().map(|gpu| gpu.uuid.clone()).collect();
     uuids.unwrap_or_else(|| (0..facts.nvidia.len()).map(|number| number.to_string()).collect())
@@ -127,8 +128,8 @@ async fn supports_nvidia_driver(
     config: &Config,
 ) -> Result<bool, RuntimeError> {
     let mut labels = config.container_labels();
-    // Label the container as a sandbox without a pod, so that the agent does not measure its
-    // resource usage.
+    // Give the test container the label of a sandbox, although it belongs to no pod. The agent then
+    // does not measure its resource usage.
     labels.insert(labels::CONTAINER.into(), labels::SANDBOX.into());
     let spec = ContainerSpec {
         name: format!("skiff_{}_devices_{}", config.instance, config.node_name),

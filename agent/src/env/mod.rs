@@ -19,8 +19,8 @@ use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE};
 use skiff_api::pod::{parse_quantity, spec};
 use skiff_api::quantity::Quantity as Amount;
 
-/// The objects and facts from which environment variables get their values. In the maps, `None`
-/// means that the object does not exist in the API.
+/// The data from which a container's environment variables get their values, such as ConfigMaps,
+/// Secrets and IP addresses. In the maps, `None` means that the object does not exist in the API.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     /// The ConfigMaps that the container refers to, by name.
@@ -34,8 +34,9 @@ pub struct Sources {
     pub host_ips: Vec<String>,
     /// Addresses of the pod.
     pub pod_ips: Vec<String>,
-    /// The files in volumes that variables refer to. Each entry has the file's content, or the
-    /// error from reading it.
+    /// The files from which environment variables get their values through `fileKeyRef`. The key is
+    /// a volume and a path in it. The value is the file's content, or the error from reading the
+    /// file.
     pub files: BTreeMap<FileKey, EnvFile>,
     /// The node's allocatable resources. They are used instead of the limits that a container does
     /// not set.

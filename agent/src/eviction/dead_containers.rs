@@ -49,7 +49,8 @@ pub(super) fn removable_container_ids(
                 let newest = newest_attempts.get(&pod_and_name_of(container));
                 newest.is_some_and(|newest| attempt_of(container) < *newest)
             }
-            // The pod was deleted, and its worker will remove its containers.
+            // The pod was deleted. Leave its containers alone, because the agent's task that
+            // manages the pod will remove them.
             None => false,
         }
     });

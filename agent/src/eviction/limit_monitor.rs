@@ -19,13 +19,14 @@ use crate::pod::disk_limits::{has_disk_limits, pod_limit};
 use crate::pod::workers::PodWorkers;
 use crate::runtime::Runtime;
 
-/// Shortest time between two measurements.
+/// The shortest pause between two measurements of the pods' disk usage.
 const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The pause after a measurement is this many times as long as the measurement took. This prevents
 /// directories with a million files from keeping the disk busy.
 const PAUSE_FACTOR: u32 = 20;
-/// The longest pause between two measurements. The limit is needed because a measurement is also
-/// slow when Docker is merely busy.
+/// The longest pause between two measurements of the pods' disk usage. The pause grows with the
+/// time that a measurement takes. Without this limit, one measurement that was slow only because
+/// Docker was busy would cause a very long pause.
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Measures the pods in an endless loop. Sends each pod that exceeds a disk limit to `offenders`,
@@ -58,8 +59,8 @@ async fn exceeded_limit_message(
     runtime: &dyn Runtime,
     pod: &Arc<Pod>,
 ) -> Option<String> {
-    // Do not measure for ranking. That would count exited containers too, and a pod cannot free
-    // their disk space.
+    // Set `for_ranking` to false, so that exited containers do not count against the pod's limits.
+    // A pod cannot free the disk space of those containers.
     let place =
         DiskUsageScope { volumes: true, containers: pod_limit(pod).is_some(), for_ranking: false };
     match measure::disk_usage_by_pod(runtime, config, std::slice::from_ref(pod), Kind::Disk, place)

@@ -43,8 +43,9 @@ pub(super) struct DiskUsageScope {
     pub(super) volumes: bool,
     /// Whether to measure the writable layers and the logs of containers.
     pub(super) containers: bool,
-    /// Whether to also measure exited containers and anonymous volumes. These count when pods are
-    /// ranked for eviction, but not against a pod's limits.
+    /// Whether to also measure exited containers and anonymous volumes. This is true when the agent
+    /// compares pods to choose one for eviction. It is false when the agent checks a pod's own disk
+    /// limits.
     pub(super) for_ranking: bool,
 }
 

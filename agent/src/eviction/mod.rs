@@ -69,14 +69,16 @@ pub struct Evictor {
     /// The UIDs of the evicted pods. They are recorded here, because a Pod object does not show the
     /// eviction while the API server is unavailable.
     evicted: BTreeSet<String>,
-    /// Whether the previous pass removed containers or images instead of evicting a pod.
+    /// Whether the evictor reacted to the previous measurement of free resources by removing
+    /// containers or images, instead of evicting a pod.
     has_reclaimed: bool,
 }
 
 /// A pod that is being evicted.
 struct Victim {
     uid: String,
-    /// Until this time, the node evicts no other pod, unless this pod has stopped.
+    /// The evictor waits for the evicted pod to stop before it evicts another pod. It waits at most
+    /// until this time.
     deadline: Instant,
     /// The grace period that the pod got for its eviction.
     grace: Duration,
@@ -117,8 +119,9 @@ impl Evictor {
         mut pressures: watch::Receiver<Pressures>,
         cancel: CancellationToken,
     ) {
-        // Checking disk limits can take minutes, so it runs concurrently with the handling of
-        // shortages.
+        // Check the pods' disk limits concurrently with the loop below, because one check can take
+        // minutes. Meanwhile, the loop must still react if the node runs short of memory or another
+        // resource.
         let (offenders_tx, mut offenders_rx) = mpsc::channel(1);
         let runtime = self.runtime.clone();
         let workers = self.workers.clone();
@@ -132,8 +135,8 @@ impl Evictor {
                     if let Some(shortage) = shortage && let Err(error) = self.relieve_shortage(&shortage).await {
                         warn!(%error, "cannot select a pod to evict");
                     }
-                    // Skip any measurement that arrived during this pass, because it does not show
-                    // what the pass has freed.
+                    // Skip any measurement of free resources that arrived while `relieve_shortage`
+                    // was running. Such a measurement does not yet show what that call has freed.
                     self.has_reclaimed &= pressures.borrow_and_update().urgent.is_some();
                 }
                 Some((pod, message)) = offenders_rx.recv() => {
@@ -169,8 +172,9 @@ impl Evictor {
         };
         let removed =
             if place.containers { self.remove_unused_containers_and_images().await? } else { 0 };
-        // Wait for the next measurement to show whether the removal was enough. Do not wait twice
-        // in a row, because a busy node always has something to remove.
+        // If containers or images were removed, evict no pod yet, because the next measurement may
+        // show enough free disk space. Do not wait twice in a row, because a busy node always has
+        // something to remove.
         self.has_reclaimed = removed > 0 && !self.has_reclaimed;
         if self.has_reclaimed {
             return Ok(());
@@ -214,10 +218,11 @@ impl Evictor {
         }
     }
 
-    /// Returns which parts of a pod are stored on the disk that `signal` measures.
+    /// Returns which of a pod's data is stored on the disk that is running full. `signal`
+    /// identifies that disk: `nodefs` or `imagefs`.
     ///
     /// Volumes are on the disk of the data directory. The writable layers and logs of containers
-    /// are on the runtime's disk. These two may be the same disk.
+    /// are on the container runtime's disk. These two may be the same disk.
     async fn disk_usage_scope_for_signal(&self, signal: Signal) -> Result<DiskUsageScope> {
         let root = self.runtime.version().await?.root_dir;
         let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();

@@ -22,7 +22,8 @@ use crate::node::{Kind, Shortage};
 /// A pod's use of one resource.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PodUse {
-    /// The usage of each container, by container name.
+    /// The amount of the measured resource, such as memory or disk space, that each container uses.
+    /// The key is the container's name.
     pub containers: BTreeMap<String, u64>,
     /// The usage of each volume, by volume name.
     pub volumes: BTreeMap<String, u64>,

@@ -41,12 +41,13 @@ use crate::pod::api::{delete_object, write_status};
 
 /// Maximum number of concurrent requests that register nodes or report their status.
 const CONCURRENCY: usize = 64;
-/// Maximum number of concurrent reports about pods. Real nodes need time to start containers, so in
-/// a burst of new pods the scheduler's bindings reach the API server first. This low limit has the
-/// same effect.
+/// Maximum number of concurrent requests that update or delete the pods of simulated nodes. The
+/// limit is low, so that in a burst of new pods the scheduler's bindings reach the API server
+/// before the status updates. That is also the order with real nodes, which need time to start
+/// containers.
 const MAX_CONCURRENT_POD_REPORTS: usize = 8;
-/// The duration of a hollow node's Lease. The masters consider a node lost when the duration in
-/// that node's Lease has passed.
+/// The duration of a simulated node's Lease. The masters consider a node lost if its Lease is not
+/// renewed within this time.
 const LEASE_DURATION: Duration = Duration::from_secs(300);
 /// The period in which every Lease is renewed once.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(100);
@@ -55,15 +56,16 @@ const RENEWAL_PERIOD: Duration = Duration::from_secs(100);
 const RENEWAL_BATCHES: u32 = 20;
 /// Delay before a failed request is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The time for which the pod of a Job appears to run before it succeeds.
+/// Simulated nodes run no containers. They report a Job's pod as running for this time, and then as
+/// succeeded.
 const JOB_RUN_TIME: Duration = Duration::from_secs(1);
 
 /// Runs `count` hollow nodes until cancelled.
 pub async fn run(client: Client, count: u32, cancel: CancellationToken) {
     let nodes = HollowNodes { client, count: count.min(MAX_NODES) };
     let work = async {
-        // Handle pods from the start, because pods may be bound to the first nodes while the other
-        // nodes still register.
+        // Start to report the status of pods while the nodes are still being registered. The
+        // scheduler may bind pods to the first nodes before the last node exists.
         tokio::join!(nodes.run_pods(), async {
             nodes.register_all_nodes().await;
             info!(nodes = nodes.count, "hollow nodes registered");
@@ -151,8 +153,8 @@ impl HollowNodes {
                     );
                 }
             } else if has_missed_renewals {
-                // Renewals work again, but the masters may have marked the nodes as lost in the
-                // meantime. Report all nodes as ready.
+                // The Leases can be renewed again after a failure, but the masters may have marked
+                // the nodes as lost in the meantime. Report all nodes as ready.
                 let all = stream::iter(1..=self.count).map(|number| self.report_ready(number));
                 let reported: Vec<_> = all.buffer_unordered(CONCURRENCY).collect().await;
                 has_missed_renewals = reported.iter().any(Result::is_err);
@@ -175,7 +177,8 @@ impl HollowNodes {
         self.leases().create(&PostParams::default(), &lease).await.map(drop)
     }
 
-    /// Watches the pods on all hollow nodes, and reports their status. This function never returns.
+    /// Watches the pods that are bound to the simulated nodes, and reports a status for each pod as
+    /// if it were running. This function never returns.
     async fn run_pods(&self) {
         let bound = Config::default().fields("spec.nodeName!=");
         let mut pods = Reflector::new(Api::<Pod>::all(self.client.clone()), bound);
@@ -207,8 +210,8 @@ impl HollowNodes {
     }
 }
 
-/// Limits the number of concurrent reports about pods. Deletions have a separate limit, so that
-/// they do not wait behind a burst of status updates.
+/// Limits the number of concurrent API requests that update a pod's status or delete a pod.
+/// Deletions have a separate limit, so that they do not wait behind a burst of status updates.
 struct ReportLimits {
     statuses: Semaphore,
     deletions: Semaphore,

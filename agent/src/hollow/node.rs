@@ -1,4 +1,4 @@
-//! Builds the Node object of a hollow node.
+//! Builds the Node object of a hollow node, which is a simulated node that runs no containers.
 
 use std::net::Ipv4Addr;
 
@@ -20,15 +20,16 @@ pub const MAX_NODES: u32 = 1 << 14;
 const PREFIX: &str = "hollow-";
 /// The number of zones over which the hollow nodes are spread.
 const ZONES: u32 = 3;
-/// The first address of the range for the pods of hollow nodes. The range is 100.64.0.0/10, which
-/// no cluster uses by default. Real agents add no routes to hollow nodes, because hollow nodes have
-/// no node address.
+/// The first address of the range for the pods of simulated nodes. The range is 100.64.0.0/10,
+/// which no cluster uses by default. Real agents add no routes to these pods, because simulated
+/// nodes have no IP address.
 const POD_NETWORK: u32 = u32::from_be_bytes([100, 64, 0, 0]);
 const VOLUMES: &str = "/var/lib/skiff/volumes";
 const RESOURCES: [(&str, &str); 4] =
     [("cpu", "8"), ("memory", "32Gi"), ("ephemeral-storage", "100Gi"), ("pods", "110")];
 
-/// Returns the name of the hollow node with this number. The numbers start at 1.
+/// Returns the name of the simulated node with this number, such as `hollow-1`. The numbers start
+/// at 1.
 pub fn name(number: u32) -> String {
     format!("{PREFIX}{number}")
 }
@@ -39,7 +40,8 @@ pub(super) fn hollow_node_number(pod: &Pod) -> Option<u32> {
     pod.spec.as_ref()?.node_name.as_ref()?.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// Returns the address in the pod range of node `number` that has `last` as its last byte.
+/// Returns a pod address from the /24 range of the simulated node `number`. The parameter `last` is
+/// the address's fourth byte.
 pub(super) fn pod_address(number: u32, last: u8) -> Ipv4Addr {
     let network = number.saturating_sub(1).min(MAX_NODES) << 8;
     Ipv4Addr::from(POD_NETWORK | network | u32::from(last))
@@ -63,8 +65,9 @@ pub(super) fn new_node(number: u32, now: Timestamp) -> Node {
         metadata: ObjectMeta {
             name: Some(name),
             labels: Some(labels.into()),
-            // This annotation lets claims be bound to local volumes on this node. Only the objects
-            // of these volumes exist, and no files.
+            // This annotation lets PersistentVolumeClaims be bound to local volumes on this node.
+            // The node is only simulated, so such a volume has a PersistentVolume object but no
+            // directory on any disk.
             annotations: Some([(LOCAL_VOLUMES_DIR.to_owned(), VOLUMES.to_owned())].into()),
             ..ObjectMeta::default()
         },

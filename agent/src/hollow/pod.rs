@@ -1,5 +1,5 @@
-//! Decides what hollow nodes report about their pods, and assigns the pods' addresses. This module
-//! does no I/O.
+//! Decides which pod status a simulated ("hollow") node reports, although it runs no containers.
+//! Also assigns the pods' addresses. This module does no I/O.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,7 @@ use crate::pod::status;
 use crate::probe::Health;
 use crate::runtime::{Container, State, labels};
 
-/// The next change that a hollow node reports to the API server about a pod.
+/// The next change of a pod that a simulated node reports to the API server.
 #[derive(Debug, PartialEq)]
 pub(super) enum PodReport {
     /// The pod is running and has this status.
@@ -114,8 +114,9 @@ fn simulate_containers(
     observed
 }
 
-/// Tracks the pod addresses that are in use. For each node number, a bitmap has one bit for each of
-/// the node's 256 addresses.
+/// Tracks the pod addresses that are in use on the simulated nodes. The key is the number in the
+/// node's name, such as 7 for `hollow-7`. The value is a bitmap with one bit for each of the node's
+/// 256 addresses.
 #[derive(Debug, Default)]
 pub(super) struct PodAddressAllocator(HashMap<u32, [u128; 2]>);
 

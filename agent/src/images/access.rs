@@ -23,7 +23,7 @@ use crate::runtime::Credentials;
 /// A Secret's credentials for the registry of an image.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PullSecret {
-    /// The UID of the Secret.
+    /// The `metadata.uid` of the Secret that contains these registry credentials.
     pub uid: String,
     /// The user name and password for the registry.
     pub credentials: Credentials,
@@ -44,31 +44,34 @@ impl PullSecret {
     }
 }
 
-/// The pods that may use an image.
+/// The rule that says which pods may use a container image: all pods, or only pods with certain
+/// image pull secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Access {
     /// Every pod.
     #[default]
     Everybody,
-    /// Only pods that have a Secret whose UID or credentials hash is in this set.
+    /// A pod may use the image only if it has a matching image pull secret. A Secret matches if its
+    /// UID, or the hash of its credentials, is in this set.
     Bearers(BTreeSet<String>),
 }
 
 impl Access {
-    /// Returns the access that admits only pods with at least one of these pull secrets.
+    /// Creates a rule that lets a pod use an image only if the pod has at least one of these image
+    /// pull secrets.
     pub fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
         Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
 
-    /// Returns who may use an image that was pulled with `secret`. If the pull needed no secret,
-    /// every pod may use the image.
+    /// Creates the access rule for an image that was pulled with `secret`: only pods with that
+    /// secret may use the image. If the pull needed no secret, every pod may use the image.
     pub fn given_to(secret: Option<&PullSecret>) -> Self {
         secret.map_or(Self::Everybody, |secret| Self::of([secret]))
     }
 
-    /// Returns whether a pod may use the image. The argument `pod` describes the pod's pull
-    /// secrets.
+    /// Returns whether this rule lets a pod use the image. The argument `pod` is the set of that
+    /// pod's image pull secrets, which [`Self::of`] builds as a value of this same type.
     pub fn permits(&self, pod: &Self) -> bool {
         match (self, pod) {
             (Self::Everybody, _) => true,
@@ -77,7 +80,8 @@ impl Access {
         }
     }
 
-    /// Also admits the pods that `other` admits. Returns `true` if this changed the access.
+    /// Extends this rule, so that the pods that `other` allows may use the image too. Returns
+    /// `true` if the rule has changed.
     pub fn extend(&mut self, other: Self) -> bool {
         match (&mut *self, other) {
             (Self::Everybody, _) => false,

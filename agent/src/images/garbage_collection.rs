@@ -92,8 +92,9 @@ fn plan_image_removals(
     names
 }
 
-/// Returns whether `image` still belongs to the pull record called `name`. If a newer pull has
-/// taken the image's tag, the record's name is the image id, and the image must have no tags.
+/// Returns whether `image` still has the `name` under which Skiff recorded its pull. If a newer
+/// image has taken over the tag, Skiff records the old image under its ID. If `name` is such an ID,
+/// the image matches only if it has no tags.
 fn image_has_recorded_name(name: &str, image: &Image) -> bool {
     let mut names = image.tags.iter().chain(&image.digests);
     if name == image.id {

@@ -1,4 +1,5 @@
-//! Finds the loaded images that take up disk space although no container uses them.
+//! Finds the images that the user has imported with `skiffctl image load`, and that take up disk
+//! space although no container uses them.
 //!
 //! Garbage collection keeps a loaded image, because the node may have its only copy. So only the
 //! user can free that space, and a node under disk pressure must tell the user.

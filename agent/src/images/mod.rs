@@ -116,12 +116,13 @@ pub struct Pulled {
     pub node: Option<String>,
 }
 
-/// The result of a successful image pull, with details if the registry could not provide the image.
+/// An image that a pull has provided. It comes from the registry or, if the registry failed, from a
+/// node of the cluster.
 #[derive(Clone)]
 pub(crate) struct ObtainedImage {
     pub(crate) image: Image,
-    /// Describes which image is used instead if the registry failed. It is `None` if the registry
-    /// provided the image.
+    /// If the pull from the registry failed, this contains the registry's error, and says which
+    /// node's copy of the image is used. It is `None` if the registry provided the image.
     pub(crate) fallback: Option<RegistryFallback>,
 }
 
@@ -151,8 +152,8 @@ struct CachedImage {
 /// The details of a finished pull, which decide whether a waiting pod may share the result.
 struct FinishedPull {
     began: Instant,
-    /// The pull secrets that the pull used. A pod with the same secrets may share the result. Any
-    /// other pod must authenticate to the registry itself.
+    /// The image pull secrets that the pull used. A pod with the same secrets may use the pulled
+    /// image without a pull of its own. Any other pod must authenticate to the registry itself.
     secrets: Vec<PullSecret>,
     fallback: Option<RegistryFallback>,
 }
@@ -227,8 +228,9 @@ impl Images {
     pub async fn local(&self, name: &str) -> Result<Option<Image>, RuntimeError> {
         self.records.used(name, Timestamp::now());
         let slot = self.cache_slot(name);
-        // Another pod's pull may hold the lock for minutes. In that case, skip the cache and query
-        // the runtime directly.
+        // Lock this image's entry in the cache of image look-ups. A pull of the image for another
+        // pod may hold the lock for minutes. In that case, skip the cache and query the container
+        // runtime directly.
         let Ok(mut slot) = tokio::time::timeout(LOOK_UP_CACHE_TTL, slot.lock()).await else {
             return self.runtime.image(name).await;
         };
@@ -243,12 +245,14 @@ impl Images {
         Ok(image)
     }
 
-    /// Returns which pods may use a local image.
+    /// Returns the access rule of an image on this node. The rule allows either all pods, or only
+    /// pods with certain image pull secrets.
     pub fn access(&self, image: &Image) -> Access {
         self.records.access(image)
     }
 
-    /// Returns the error message if the file with the pull records could not be read.
+    /// The agent keeps a file that lists the images that it has pulled. Returns the error message
+    /// if that file could not be read.
     pub(crate) fn unreadable_records_error(&self) -> Option<&str> {
         self.records.unreadable_file_error()
     }
@@ -267,8 +271,9 @@ impl Images {
         Ok(Pulled { image, node: fallback.map(|fallback| fallback.node) })
     }
 
-    /// Pulls an image like [`Self::pull`], but also returns the registry's error if an image from a
-    /// node is used instead. A pull that has begun continues even if the caller drops this future.
+    /// Pulls an image like [`Self::pull`]. If the registry fails but a node of the cluster has the
+    /// image, the result also contains the registry's error. A pull that has begun continues even
+    /// if the caller drops this future.
     pub(crate) async fn pull_with_policy(
         &self,
         name: &str,
@@ -338,14 +343,16 @@ impl Images {
         secrets: &[PullSecret],
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<ObtainedImage, ImageError> {
-        // Look up the local image before the pull, and give up if that fails. Otherwise an image
-        // that the user put on this node could be mistaken for a pulled image.
+        // Look up which local image has this name now, and give up if the look-up fails. Comparing
+        // the image IDs later shows whether the pull downloaded a new image. Without that
+        // comparison, an image that the user put on this node could be recorded as pulled by Skiff.
         let before = self.runtime.image(name).await;
         let before = before.map_err(|error| ImageError::Pull { message: error.to_string() })?;
         let verified_image =
             before.as_ref().filter(|image| !self.records.is_from_unfinished_pull(name, image));
         let verified_id = verified_image.map(|image| &image.id);
-        // A preloaded image is a local image that Skiff has not recorded under this name.
+        // The local image counts as preloaded (put on this node by the user) if Skiff has no record
+        // of pulling this image ID under this name.
         let preloaded_image = verified_image
             .filter(|image| self.records.get(name).is_none_or(|record| record.id != image.id));
         if let Some(preloaded_image) = preloaded_image
@@ -372,12 +379,14 @@ impl Images {
         errors.dedup();
         let pod_access = Access::of(secrets);
         let error = errors.join("; ");
-        // Keep a local image that was built here, loaded, or pulled from a registry, because
-        // another node's copy may be older.
+        // Decide whether to keep the local image instead of downloading another node's copy, which
+        // may be older. Keep it if it was built on this node, loaded by the user, or pulled from a
+        // registry.
         let image_to_keep = preloaded_image
             .or(verified_image.filter(|image| self.records.is_from_registry_or_loaded(image)));
-        // The user may have built a new image with this name during the requests to the registry.
-        // Try other nodes only if the local image is still the same.
+        // Try to get the image from another node, but only if the local image of this name has not
+        // changed. The user may have built a new image with this name during the requests to the
+        // registry.
         let current_id = self.runtime.image(name).await.map(|local| local.map(|image| image.id));
         let id_before = before.as_ref().map(|image| &image.id);
         if current_id.is_ok_and(|current_id| current_id.as_ref() == id_before)
@@ -402,8 +411,9 @@ impl Images {
             Err(_) => {}
         }
         if verified_image.is_some_and(|image| self.access(image).permits(&pod_access)) {
-            // This case is common for images that were built on this machine and are in no
-            // registry.
+            // The pull failed, but the node has an image of this name, so tell the user how to use
+            // that image. This often happens with images that were built on this machine and are in
+            // no registry.
             errors
                 .push(format!("an image {name} is on this node; to use it, set {IF_NOT_PRESENT}"));
         }
@@ -433,9 +443,9 @@ impl Images {
         attempts
     }
 
-    /// Records the start of a pull that may bring a private image, and fails if the record cannot
-    /// be saved. No pod may use the image until the pull has succeeded, because the secret has not
-    /// been checked yet.
+    /// If `access` restricts the image to pods with a pull secret, saves to disk that the image's
+    /// pull is starting. Fails if this cannot be saved. No pod may use the image until the pull has
+    /// succeeded, because only the success proves that the pod's secret is valid.
     fn record_start_of_pull_with_secret(
         &self,
         name: &str,
@@ -450,9 +460,11 @@ impl Images {
         Err(RuntimeError::Refused(format!("cannot record the pull in {file}; is its disk full?")))
     }
 
-    /// Fetches the image from another node that lets the pod use it. Returns the image, the name of
-    /// that node, and which pods may use the image. Appends each failure to `errors`. After a
-    /// broken transfer, the next node is tried.
+    /// Downloads the image from another node. A node sends a private image only if the pod's pull
+    /// secrets (`pod_access`) give access to that image.
+    ///
+    /// Returns the image, the name of the sending node, and which pods may use the image. Appends
+    /// each failure to `errors`. If a transfer is interrupted, the next node is tried.
     ///
     /// A name with a digest is never fetched, because only a registry can resolve a digest. If
     /// `image_to_keep` is set, the function returns that local image instead of downloading the
@@ -519,13 +531,15 @@ impl Images {
         previous_id: Option<&String>,
         access: Access,
     ) {
-        // A name with a digest needs its own record, because the digest may remain after the
-        // removal of the tag by which Skiff pulled the image.
+        // Check whether an image that Skiff pulled earlier is now requested by its digest for the
+        // first time. The digest then gets its own pull record, because the image can keep the
+        // digest after its tag has been removed.
         let is_new_digest = name.contains('@')
             && self.records.get(name).is_none_or(|record| record.id != image.id)
             && self.records.all().values().any(|record| record.id == image.id);
-        // The nodes of a lab share one Docker, so another node may have pulled this image with
-        // other secrets.
+        // Check whether another node has pulled this image with its own pull secrets. This can
+        // happen in a lab (a cluster simulated on one computer), because all its nodes share one
+        // Docker.
         let was_pulled_by_neighbour =
             self.records.get(name).is_none_or(|record| record.id != image.id)
                 && self.records.is_restricted_by_other_lab_node(name, &image.id);
@@ -544,10 +558,12 @@ impl Images {
         self.runtime.images().await
     }
 
-    /// Loads the images from a tar archive in the format of `docker save`, and returns their names.
+    /// Imports the container images from a tar archive into the container runtime, and returns
+    /// their names. The archive must have the format of `docker save`.
     pub async fn load(&self, tar: Tar) -> Result<Vec<String>, RuntimeError> {
-        // A single damaged image can make the listing fail. Ignore that error, because this load
-        // may be what repairs the image.
+        // List the images that exist before the archive is imported. A single damaged image can
+        // make the listing fail. Ignore that error, because importing the archive may repair that
+        // image.
         let before = self.runtime.images().await.unwrap_or_default();
         let names = self.runtime.load_stream(tar).await?;
         for name in &names {
@@ -601,7 +617,8 @@ impl Images {
 
     /// Removes the cached look-up result for the image `name`.
     fn clear_cached_look_up(&self, name: &str) {
-        // If the entry is locked, a look-up is in progress and will replace the entry anyway.
+        // Clear the image's cached result only if no other task has locked it. If it is locked, a
+        // look-up is in progress and will replace the result anyway.
         if let Ok(mut cached) = self.cache_slot(name).try_lock() {
             *cached = None;
         }
@@ -617,9 +634,11 @@ impl Images {
     }
 }
 
-/// Wraps a tar stream, and returns it with a cell that receives the first error of the transfer.
-/// The cell is needed because the runtime only reports that the archive is incomplete, not why. A
-/// pause longer than `PEER_READ_TIMEOUT` also counts as an error.
+/// Wraps the stream of a tar archive, so that the first error of the transfer is saved in the
+/// returned `OnceLock`. A pause longer than `PEER_READ_TIMEOUT` also counts as an error.
+///
+/// The saved error explains why an import has failed. The container runtime only reports that the
+/// archive is incomplete.
 fn track_transfer_error(tar: Tar) -> (Tar, Arc<OnceLock<RuntimeError>>) {
     let transfer_error = Arc::new(OnceLock::new());
     let first_error = transfer_error.clone();

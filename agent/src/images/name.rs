@@ -3,10 +3,11 @@
 use crate::runtime::Image;
 use crate::runtime::image_name::{canonical, split_registry, split_tag};
 
-/// Returns the `imageID` for the status of a container whose spec refers to the image `name`.
+/// Returns the image reference that a container's status shows as `imageID`. `name` is the image's
+/// name in the container's spec.
 ///
-/// This is the image's registry digest. If the image has several digests, the digest from the
-/// repository of `name` is preferred. If it has no digest, the result is the local image id.
+/// The reference is the image's registry digest. If the image has several digests, the digest from
+/// the repository of `name` is preferred. If it has no digest, the result is the local image id.
 pub fn reference(name: &str, image: &Image) -> String {
     let name = canonical(name);
     let wanted_repository = without_tag_and_digest(&name);

@@ -53,7 +53,8 @@ const DEFAULT_AGENT_PORT: u16 = 10250;
 /// response it lists the secrets that give access to the image.
 pub const ACCESS_HEADER: &str = "skiff-image-access";
 
-/// An image that another node provides.
+/// Another node's positive response to a request for an image. It contains the image's data as a
+/// stream.
 pub struct Offer {
     /// The name of the node that provides the image.
     pub node: String,
@@ -66,9 +67,13 @@ pub struct Offer {
 /// Other nodes that may have an image.
 #[async_trait]
 pub trait Peers: Send + Sync {
-    /// Requests the image `name` from one node after another, while the caller polls the stream.
-    /// The stream yields an error for a node that lists the image but is unreachable, and for a
-    /// node that does not let `pod` use the image.
+    /// Requests the image `name` from other nodes, and yields each node's copy. The next node is
+    /// asked only when the caller polls the stream again.
+    ///
+    /// The stream yields an error in two cases:
+    /// - A node's status says that the node has the image, but the node is unreachable.
+    /// - A node refuses to send the image, because the pod's pull secrets (`pod`) give no access to
+    ///   it.
     async fn offers(&self, name: &str, pod: &Access) -> BoxStream<'_, Result<Offer, String>>;
 }
 

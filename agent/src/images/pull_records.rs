@@ -42,25 +42,27 @@ pub struct PullRecord {
     pub id: String,
     /// The time at which a container last used the image.
     pub used: Timestamp,
-    /// The pods that may use the image. A record from an early Skiff version lacks this field, and
-    /// then all pods may use the image.
+    /// The pods that may use the image. Early Skiff versions did not write this field to
+    /// `images.json`. If it is missing, all pods may use the image.
     #[serde(default)]
     pub access: Access,
-    /// The pods that may use the image that is being pulled, or `None` if no private pull is in
-    /// progress.
+    /// While the image is being pulled with an image pull secret, this says which pods may use the
+    /// arriving image. Otherwise it is `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pulling: Option<Access>,
 }
 
 impl PullRecord {
-    /// Returns whether this record applies to `image`, which must have the record's name. That is
-    /// the case if the ids are equal, or if an unfinished pull may have brought the image.
+    /// Returns whether this record of a pull describes `image`. That is the case if the image IDs
+    /// are equal, or if the pull is unfinished and may have downloaded `image`. The caller must
+    /// pass an image that has the name under which the pull was recorded.
     pub fn is(&self, image: &Image) -> bool {
         self.id == image.id || self.pulling.is_some()
     }
 }
 
-/// A pull record as it is stored in the JSON file, together with the image's origin.
+/// One entry of the file `images.json`. It contains the record of an image's pull, and says whether
+/// the image came from a registry, from another node or from the user.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Saved {
@@ -72,13 +74,13 @@ struct Saved {
     loaded: Option<bool>,
 }
 
-/// Where an image came from. If an image has arrived in several ways, the variant that is declared
-/// last takes precedence.
+/// The source from which this node got an image. If the same image has arrived from several
+/// sources, only one is remembered: the variant that is declared last here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ImageSource {
     Node,
-    /// The image came from another node or was loaded. Records written by Skiff 0.1.4 do not say
-    /// which of the two happened.
+    /// The image was either copied from another node or imported by the user. Skiff 0.1.4 did not
+    /// write to `images.json` which of the two happened.
     NodeOrLoaded,
     Registry,
     Loaded,
@@ -100,11 +102,12 @@ impl Saved {
 pub struct PullRecords {
     file: Option<PathBuf>,
     images: Mutex<BTreeMap<String, PullRecord>>,
-    /// The origin of each image, by image id. If both locks are needed, take `images` first.
+    /// Where each image came from, such as a registry or another node, by image ID. Code that locks
+    /// both `images` and `origins` must lock `images` first.
     origins: Mutex<HashMap<String, ImageSource>>,
     /// The directory of the lab that this node belongs to.
     lab_dir: Option<PathBuf>,
-    /// Whether the last attempt to write the records file failed.
+    /// Whether the last attempt to write `images.json`, the list of pulled images, has failed.
     last_write_failed: AtomicBool,
     unreadable: Option<UnreadableRecords>,
 }
@@ -113,13 +116,13 @@ pub struct PullRecords {
 // `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for PullRecords {}
 
-/// The state that is used if the records file cannot be read. In that case, any local image may be
-/// private.
+/// The state that is used if `images.json`, the list of pulled images, cannot be read. The agent
+/// must then assume that any local image was pulled with a secret, and is not meant for all pods.
 #[derive(Debug)]
 struct UnreadableRecords {
     message: String,
-    /// The pods that may use each image, by image id. Only pulls and loads since the agent's start
-    /// are known.
+    /// The pods that may use each image, by image ID. The map contains only the images that were
+    /// pulled or imported since the agent started.
     verified: Mutex<HashMap<String, Access>>,
 }
 
@@ -170,37 +173,40 @@ impl PullRecords {
         });
     }
 
-    /// Returns whether the image came from a registry or was loaded, rather than copied from
-    /// another node.
+    /// Returns whether the image was pulled from a registry or imported by the user, rather than
+    /// copied from another node.
     ///
-    /// The oldest records have no origin. For those, the result is `true` if the image has a
-    /// digest. This is only a guess, because the containerd image store gives every image a digest.
+    /// Early Skiff versions did not save where an image came from. For such an image, the result is
+    /// `true` if the image has a digest. This is only a guess, because the containerd image store
+    /// gives every image a digest.
     pub(super) fn is_from_registry_or_loaded(&self, image: &Image) -> bool {
         let origin = self.origins.lock().get(&image.id).copied();
         origin.map_or(!image.digests.is_empty(), |origin| origin >= ImageSource::Registry)
     }
 
-    /// Returns whether the user loaded, or may have loaded, the image with this id. Garbage
-    /// collection keeps such an image.
+    /// Returns whether the user has imported, or may have imported, the image `id` with
+    /// `skiffctl image load`. Garbage collection keeps such an image.
     pub(super) fn is_loaded(&self, id: &str) -> bool {
         matches!(self.origins.lock().get(id), Some(ImageSource::Loaded | ImageSource::NodeOrLoaded))
     }
 
-    /// Returns the records of the images that garbage collection may remove. The tags of loaded
-    /// images are left out, because this node may have the only copy of such an image.
+    /// Returns the entries of the list of pulled images that garbage collection may remove. The
+    /// tags of images that the user imported with `skiffctl image load` are left out, because this
+    /// node may have the only copy of such an image.
     pub(super) fn removable_image_records(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.all();
         records.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
         records
     }
 
-    /// Returns the error message if the records file could not be read.
+    /// Returns the error message if `images.json`, the list of pulled images, could not be read.
     pub(super) fn unreadable_file_error(&self) -> Option<&str> {
         self.unreadable.as_ref().map(|unreadable| unreadable.message.as_str())
     }
 
-    /// If the records file is unreadable, also lets the pods in `added` use the image, and returns
-    /// all pods that may now use it. Returns `None` if the file is readable.
+    /// If the file `images.json` is unreadable, the agent tracks only in memory which pods may use
+    /// each image. This function adds the pods in `added` to that data, and returns all pods that
+    /// may now use the image `id`. Returns `None` if the file is readable.
     fn extend_in_memory_image_access(&self, id: &str, added: &Access) -> Option<Access> {
         let mut verified = self.unreadable.as_ref()?.verified.lock();
         let access = verified.entry(id.to_owned()).or_insert_with(|| Access::of([]));
@@ -225,16 +231,18 @@ impl PullRecords {
         });
     }
 
-    /// Records that the user's own image has this name, before a pull of the same name starts. The
-    /// record is written to the file when the start of the pull is recorded.
+    /// Remembers that the image `id`, which the user put on this node, has this `name`. Call this
+    /// before a pull of the same name starts. The information reaches the disk later, together with
+    /// the start of that pull.
     pub(super) fn record_preloaded_image(&self, name: &str, id: &str, used: Timestamp) {
         let record =
             PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
         self.images.lock().insert(canonical(name) + PRELOADED_SUFFIX, record);
     }
 
-    /// Returns whether the image may have come from a pull whose end was never recorded, so that
-    /// nobody knows whether the registry accepted the secret.
+    /// Returns whether `image` may have come from an interrupted pull with an image pull secret.
+    /// The agent saves the start and the end of such a pull. If the end is missing, it is unknown
+    /// whether the registry accepted the secret.
     pub(super) fn is_from_unfinished_pull(&self, name: &str, image: &Image) -> bool {
         self.get(name).is_some_and(|record| record.pulling.is_some() && record.id != image.id)
             && self
@@ -247,7 +255,8 @@ impl PullRecords {
         self.images.lock().get(&canonical(name)).cloned()
     }
 
-    /// Returns the path of the records file if the last change could not be written to it.
+    /// Returns the path of `images.json`, the list of pulled images, if the last change could not
+    /// be written to that file.
     pub(super) fn file_if_write_failed(&self) -> Option<&Path> {
         self.file.as_deref().filter(|_| self.last_write_failed.load(Ordering::Relaxed))
     }
@@ -266,8 +275,8 @@ impl PullRecords {
         });
     }
 
-    /// Records that a pull brought the image `id`, and which pods may use it. If another image had
-    /// this name before, that image's record is kept under its id.
+    /// Records that a pull of `name` has downloaded the image `id`, and which pods may use that
+    /// image. If an older image had this name, the older image is listed under its ID from now on.
     pub fn brought(&self, name: &str, id: &str, access: Access, now: Timestamp) {
         self.extend_in_memory_image_access(id, &access);
         self.edit_and_save(|images| {
@@ -282,7 +291,8 @@ impl PullRecords {
         });
     }
 
-    /// Also lets the pods in `access` use the image `id`, which Skiff pulled earlier.
+    /// Opens the image `id`, which Skiff pulled earlier, to more pods: the pods in `access` may now
+    /// use the image too.
     pub fn opened(&self, id: &str, access: &Access) {
         self.extend_in_memory_image_access(id, access);
         self.edit_and_save(|images| {
@@ -294,8 +304,9 @@ impl PullRecords {
         });
     }
 
-    /// Returns which pods may use a local image. If the image has a tag that did not come from
-    /// Skiff's pull, all pods may use the image.
+    /// Returns which pods may use a local image. Only images that Skiff pulled are restricted. So
+    /// if the image has a tag that Skiff did not pull, such as a tag that the user added, all pods
+    /// may use the image.
     pub fn access(&self, image: &Image) -> Access {
         if let Some(verified) = self.extend_in_memory_image_access(&image.id, &Access::of([])) {
             return verified;
@@ -320,8 +331,8 @@ impl PullRecords {
         if !image.tags.iter().all(|tag| records_named(tag).any(|record| record.is(image))) {
             return Access::Everybody;
         }
-        // Combine the access from the records of this image id and from unfinished pulls of the
-        // image's names.
+        // Collect the pods that may use the image. A pod may use it if any finished pull of this
+        // image ID allows that, or any unfinished pull of one of the image's names.
         let same_id = records().filter(|(_, record)| record.id == image.id);
         let finished_access = same_id.map(|(_, record)| &record.access);
         let same_name = image.tags.iter().chain(&image.digests).flat_map(records_named);
@@ -335,8 +346,9 @@ impl PullRecords {
         combined.unwrap_or_default()
     }
 
-    /// Returns whether another node of the same lab has pulled the image `id` under this name,
-    /// using a pull secret.
+    /// Returns whether another node has restricted the image `id` to pods with a pull secret, by
+    /// pulling it as `name` with that secret. This applies only in a lab, whose simulated nodes
+    /// share one Docker.
     pub(super) fn is_restricted_by_other_lab_node(&self, name: &str, id: &str) -> bool {
         self.read_pulls_of_other_lab_nodes().unwrap_or_default().iter().any(
             |(record_name, record)| {
@@ -347,7 +359,8 @@ impl PullRecords {
         )
     }
 
-    /// Reads the pull records of the other nodes of the lab. The list is empty outside a lab.
+    /// Reads the lists of pulled images (`images.json`) of the other nodes in this lab. A lab is a
+    /// cluster that is simulated on one computer. Outside a lab, the result is empty.
     fn read_pulls_of_other_lab_nodes(&self) -> io::Result<Vec<(String, PullRecord)>> {
         let mut records = Vec::new();
         for machine in
@@ -364,15 +377,17 @@ impl PullRecords {
         Ok(records)
     }
 
-    /// Records that the image `name` is used now. This does not write the file. After a restart the
-    /// time may be too old, but that is harmless, because an image that is in use is never removed.
+    /// Sets the time of the last use of the image `name` to `now`, but only in memory. After a
+    /// restart, the time from `images.json` may therefore be too old. That is harmless, because an
+    /// image that is in use is never removed.
     pub fn used(&self, name: &str, now: Timestamp) {
         if let Some(record) = self.images.lock().get_mut(&canonical(name)) {
             record.used = now;
         }
     }
 
-    /// Records that the images with these ids are used now. This does not write the file.
+    /// Sets the time of the last use to `now` for the images with these IDs. The change is made
+    /// only in memory, and does not cause a write of `images.json`.
     pub fn in_use(&self, ids: &BTreeSet<String>, now: Timestamp) {
         for record in self.images.lock().values_mut().filter(|record| ids.contains(&record.id)) {
             record.used = now;
@@ -387,14 +402,16 @@ impl PullRecords {
         });
     }
 
-    /// Returns all pull records, without the temporary records of preloaded images.
+    /// Returns the list of images that Skiff has pulled, by image name. The entries that mark the
+    /// user's own images during a pull are left out.
     pub fn all(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.images.lock().clone();
         records.retain(|name, _| !name.ends_with(PRELOADED_SUFFIX));
         records
     }
 
-    /// Applies `edit` to the records, and writes the file if `edit` returns `true`.
+    /// Applies `edit` to the list of pulled images. If `edit` returns `true`, saves the list to
+    /// `images.json`.
     fn edit_and_save(&self, edit: impl FnOnce(&mut BTreeMap<String, PullRecord>) -> bool) {
         let mut images = self.images.lock();
         if edit(&mut images)
@@ -412,8 +429,9 @@ impl PullRecords {
         }
     }
 
-    /// Combines each record with its image's origin, in the form that is written to the file. Also
-    /// drops the origins of images that no longer have a record.
+    /// Converts the list of pulled images to the form that is written to `images.json`, by adding
+    /// where each image came from. Also forgets the sources of images that are no longer in the
+    /// list.
     fn to_saved_records(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
         let mut origins = self.origins.lock();
         origins.retain(|id, _| images.values().any(|record| record.id == *id));

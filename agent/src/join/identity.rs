@@ -55,7 +55,8 @@ impl Identity {
         Ok(is_for_this_node.then_some(identity))
     }
 
-    /// Saves this identity in `dir`, replacing any earlier identity.
+    /// Saves the node's client certificate, its key and the cluster's CA in `dir`. Any earlier file
+    /// is replaced.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let text = serde_json::to_string(self)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -79,12 +80,12 @@ impl Identity {
         validity_period(&self.certificate_pem).is_none_or(|validity| now >= validity.end)
     }
 
-    /// Returns whether a starting node uses this identity, even if it has a token with which it
-    /// could get a new one.
+    /// Returns whether a starting node should keep this stored certificate, instead of requesting a
+    /// new one with a join token. A valid certificate is kept.
     ///
-    /// The identity is also used while this machine's clock is obviously not set. The master's
-    /// clock may then be wrong too, and a new certificate would expire as soon as the clocks are
-    /// corrected.
+    /// The certificate is also kept if this machine's clock is obviously not set. In that case, the
+    /// master's clock may be wrong too. A new certificate would then have wrong dates, and would
+    /// expire as soon as the clocks are corrected.
     pub(super) fn is_reusable_at_node_start(&self, now: Timestamp) -> bool {
         self.is_valid(now) || (now < EARLIEST_PLAUSIBLE && !self.has_expired(EARLIEST_PLAUSIBLE))
     }
@@ -161,7 +162,7 @@ fn validity_period(certificate_pem: &str) -> Option<Range<Timestamp>> {
     )
 }
 
-/// Returns the first certificate in a PEM text, as DER bytes.
+/// Parses the PEM text `pem`, and returns its first certificate in the binary DER encoding.
 pub(super) fn pem_to_der(pem: &str) -> Result<Vec<u8>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .map(|der| der.to_vec())

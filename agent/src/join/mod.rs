@@ -83,7 +83,7 @@ pub enum JoinError {
     Identity {
         /// The directory in which the identity is stored.
         path: PathBuf,
-        /// The reason why the identity cannot be read, stored or used.
+        /// The reason why the node's client certificate and key cannot be read, stored or used.
         why: String,
     },
     /// The API client cannot be created.

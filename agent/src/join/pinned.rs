@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 const WRONG_NAME: &str = "its certificate is not for";
 
-// `JoinError` is public API, so a new variant or field would break its users. This case is
-// therefore recognized by the start of the message.
+// `is_wrong_name` recognizes its error by the start of the message. A new variant or field for that
+// error would break the users of `JoinError`, which is public API.
 impl JoinError {
     /// Returns whether the join failed because the server's certificate does not contain the name
     /// or address that the node connected to.

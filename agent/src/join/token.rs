@@ -15,7 +15,8 @@ pub struct JoinToken {
 /// The reasons why a join token is invalid. The messages never contain a part of the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The token does not start with a known version prefix.
+    /// The join token does not start with `skiff1`, the only format version that this agent
+    /// supports.
     #[error("the token has a format version that this agent does not support")]
     Version,
     /// A part of the token is missing, is cut off or is too long.
@@ -49,7 +50,8 @@ impl FromStr for JoinToken {
 }
 
 impl JoinToken {
-    /// Returns whether the token's pin is the SHA-256 hash of `certificate`, which is given as DER.
+    /// A join token contains the SHA-256 hash of the cluster's CA certificate. Returns whether
+    /// `certificate`, which is given as DER, has that hash.
     pub(super) fn matches_ca_hash(&self, certificate: &[u8]) -> bool {
         use sha2::{Digest, Sha256};
         let digest = Sha256::digest(certificate);
@@ -62,8 +64,8 @@ impl JoinToken {
         identity::pem_to_der(ca_pem).is_ok_and(|der| self.matches_ca_hash(&der))
     }
 
-    /// Returns the bearer token that is sent to the server. It consists of the ID and the secret,
-    /// without the pin.
+    /// Returns the bearer token that is sent to the server. It consists of the join token's ID and
+    /// secret, without the hash of the CA certificate.
     pub(super) fn bearer_token(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }

@@ -55,8 +55,9 @@ pub(crate) fn ensure_log_links(
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
     if pod_link.read_link().is_ok_and(|known| known != file) {
-        // An earlier container had the same restart count. Remove its link under `containers` too,
-        // so that it does not lead to the new log.
+        // The link leads to the log of an earlier container that had the same restart count, so
+        // remove it. Also remove that container's second link, in the directory
+        // `/var/log/containers`. Otherwise the second link would lead to the new container's log.
         fs::remove_file(&pod_link)?;
         prune_container_links(layout)?;
     }

@@ -23,7 +23,9 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Returns the layout of the node that has this data directory. No directory is created.
+    /// Returns the paths that the node with this data directory uses for `/var/lib/kubelet` and
+    /// `/var/log`. These are either the standard paths, or directories inside `data_dir`. No
+    /// directory is created.
     pub fn of(data_dir: &Path) -> Self {
         let standard = Self::at_standard_paths();
         if standard.belongs_to(data_dir) { standard } else { Self::in_data_dir(data_dir) }
@@ -91,8 +93,8 @@ impl Layout {
     /// Translates a standard path that a pod or a plug-in specifies, such as `/var/lib/kubelet`, to
     /// this node's real path on the host.
     pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
-        // A node of a lab must not see the machine's other logs, so all of `/var/log` is
-        // redirected.
+        // If this node is a simulated machine with its own network namespace, replace `/var/log` by
+        // the node's own log directory. Its pods must not see the other logs of the real machine.
         if path.as_ref() == Path::new(LOG) && !is_in_host_network_namespace() {
             return self.log_dir();
         }

@@ -1,9 +1,12 @@
 //! Decides which node may use the machine's `/var/lib/kubelet`, and creates and removes the
 //! kubelet's directories.
 //!
-//! A symbolic link in `/var/lib/kubelet` points to the data directory of the owning node. Only a
-//! node in the machine's own network namespace tries to become the owner. The lock on that
-//! namespace allows only one such node at a time.
+//! Several nodes can run on one machine, but only one of them can use `/var/lib/kubelet`. A
+//! symbolic link in that directory points to the data directory of this node.
+//!
+//! Only a node in the machine's own network namespace tries to take the directory. Two nodes cannot
+//! try at the same time, because `NamespaceLock` allows only one running node in each network
+//! namespace.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -19,10 +22,11 @@ use super::{Layout, list_dir};
 const REAL_KUBELET_FILES: [&str; 4] =
     ["config.yaml", "kubeadm-flags.env", "pki", "cpu_manager_state"];
 
-/// Returns whether this process is in the same network namespace as process 1. This is false for
-/// the nodes of a lab.
+/// Returns whether this process is in the machine's own network namespace, which is the namespace
+/// of process 1. This is false for the simulated nodes of `skiff lab`.
 pub(super) fn is_in_host_network_namespace() -> bool {
-    // The file `net/dev` has a different inode in each network namespace.
+    // Compare the inode numbers of `/proc/PID/net/dev` for process 1 and for this thread. That file
+    // has a different inode in each network namespace.
     let inode = |process: &str| {
         fs::metadata(format!("/proc/{process}/net/dev")).ok().map(|metadata| metadata.ino())
     };
@@ -33,8 +37,9 @@ impl Layout {
     /// Creates the node's directories. They are at the standard paths if no kubelet or other node
     /// uses these paths, and otherwise in the data directory.
     pub(crate) fn create(data_dir: &Path) -> io::Result<Self> {
-        // If the node already has the directories in its data directory, it keeps them there,
-        // because mounts and the data of drivers cannot be moved.
+        // Try to use the real `/var/lib/kubelet`, unless the node already has its own version of
+        // that directory in its data directory. Existing mounts and the data of CSI drivers cannot
+        // be moved.
         let private_dir = Self::in_data_dir(data_dir).kubelet;
         if is_in_host_network_namespace()
             && !private_dir.exists()
@@ -51,8 +56,9 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Removes the node's sockets and empty directories. The data of CSI drivers is kept. If there
-    /// is such data, the link that marks the owner is kept too.
+    /// Removes the node's sockets and empty directories from the kubelet's directory. The data of
+    /// CSI drivers is kept. If there is such data, the symbolic link `.skiff-owner` is kept too,
+    /// which says which node uses the directory.
     ///
     /// All containers and mounts must have been removed before this call.
     pub(crate) fn remove(&self) -> io::Result<()> {
@@ -94,8 +100,8 @@ impl Layout {
             .is_ok_and(|owner| is_same_place(&owner, data_dir))
     }
 
-    /// Makes the node in `data_dir` the owner of this layout's directories. Fails if a kubelet or
-    /// another node uses them.
+    /// Reserves the kubelet's directories, such as `/var/lib/kubelet`, for the node whose data
+    /// directory is `data_dir`. Fails if a real kubelet or another node uses them.
     fn take_ownership(&self, data_dir: &Path) -> io::Result<()> {
         let owner = self.link_to_owning_data_dir().read_link().ok();
         let owner_with_pods =
@@ -135,8 +141,8 @@ impl Layout {
         paths.any(|path| is_filled(&path) || list_dir(&path).iter().any(is_filled))
     }
 
-    /// Returns whether the directories contain nothing except what the `hostPath` volumes of pods
-    /// may have created.
+    /// Returns whether `/var/lib/kubelet` and `/var/log/pods` are unused. They count as unused if
+    /// they contain only what the `hostPath` volumes of pods may have created.
     fn is_unused(&self) -> bool {
         let is_empty = |dir: &PathBuf| list_dir(dir).is_empty();
         let plugin_dirs = [self.plugins(), self.plugins_registry(), self.device_plugins()];

@@ -15,7 +15,8 @@ use super::{Mesh, RESTART_GRACE, is_mesh_proxy};
 use crate::add_on::{PodObserver, PodObserverRequests, Sandbox, WakeWorker};
 use crate::runtime::labels;
 
-/// The mesh's [`PodObserver`] in a pod worker. It manages the mesh membership of that one pod.
+/// Observes one pod for the service mesh, and makes the pod join or leave the mesh as needed. The
+/// task that manages the pod calls it through the trait [`PodObserver`].
 pub(super) struct MeshPodObserver {
     mesh: Arc<Mesh>,
     wake: WakeWorker,
@@ -39,8 +40,9 @@ impl PodObserver for MeshPodObserver {
         }
         let phase = self.ensure_mesh_membership(pod, sandbox);
         self.mesh.deadlines_tx.send_modify(|deadlines| match sandbox.grace.zip(sandbox.pid) {
-            // Keep the earliest deadline. A forced deletion or a shutdown of the machine can move
-            // it forward.
+            // Record when the pod's grace period ends. If a deadline is already recorded, keep the
+            // earlier of the two. A forced deletion or a shutdown of the machine can shorten the
+            // grace period.
             Some((grace, _)) => {
                 let due = skiff_clock::after(Instant::now(), grace);
                 deadlines
@@ -78,8 +80,9 @@ impl MeshPodObserver {
         let mesh = &self.mesh;
         let Sandbox { addresses, handler, has_begun, .. } = sandbox;
         let Some(pid) = sandbox.pid.filter(|_| !addresses.is_empty()) else {
-            // Drop the membership before the hub forgets the pod. Otherwise the membership's task
-            // would bind new listeners.
+            // The sandbox is not running or has no address, so stop the task that connects it to
+            // the mesh. Do this before the call of `forget` below. Otherwise that task would open
+            // new listening sockets for the pod.
             self.membership = None;
             if sandbox.pid.is_none() {
                 mesh.hub.forget(uid(pod));
@@ -101,8 +104,10 @@ impl MeshPodObserver {
         }
         match MeshMembership::start(mesh, pod, pid, addresses, self.wake.clone()) {
             Ok(membership) => self.membership = Some(membership),
-            // This is tried again when the next warning Event is due. A running member is excluded
-            // here, so that it keeps its rules and its condition.
+            // The pod's network namespace could not be opened, so report the pod as still joining
+            // the mesh. The agent tries again when the next warning Event is due. If the pod
+            // already runs in the mesh, the error is only logged, so that the pod keeps its
+            // redirection rules and its mesh condition.
             Err(error) if !has_begun || !mesh.hub.has_touched(uid(pod)) => {
                 return Some(Phase::Joining(format!(
                     "cannot open the pod's network namespace: {error}"

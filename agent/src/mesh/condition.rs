@@ -17,11 +17,12 @@ const FIRST_WARNING_DELAY: SignedDuration = SignedDuration::from_secs(60);
 /// Time between further warning Events while a pod still waits to join the mesh.
 const WARNING_INTERVAL: SignedDuration = SignedDuration::from_secs(120);
 
-/// The facts that a pod worker knows about its pod's mesh membership.
+/// The agent's current knowledge of whether one pod has joined the service mesh. The pod's mesh
+/// condition is computed from it.
 #[derive(Default)]
 pub(crate) struct MembershipView {
-    /// The phase of the membership. It is `None` while the pod has no sandbox, or the sandbox has
-    /// not been inspected yet.
+    /// Whether the pod is outside the mesh, joining it, a member, or leaving it. It is `None` while
+    /// the pod has no sandbox, or the sandbox has not been inspected yet.
     pub(crate) phase: Option<Phase>,
     /// Whether the start of the sandbox's first container is delayed until the pod has joined the
     /// mesh.
@@ -46,7 +47,8 @@ impl MembershipView {
     }
 }
 
-/// Adds the mesh condition to a pod's next `status`. Also hides the addresses of a pod that still
+/// Adds the condition that shows whether the pod has joined the service mesh to `status`, which the
+/// agent is about to report. Also removes the IP addresses from `status` while a new pod still
 /// waits to join the mesh.
 pub(crate) fn set_condition(
     status: &mut PodStatus,
@@ -71,16 +73,16 @@ pub(crate) fn set_condition(
     };
     status.conditions.get_or_insert_default().extend(match &view.phase {
         None => old.clone(),
-        // A member that gets a new sandbox keeps its condition, because nothing listens in that
-        // sandbox yet.
+        // The pod was already in the mesh, and its new sandbox is still joining. Keep the old mesh
+        // condition. This is safe, because no program accepts connections in the new sandbox yet.
         Some(_) if view.is_held && is_member(pod) => old.clone(),
         Some(Phase::Outside) => None,
         Some(Phase::Joining(obstacle)) => new_condition(Some(JOINING), Some(obstacle)),
         Some(Phase::Member) => new_condition(None, None),
         Some(Phase::Leaving) => new_condition(Some(LEAVING), None),
     });
-    // Hide a new pod's address until the pod is a member. Otherwise a client could learn the
-    // address before it knows that it must use mutual TLS.
+    // Hide a new pod's address until the pod has joined the mesh. Otherwise a client could learn
+    // the address before it knows that it must use mutual TLS.
     let is_published = pod.status.as_ref().is_some_and(|old| old.pod_ip == status.pod_ip);
     if view.is_held && !is_member(pod) && !is_published {
         status.pod_ip = None;

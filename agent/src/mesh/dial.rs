@@ -16,8 +16,10 @@ use tokio::sync::watch;
 
 use crate::blocking;
 
-/// The mesh members on this node, oldest first. The list is global, because it is used in place of
-/// the kernel's routing table, which is global too.
+/// The pods on this node that take part in the mesh, oldest first. `connect` looks up its
+/// destination address here, to find the network namespace in which to open the socket. The list is
+/// global, so that any code can connect to a pod by its address alone, as it can with the kernel's
+/// routing table.
 static MEMBERS: Mutex<Vec<Arc<RegisteredMember>>> = Mutex::new(Vec::new());
 
 struct RegisteredMember {

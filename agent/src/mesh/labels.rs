@@ -1,7 +1,7 @@
-//! Caches whether the mesh is enabled for each namespace.
+//! Caches for each Namespace whether it has the label that enables the service mesh for its pods.
 //!
-//! The label comes both from a watch and from single reads. If they disagree, the value with the
-//! higher revision is kept.
+//! The agent learns this label both from a watch of all Namespaces and from reads of a single
+//! Namespace. If the two disagree, the value with the higher revision is kept.
 
 use std::collections::HashMap;
 
@@ -27,16 +27,17 @@ impl NamespaceLabelCache {
         let label = meta.labels.as_ref().and_then(|labels| labels.get(LABEL));
         let is_enabled = label.is_some_and(|label| label == ENABLED);
         let new = (revision_of(meta), is_enabled);
-        // Only the watch removes entries. Until it runs, cache only enabled namespaces, because a
-        // mesh member in such a namespace will start the watch.
+        // Until the watch of Namespaces runs, nothing would remove an outdated entry from the
+        // cache. So before that, cache a Namespace only if the mesh is enabled for it. In that
+        // case, the pod that joins the mesh will start the watch.
         if self.is_watched || is_enabled {
             let known = self.known.entry(meta.name.clone().unwrap_or_default()).or_default();
             *known = new.max(*known);
         }
     }
 
-    /// Applies one change from the watch of Namespaces. Returns whether the pod workers should
-    /// check their mesh membership again.
+    /// Updates the cache with one event from the watch of Namespaces. Returns `true` if the agent
+    /// should check again which of its pods belong in the mesh.
     pub(super) fn apply<Id>(&mut self, change: Change<Namespace, Id>) -> bool {
         self.is_watched = true;
         match change {
@@ -45,8 +46,9 @@ impl NamespaceLabelCache {
             Change::Listing => self.known.values_mut().for_each(|known| known.0 = None),
             Change::Listed(_) => self.known.retain(|_, known| known.0.is_some()),
             Change::Delete(gone) => _ = self.known.remove(&gone.metadata.name.unwrap_or_default()),
-            // Wake the pods even if the cached label is unchanged. A single read for one pod may
-            // have cached the new label first, without waking the other pods.
+            // Return `true`, so that all pods are checked again, even if the cached label is
+            // unchanged. The agent may have read and cached the new label while it started one pod,
+            // without checking the other pods.
             Change::Put(namespace) => {
                 self.record_namespace(&namespace);
                 return true;

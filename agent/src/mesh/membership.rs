@@ -1,5 +1,5 @@
-//! Runs the task that redirects a sandbox's connections into the mesh, and reports the task's
-//! phase to the pod's worker.
+//! Runs the background task that redirects a pod's connections to the mesh proxy. Tells the task
+//! that manages the pod whether the pod is joining the mesh, has joined it, or is leaving it.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,8 +16,9 @@ use super::Mesh;
 use super::dial::MemberRegistration;
 use crate::add_on::WakeWorker;
 
-/// The mesh membership of one sandbox. It is created when the pod first should join the mesh.
-/// Dropping it stops its task, but leaves the capture rules in the sandbox.
+/// Keeps one pod sandbox connected to the service mesh. It is created when the pod first should
+/// join the mesh. Dropping it stops its background task, but the firewall rules that redirect the
+/// pod's connections to the mesh proxy remain in the sandbox.
 pub(crate) struct MeshMembership {
     pid: i32,
     desired_tx: watch::Sender<Desired>,
@@ -27,8 +28,9 @@ pub(crate) struct MeshMembership {
 }
 
 impl MeshMembership {
-    /// Starts to manage the membership of the sandbox whose process is `pid`. Calls `wake` whenever
-    /// the phase of the membership changes.
+    /// Starts the task that makes a pod's sandbox join or leave the mesh. `pid` is the sandbox's
+    /// process. Calls `wake` whenever the sandbox reaches another phase, such as joining or
+    /// leaving.
     pub(crate) fn start(
         mesh: &Mesh,
         pod: &Pod,
@@ -63,8 +65,8 @@ impl MeshMembership {
         });
     }
 
-    /// Returns the phase of the membership, or `None` if the task has not inspected the sandbox
-    /// yet.
+    /// Returns whether the pod is outside the mesh, joining it, a member, or leaving it. Returns
+    /// `None` until the pod's sandbox has been inspected for the first time.
     pub(crate) fn phase(&self) -> Option<Phase> {
         self.phase_rx.borrow().clone()
     }

@@ -47,15 +47,17 @@ use crate::runtime::{ContainerSpec, Mount};
 /// Timeout for reading a Namespace from the API, and for the agent's mesh socket to start
 /// listening.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to wait for the half-closed connections of a mesh member whose containers have
-/// exited. The limit is needed because a peer may never close its side. Data that a slow peer has
-/// not received yet can also use the rest of the pod's grace period.
+/// Maximum time to wait for a mesh pod's half-closed connections to finish after its containers
+/// have exited. The limit is needed because the other side may never close its end. If the other
+/// side is slow and has not yet received all data, the agent waits longer, until the pod's grace
+/// period ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the mesh proxy to close a stopped member's remaining connections. The
 /// proxy resets them after at most four seconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The grace period of the mesh proxy's container when it is restarted. It is short, because the
-/// proxy would otherwise spend its whole grace period waiting for a successor.
+/// The grace period of the mesh proxy's container when it is restarted. A stopping proxy waits for
+/// a new proxy to take over. In a restart, the new container starts only after the old one has
+/// exited, so a long grace period would only waste time.
 const RESTART_GRACE: Duration = Duration::from_secs(2);
 
 /// The agent's state for the service mesh on this node.
@@ -85,8 +87,9 @@ impl Mesh {
         })
     }
 
-    /// Waits until the node needs the mesh. Then serves the socket for the mesh proxy and watches
-    /// the Namespaces. Calls `wake` whenever a Namespace's mesh label may have changed.
+    /// Waits until the mesh proxy's pod, or a pod that takes part in the mesh, appears on this
+    /// node. Then serves the socket for the mesh proxy and watches the Namespaces. Calls `wake`
+    /// whenever a Namespace's mesh label may have changed.
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
         let watch_namespaces = async {
@@ -122,13 +125,15 @@ impl Mesh {
                 self.labels_tx.send_modify(|labels| labels.record_namespace(&namespace_object));
                 return Ok(());
             }
-            // An API server that does not let nodes read Namespaces is too old to support the mesh.
+            // If the API server does not let nodes read Namespaces, it is too old to support the
+            // mesh. Let the pod start without reading the label.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
             Ok(Err(error)) => AgentStepError::from(error),
             Err(_) => "no answer from the API server".into(),
         };
-        // Ignore the failure if the pod has run before or the label is cached. Pods must be able to
-        // start again after Docker restarts, even while the masters are down.
+        // The Namespace could not be read. Let the pod start anyway if it has run before, or if the
+        // Namespace's mesh label is cached. Pods must be able to start again after Docker restarts,
+        // even while the masters are down.
         let has_run =
             pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
         if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
@@ -220,7 +225,8 @@ impl AddOn for Mesh {
     }
 }
 
-/// Returns whether the pod is the mesh proxy's pod.
+/// Returns whether the pod runs the mesh proxy. Such a pod is recognized by its namespace and its
+/// ServiceAccount.
 fn is_mesh_proxy(pod: &Pod) -> bool {
     namespace(pod) == mesh::NAMESPACE
         && spec(pod).service_account_name.as_deref() == Some(mesh::NAME)

@@ -41,8 +41,9 @@ use crate::blocking;
 use crate::config::Config;
 use crate::error::AgentStepError;
 
-/// Time that a container waits for a plug-in to restart, or for a terminating pod to release its
-/// devices. After that, the container reports the problem.
+/// A container cannot start while its device plug-in is restarting, or while a terminating pod
+/// still has its devices. The agent waits this long for such a situation to end, and then reports
+/// an error for the container.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device plug-ins of a node.
@@ -53,7 +54,8 @@ pub(crate) struct DevicePlugins {
     /// The path of the file in which the state is saved. The lock is held while the file is
     /// written.
     file: Arc<Mutex<PathBuf>>,
-    /// The resources that the node offers without a plug-in.
+    /// The names of the extended resources that the node offers without a device plug-in: GPUs that
+    /// the agent detected itself, and resources from the agent's configuration.
     built_in: BTreeSet<String>,
     boot_id: String,
 }
@@ -176,8 +178,8 @@ impl DevicePlugins {
         Ok(assignment)
     }
 
-    /// Waits at most [`STATE_TIMEOUT`] until `get` succeeds on the state, and returns the latest
-    /// result of `get`.
+    /// Calls `get` on the current state of the device plug-ins, and again after each change, until
+    /// `get` succeeds or [`STATE_TIMEOUT`] has passed. Returns the latest result of `get`.
     async fn wait_for_state<T>(
         &self,
         get: impl Fn(&State) -> Result<T, AgentStepError>,
@@ -217,8 +219,9 @@ impl Devices {
         let mut combined = Access::default();
         for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
             let holders = self.built_in_devices_by_pod(&resource);
-            // If the pod got built-in GPUs before the plug-in registered, it keeps them and needs
-            // nothing from the plug-in.
+            // Skip the resource if no device plug-in manages it. Also skip it if the agent itself
+            // gave the pod these GPUs before the plug-in registered, because the pod keeps those
+            // GPUs.
             if !self.plugins.manages_resource(&resource) || holders.contains_key(uid(pod)) {
                 continue;
             }
@@ -238,8 +241,8 @@ impl Devices {
         Ok(combined)
     }
 
-    /// Returns the IDs of the built-in devices of `resource` that are in use, by the UID of the pod
-    /// that uses them.
+    /// Returns the IDs of the devices of `resource` that the agent has assigned by itself, without
+    /// a device plug-in. The map's key is the UID of the pod that uses the devices.
     fn built_in_devices_by_pod(&self, resource: &str) -> BTreeMap<String, Vec<String>> {
         let assignments = self.assignments.lock();
         let all = assignments

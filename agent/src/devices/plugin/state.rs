@@ -26,7 +26,8 @@ pub(super) struct State {
     pub(super) resources: BTreeMap<String, Resource>,
 }
 
-/// The devices and assignments of one extended resource.
+/// The state of one extended resource, such as `nvidia.com/gpu`: its devices, and which containers
+/// use them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Resource {
@@ -48,8 +49,9 @@ pub(super) struct Resource {
 pub(super) struct Assignment {
     pub(super) ids: Vec<String>,
     pub(super) access: Access,
-    /// The machine's boot ID at the time when the plug-in returned `access`. It is `None` while the
-    /// devices are only reserved.
+    /// The machine's boot ID at the time when the device plug-in returned the container's mounts,
+    /// device files and variables (the field `access`). It is `None` while the devices are only
+    /// reserved.
     pub(super) boot_id: Option<String>,
 }
 
@@ -59,8 +61,8 @@ pub(super) struct ContainerDeviceRequest<'a> {
     pub(super) container: &'a str,
     pub(super) resource: &'a str,
     pub(super) count: usize,
-    /// The IDs of this resource's GPUs that pods got from the agent's built-in GPU support, without
-    /// the plug-in.
+    /// The IDs of the GPUs that are already in use, because the agent assigned them to pods before
+    /// a device plug-in took over `resource`.
     pub(super) built_in: Vec<String>,
 }
 
@@ -91,12 +93,12 @@ impl Resource {
 }
 
 impl State {
-    /// Sets the capacity to zero for each resource whose plug-in has not reconnected within the
-    /// grace period.
+    /// Sets the capacity to zero for each resource whose device plug-in has not reconnected within
+    /// the grace period. Returns whether anything changed.
     ///
-    /// If such a resource is in `built_in` and no pod has devices from the plug-in, the resource is
-    /// removed, so that the node offers its built-in devices again. Returns whether anything
-    /// changed.
+    /// `built_in` lists the resources that the node can also offer without a plug-in. The node
+    /// returns to that way of offering a resource once the grace period is over and no pod has
+    /// devices from the plug-in.
     pub(super) fn expire_disconnected_plugins(
         &mut self,
         now: Instant,
@@ -208,8 +210,9 @@ impl State {
         Ok(DeviceCandidates { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
     }
 
-    /// Reserves devices for the container, and returns their IDs. The devices that the container
-    /// must reuse are taken first, then the `preferred` devices, and then any other free devices.
+    /// Reserves devices for the container, and returns their IDs. Devices that this container or
+    /// one of the pod's finished init containers had before are taken first. Then come the
+    /// `preferred` devices, and then any other free devices.
     pub(super) fn reserve_devices(
         &mut self,
         request: &ContainerDeviceRequest<'_>,
@@ -239,8 +242,9 @@ fn can_containers_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool
         && inits.find(|init| init.name == first || init.name == second).is_none_or(is_sidecar)
 }
 
-/// Returns whether two IDs refer to the same GPU. A built-in ID has the form `[VENDOR/gpu=]UUID`,
-/// and a plug-in's ID has the form `UUID[::TIME_SLICE]`.
+/// Returns whether two IDs refer to the same GPU. `built_in` comes from the agent's own GPU
+/// detection, and has the form `[VENDOR/gpu=]UUID`. `id` comes from a device plug-in, and has the
+/// form `UUID[::TIME_SLICE]`.
 fn is_same_gpu(built_in: &str, id: &str) -> bool {
     built_in.rsplit('=').next() == id.split("::").next()
 }
