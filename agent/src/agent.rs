@@ -472,7 +472,8 @@ impl AgentTasks {
             ended = self.running.join_next() => match ended {
                 Some(Ok(name)) if !self.cancel.is_cancelled() => error!(
                     name,
-                    "a part of the agent ended unexpectedly"
+                    "a part of the agent ended unexpectedly; the field `name` says which task \
+                     ended"
                 ),
                 Some(Err(panicked)) => error!(%panicked, "a part of the agent panicked"),
                 _ => {}
@@ -494,7 +495,10 @@ impl AgentTasks {
         if was_stop_requested {
             Ok(())
         } else {
-            Err(anyhow::anyhow!("a part of the agent ended unexpectedly"))
+            Err(anyhow::anyhow!(
+                "a part of the agent ended unexpectedly; look for the error of that task \
+                 earlier in the log"
+            ))
         }
     }
 }
@@ -573,6 +577,10 @@ async fn maintain_pod_network(
     cancel: CancellationToken,
 ) {
     if let Err(error) = network.keep(client, cancel).await {
-        error!(error = chain(&error), "the pod network is no longer monitored");
+        error!(
+            error = chain(&error),
+            "the pod network is no longer monitored, because the agent's task that maintains it \
+             has failed"
+        );
     }
 }

@@ -85,8 +85,9 @@ fn check_original_has_no_running_pods(
         }
         Some(_) => bail!(
             "{dir} was copied or moved to another disk while its pods were running, and the \
-             pods still use the old files; stop the pods with `skiff down --data-dir {quoted}`, \
-             and then copy again the files that they have written since",
+             pods still use the old files; first, stop the pods with \
+             `skiff down --data-dir {quoted}`, and then copy again the files that they have \
+             written since the first copy",
             dir = data_dir.display(),
             quoted = skiff_advice::quote(data_dir)
         ),
@@ -175,7 +176,7 @@ async fn choose_id_and_remove_duplicates(
             tracing::warn!(
                 container,
                 "removing a duplicate container that was started with another spelling of the \
-                 --data-dir path"
+                 --data-dir path (a different path that leads to the same directory)"
             );
             docker.remove(&container).await?;
         }

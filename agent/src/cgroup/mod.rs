@@ -168,7 +168,10 @@ impl HostCgroups {
                 run_blocking(move || hierarchies.limit_huge_pages(&slice_path, &limits)).await?;
                 Ok(slice)
             }
-            None => anyhow::bail!("the container runtime has no cgroups that the agent can set"),
+            None => anyhow::bail!(
+                "the container runtime has no cgroups that the agent can set limits on, because \
+                 it reports no supported cgroup driver"
+            ),
         }
     }
 

@@ -158,7 +158,8 @@ impl OomGroups {
                     warn!(
                         %error,
                         id,
-                        "cannot keep {OOM_GROUP_FILE} set; an OOM kill may stop only one process"
+                        "cannot keep {OOM_GROUP_FILE} set to 1 in the container's cgroup; an \
+                         OOM kill may stop only one process instead of the whole container"
                     );
                     return false;
                 }

@@ -149,7 +149,8 @@ impl HollowNodes {
                 if !std::mem::replace(&mut has_missed_renewals, true) {
                     warn!(
                         error = chain(&error),
-                        "cannot renew the Leases of hollow nodes; they will be tried again"
+                        "cannot renew the Leases of hollow nodes (simulated nodes that run no \
+                         containers); they will be tried again"
                     );
                 }
             } else if has_missed_renewals {

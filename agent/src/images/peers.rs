@@ -145,7 +145,8 @@ impl Peers for ClusterPeers {
                         candidate.node
                     ))),
                     Err(error) if candidate.lists_image => Some(Err(format!(
-                        "node {} has the image, but cannot be asked for it: {error:#}",
+                        "node {} has the image, but cannot be asked for it, because the request \
+                         to its agent is not possible or has failed: {error:#}",
                         candidate.node
                     ))),
                     Err(error) => {

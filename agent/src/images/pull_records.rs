@@ -315,7 +315,8 @@ impl PullRecords {
             Ok(records) => records,
             Err(error) => {
                 tracing::error!(%error, "pods may not use local images, because the pull records of another lab \
-                     node are unreadable; restore or remove the file");
+                     node are unreadable; restore or remove the file agent/images.json in that \
+                     node's directory");
                 return Access::of([]);
             }
         };
@@ -422,7 +423,8 @@ impl PullRecords {
                     tracing::warn!(
                         %error,
                         file = %file.display(),
-                        "cannot write the image pull records"
+                        "cannot write the image pull records, which list the pulled images and \
+                         the pods that may use them"
                     );
                 });
             self.last_write_failed.store(written.is_err(), Ordering::Relaxed);

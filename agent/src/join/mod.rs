@@ -68,7 +68,7 @@ pub enum JoinError {
     #[error("{0:?} is not an address like https://HOST:6443")]
     Address(String),
     /// The server is unreachable, or its CA does not match the hash in the join token.
-    #[error("cannot trust {server}: {why}")]
+    #[error("cannot trust {server} as the cluster's API server: {why}")]
     Server {
         /// The server's URL.
         server: String,

@@ -162,7 +162,8 @@ impl Mesh {
         let mut listening_rx = self.listening_tx.subscribe();
         if timeout(RESPONSE_TIMEOUT, listening_rx.wait_for(|listens| *listens)).await.is_err() {
             return Err(format!(
-                "the agent cannot listen for the mesh proxy in {source}; see the agent's log"
+                "the agent cannot listen for the mesh proxy in {source}, the directory for the \
+                 agent's Unix socket; see the agent's log"
             )
             .into());
         }

@@ -200,8 +200,8 @@ impl State {
         let free_count = free.len();
         if free_count < count {
             return Err(format!(
-                "{free_count} devices are healthy and free, but the container needs {count}; see \
-                 the device plug-in's log"
+                "{free_count} devices are healthy and free, but the container needs {count}; \
+                 see the device plug-in's log to find out whether devices are unhealthy"
             )
             .into());
         }
