@@ -37,13 +37,13 @@ use imbl::ordmap::DiffItem;
 use tokio::sync::mpsc::WeakSender;
 
 use crate::encryption::Cipher;
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::messages::request::Request;
 use crate::state::snapshot_file::{self, SnapshotError};
-use crate::state::{EntryChange, Meta, StateError, StateStore, StateUpdate};
+use crate::state::{EntryChange, SavedDataSummary, StateError, StateStore, StateUpdate};
 use crate::state_machine::Entries;
 use crate::types::{Revision, StoreError};
-use crate::view::{Shared, View};
+use crate::view::{ReadableStoreState, SharedStoreState};
 
 /// The driver waits for a running checkpoint if the log has grown by more than this multiple of the
 /// amount that makes a checkpoint due.
@@ -90,7 +90,7 @@ pub(crate) fn max_disk_bytes(
 /// Saves the applied state, so that the log can be truncated.
 pub(crate) trait Checkpointer: Send {
     /// Records that `bytes` more bytes of the log have been applied.
-    fn record_applied_bytes(&mut self, bytes: u64);
+    fn record_log_growth(&mut self, bytes: u64);
 
     /// Starts a checkpoint if one is due. If a checkpoint has finished since the last call, returns
     /// the position up to which the log may be deleted. Otherwise returns `None`.
@@ -98,14 +98,18 @@ pub(crate) trait Checkpointer: Send {
         &mut self,
         state_bytes: u64,
         log_bytes: u64,
-        applied: Position,
-    ) -> Result<Option<Position>, StoreError>;
+        applied: LogPosition,
+    ) -> Result<Option<LogPosition>, StoreError>;
 
     /// Writes a snapshot that was received from the leader to disk. The snapshot is durable when
     /// this method returns, but it is not yet in use. The caller must next reset the log, and then
     /// call [`Checkpointer::adopt_received_snapshot`]. If the process crashes between these steps,
     /// the next start completes them.
-    fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError>;
+    fn save_received_snapshot(
+        &mut self,
+        meta: &SavedDataSummary,
+        entries: &Entries,
+    ) -> Result<(), StoreError>;
 
     /// Makes the snapshot that was received from the leader this member's current snapshot.
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError>;
@@ -116,7 +120,7 @@ pub(crate) trait Checkpointer: Send {
 
     /// Returns the result of the last [`Checkpointer::request_rewrite`], or `None` if the rewrite
     /// has not finished yet.
-    fn rewrite_result(&self) -> Option<Result<(), StoreError>> {
+    fn result_of_file_rewrite(&self) -> Option<Result<(), StoreError>> {
         Some(Ok(()))
     }
 
@@ -134,18 +138,22 @@ const MEMORY_LOG_BYTES: u64 = 1 << 20;
 pub(crate) const MEMORY_KEPT_BYTES: u64 = MEMORY_LOG_BYTES / 2;
 
 impl Checkpointer for MemoryCheckpointer {
-    fn record_applied_bytes(&mut self, _: u64) {}
+    fn record_log_growth(&mut self, _: u64) {}
 
     fn checkpoint_if_due(
         &mut self,
         _: u64,
         log_bytes: u64,
-        applied: Position,
-    ) -> Result<Option<Position>, StoreError> {
+        applied: LogPosition,
+    ) -> Result<Option<LogPosition>, StoreError> {
         Ok((log_bytes > MEMORY_LOG_BYTES).then_some(applied))
     }
 
-    fn save_received_snapshot(&mut self, _: &Meta, _: &Entries) -> Result<(), StoreError> {
+    fn save_received_snapshot(
+        &mut self,
+        _: &SavedDataSummary,
+        _: &Entries,
+    ) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -167,19 +175,19 @@ pub(crate) struct DiskCheckpointer {
     snapshot_dir: PathBuf,
     cipher: Arc<Cipher>,
     /// The log position of a snapshot that was received from the leader but is not in use yet.
-    received_position: Option<Position>,
+    received_position: Option<LogPosition>,
     snapshot_log_bytes: u64,
     /// The bytes of log that have been applied since the last checkpoint started.
     log_bytes_since_checkpoint: u64,
     /// The size of the state, in bytes, when the state was last saved.
     saved_bytes: u64,
     is_job_running: bool,
-    rewrite_progress: RewriteProgress,
+    rewrite_progress: DataFileRewriteProgress,
 }
 
 /// The progress of a rewrite that was requested with [`Checkpointer::request_rewrite`].
 #[derive(PartialEq)]
-enum RewriteProgress {
+enum DataFileRewriteProgress {
     Due,
     Running,
     NoRoom,
@@ -200,7 +208,7 @@ enum CheckpointJob {
 /// The result of a job that the checkpointer's thread has finished.
 struct JobOutcome {
     /// The log position of the new snapshot, or `None` if the job wrote no snapshot.
-    covered: Option<Position>,
+    covered: Option<LogPosition>,
     /// The size of the saved state in bytes. It includes writes that were applied after the job was
     /// queued.
     saved_bytes: u64,
@@ -208,7 +216,7 @@ struct JobOutcome {
 
 /// The data of the background thread that writes snapshots and the state tree.
 pub(crate) struct CheckpointWorker {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedStoreState>,
     pub(crate) state: Box<dyn StateStore>,
     pub(crate) snapshots: PathBuf,
     pub(crate) cipher: Arc<Cipher>,
@@ -233,10 +241,10 @@ impl DiskCheckpointer {
         let snapshot_dir = worker.snapshots.clone();
         let cipher = worker.cipher.clone();
         let saved_bytes = worker.shared.view.read().bytes;
-        if worker.is_tree_oversized(saved_bytes) {
+        if worker.is_database_oversized(saved_bytes) {
             // Delete the oversized tree right away. It may have filled the disk, and the first
             // write needs free space.
-            worker.delete_tree()?;
+            worker.delete_database()?;
             // Pretend that the log has grown enough, so that a checkpoint rebuilds the tree.
             uncovered_log_bytes = snapshot_log_bytes.max(saved_bytes);
         }
@@ -258,7 +266,7 @@ impl DiskCheckpointer {
             log_bytes_since_checkpoint: uncovered_log_bytes,
             saved_bytes,
             is_job_running: false,
-            rewrite_progress: RewriteProgress::Done,
+            rewrite_progress: DataFileRewriteProgress::Done,
         })
     }
 
@@ -269,7 +277,7 @@ impl DiskCheckpointer {
     }
 
     /// Waits until the running job has finished, if there is one.
-    fn wait_for_running_job(&mut self) -> Result<(), StoreError> {
+    fn wait_for_running_checkpoint(&mut self) -> Result<(), StoreError> {
         if self.is_job_running {
             let job_result = self.done_rx.recv().map_err(|_| thread_panicked_error())?;
             self.record_job_result(job_result)?;
@@ -282,20 +290,23 @@ impl DiskCheckpointer {
     fn record_job_result(
         &mut self,
         job_result: Result<JobOutcome, StoreError>,
-    ) -> Result<Option<Position>, StoreError> {
+    ) -> Result<Option<LogPosition>, StoreError> {
         self.is_job_running = false;
         let JobOutcome { covered, saved_bytes } = job_result?;
         self.saved_bytes = saved_bytes;
-        if self.rewrite_progress == RewriteProgress::Running {
-            self.rewrite_progress =
-                if covered.is_some() { RewriteProgress::Done } else { RewriteProgress::NoRoom };
+        if self.rewrite_progress == DataFileRewriteProgress::Running {
+            self.rewrite_progress = if covered.is_some() {
+                DataFileRewriteProgress::Done
+            } else {
+                DataFileRewriteProgress::NoRoom
+            };
         }
         Ok(covered)
     }
 }
 
 impl Checkpointer for DiskCheckpointer {
-    fn record_applied_bytes(&mut self, bytes: u64) {
+    fn record_log_growth(&mut self, bytes: u64) {
         self.log_bytes_since_checkpoint += bytes;
     }
 
@@ -303,8 +314,8 @@ impl Checkpointer for DiskCheckpointer {
         &mut self,
         state_bytes: u64,
         _: u64,
-        _: Position,
-    ) -> Result<Option<Position>, StoreError> {
+        _: LogPosition,
+    ) -> Result<Option<LogPosition>, StoreError> {
         let checkpoint_threshold = self.snapshot_log_bytes.max(state_bytes).max(1);
         let mut covered = None;
         // Collect the result of the running job. Block until the job has finished only if the log
@@ -327,9 +338,9 @@ impl Checkpointer for DiskCheckpointer {
         // Start the next job if one is due.
         let has_shrunk = self.saved_bytes >= SHRINK_CHECK_MIN_BYTES
             && self.saved_bytes / SHRINK_FACTOR > state_bytes;
-        if self.rewrite_progress == RewriteProgress::Due {
+        if self.rewrite_progress == DataFileRewriteProgress::Due {
             self.log_bytes_since_checkpoint = 0;
-            self.rewrite_progress = RewriteProgress::Running;
+            self.rewrite_progress = DataFileRewriteProgress::Running;
             self.start_job(CheckpointJob::Rewrite)?;
         } else if self.log_bytes_since_checkpoint >= checkpoint_threshold || has_shrunk {
             self.log_bytes_since_checkpoint = 0;
@@ -338,11 +349,15 @@ impl Checkpointer for DiskCheckpointer {
         Ok(covered)
     }
 
-    fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
+    fn save_received_snapshot(
+        &mut self,
+        meta: &SavedDataSummary,
+        entries: &Entries,
+    ) -> Result<(), StoreError> {
         // A checkpoint deletes all other snapshot files as outdated. Wait for a running checkpoint,
         // so that it cannot delete the received snapshot.
-        self.wait_for_running_job()?;
-        snapshot_file::write_received(&self.snapshot_dir, meta, entries, &self.cipher)
+        self.wait_for_running_checkpoint()?;
+        snapshot_file::write_received_snapshot(&self.snapshot_dir, meta, entries, &self.cipher)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
         self.received_position = Some(meta.applied.position);
         self.log_bytes_since_checkpoint = 0;
@@ -351,28 +366,28 @@ impl Checkpointer for DiskCheckpointer {
 
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError> {
         let Some(position) = self.received_position.take() else { return Ok(()) };
-        snapshot_file::adopt_received(&self.snapshot_dir, position)
+        snapshot_file::make_received_snapshot_current(&self.snapshot_dir, position)
             .map_err(|error| StoreError::Disk(error.to_string()))
     }
 
     fn request_rewrite(&mut self) {
-        self.rewrite_progress = RewriteProgress::Due;
+        self.rewrite_progress = DataFileRewriteProgress::Due;
     }
 
-    fn rewrite_result(&self) -> Option<Result<(), StoreError>> {
+    fn result_of_file_rewrite(&self) -> Option<Result<(), StoreError>> {
         match self.rewrite_progress {
-            RewriteProgress::Due | RewriteProgress::Running => None,
-            RewriteProgress::NoRoom => {
+            DataFileRewriteProgress::Due | DataFileRewriteProgress::Running => None,
+            DataFileRewriteProgress::NoRoom => {
                 Some(Err(StoreError::Disk("there is no room for a snapshot on the disk".into())))
             }
-            RewriteProgress::Done => Some(Ok(())),
+            DataFileRewriteProgress::Done => Some(Ok(())),
         }
     }
 
     fn close(&mut self) -> Result<(), StoreError> {
-        self.wait_for_running_job()?;
+        self.wait_for_running_checkpoint()?;
         self.start_job(CheckpointJob::Save)?;
-        self.wait_for_running_job()?;
+        self.wait_for_running_checkpoint()?;
         self.start_job(CheckpointJob::Stop)?;
         match self.thread.take() {
             Some(thread) => thread.join().map_err(|_| thread_panicked_error()),
@@ -426,12 +441,12 @@ impl CheckpointWorker {
             CheckpointJob::Save | CheckpointJob::Stop => None,
         };
         if matches!(job, CheckpointJob::Rewrite) {
-            self.delete_tree()?;
+            self.delete_database()?;
         }
-        let mut save_result = self.save_tree();
-        if save_result.as_ref().is_ok_and(|bytes| self.is_tree_oversized(*bytes)) {
-            self.delete_tree()?;
-            save_result = self.save_tree();
+        let mut save_result = self.save_changes_to_database();
+        if save_result.as_ref().is_ok_and(|bytes| self.is_database_oversized(*bytes)) {
+            self.delete_database()?;
+            save_result = self.save_changes_to_database();
         }
         if let Err(error) = &save_result {
             // Deleting the tree is safe, because the snapshot and the log contain the same data.
@@ -439,7 +454,7 @@ impl CheckpointWorker {
                 %error,
                 "cannot save the state tree; removing it until the next checkpoint rebuilds it"
             );
-            self.delete_tree()?;
+            self.delete_database()?;
         }
         // Return free memory to the operating system, such as the memory of entries that only the
         // previously saved state still referred to.
@@ -449,7 +464,7 @@ impl CheckpointWorker {
     }
 
     /// Returns whether the state tree's files are too large for a state of `state_bytes`.
-    fn is_tree_oversized(&self, state_bytes: u64) -> bool {
+    fn is_database_oversized(&self, state_bytes: u64) -> bool {
         self.state.size_bytes() > TREE_SLACK_BYTES + MAX_TREE_SIZE_FACTOR * state_bytes
     }
 
@@ -463,7 +478,7 @@ impl CheckpointWorker {
     }
 
     /// Deletes the state tree. The next save then writes all entries again.
-    fn delete_tree(&mut self) -> Result<(), StoreError> {
+    fn delete_database(&mut self) -> Result<(), StoreError> {
         self.saved = Entries::new();
         self.saved_revision = Revision(0);
         self.state.delete_all().map_err(|error| StoreError::Disk(error.to_string()))
@@ -471,7 +486,7 @@ impl CheckpointWorker {
 
     /// Writes the changes since the last save to the state tree. Returns the size of the whole
     /// state in bytes.
-    fn save_tree(&mut self) -> Result<u64, StateError> {
+    fn save_changes_to_database(&mut self) -> Result<u64, StateError> {
         let (entries, events, meta, state_bytes) = {
             let view = self.shared.view.read();
             let meta = meta_of_view(&view);
@@ -489,7 +504,7 @@ impl CheckpointWorker {
         Ok(state_bytes)
     }
 
-    fn write_snapshot(&self) -> Result<Position, SnapshotError> {
+    fn write_snapshot(&self) -> Result<LogPosition, SnapshotError> {
         let (entries, meta) = {
             let view = self.shared.view.read();
             (view.snapshot.entries().clone(), meta_of_view(&view))
@@ -499,11 +514,11 @@ impl CheckpointWorker {
     }
 }
 
-fn meta_of_view(view: &View) -> Meta {
-    Meta {
+fn meta_of_view(view: &ReadableStoreState) -> SavedDataSummary {
+    SavedDataSummary {
         applied: view.applied.clone(),
         revision: view.snapshot.revision(),
-        floor: view.history.floor_for_size_limit(SAVED_HISTORY_BYTES),
+        floor: view.history.oldest_revision_within_size(SAVED_HISTORY_BYTES),
         count: view.snapshot.len() as u64,
         digest: view.digest,
     }

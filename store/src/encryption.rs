@@ -54,11 +54,11 @@ impl std::panic::RefUnwindSafe for Cipher {}
 impl Cipher {
     /// Creates a cipher that encrypts and decrypts with `key`.
     pub(crate) fn new(key: &[u8; 32]) -> Result<Self, EncryptionError> {
-        Self::with_decryption_keys(key, &[])
+        Self::with_extra_decryption_keys(key, &[])
     }
 
     /// Creates a cipher that encrypts with `key`, and decrypts with `key` or any key in `others`.
-    pub(crate) fn with_decryption_keys(
+    pub(crate) fn with_extra_decryption_keys(
         key: &[u8; 32],
         others: &[[u8; 32]],
     ) -> Result<Self, EncryptionError> {

@@ -5,7 +5,7 @@
 //! realistic, because a faulty or newer member can send an invalid record with a valid checksum.
 
 use crate::encryption::Cipher;
-use crate::members::Proposal;
+use crate::members::MembershipProposal;
 use crate::messages::peer::PeerMessage;
 use crate::wire::{self, Kind};
 
@@ -19,8 +19,8 @@ pub fn record(data: &[u8]) {
         0 => drop(wire::decode_batch(&framed(Kind::Batch), &cipher)),
         1 => drop(wire::decode_entry(&framed(Kind::Entry), &cipher)),
         2 => drop(wire::decode_event(&framed(Kind::Event), &cipher)),
-        3 => drop(wire::decode_draft("key", &framed(Kind::Draft), &cipher)),
-        4 => drop(Proposal::decode(&framed(Kind::Change))),
+        3 => drop(wire::decode_etcd_value("key", &framed(Kind::Draft), &cipher)),
+        4 => drop(MembershipProposal::decode(&framed(Kind::Change))),
         _ => {
             if let Ok(message) = PeerMessage::decode(&framed(Kind::Peer)) {
                 let decoded_again = PeerMessage::decode(&message.encode());

@@ -89,7 +89,7 @@ pub enum Change {
 
 /// A proposed membership [`Change`], as it is stored in a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Proposal {
+pub(crate) struct MembershipProposal {
     /// The random number that identifies the process that proposed the change, as in a batch of
     /// transactions.
     pub(crate) origin: u64,
@@ -143,12 +143,12 @@ impl Members {
     }
 
     /// Whether there is one voter and no change of voters is under way.
-    pub(crate) fn is_single(&self) -> bool {
+    pub(crate) fn has_single_voter(&self) -> bool {
         self.voters.len() == 1 && self.voters_outgoing.is_empty()
     }
 
     /// Whether a change of voters is under way (joint consensus).
-    pub(crate) fn is_joint(&self) -> bool {
+    pub(crate) fn is_changing_voters(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
@@ -177,7 +177,7 @@ impl Members {
     /// configuration change for Raft. For a new learner, the returned change contains the assigned
     /// id.
     pub(crate) fn plan_change(&self, change: Change) -> Result<(Change, ConfChangeV2), Refusal> {
-        if self.is_joint() {
+        if self.is_changing_voters() {
             return Err(Refusal::transient("another membership change is under way"));
         }
         let is_voter = |id: u64| self.voters.contains(&id);
@@ -363,7 +363,7 @@ impl Contact {
     }
 }
 
-impl Proposal {
+impl MembershipProposal {
     /// Encodes the proposal for the `context` field of a Raft log entry.
     pub(crate) fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::Change, |out| {
@@ -389,7 +389,7 @@ impl Proposal {
 
     /// Reads what [`Proposal::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut reader = wire::open_frame(Kind::Change, bytes)?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::Change, bytes)?;
         let origin = reader.u64()?;
         let seq = reader.u64()?;
         let tag = reader.u8()?;
@@ -567,7 +567,7 @@ mod tests {
             Members { group: 9, ..Members::with_single_voter(4) },
         ] {
             let bytes = wire::frame(Kind::Bootstrap, |out| members.encode(out));
-            let mut reader = wire::open_frame(Kind::Bootstrap, &bytes).unwrap();
+            let mut reader = wire::verify_frame_and_read_body(Kind::Bootstrap, &bytes).unwrap();
             assert_eq!(Members::decode(&mut reader).unwrap(), members);
         }
         let changes = [
@@ -578,8 +578,8 @@ mod tests {
             Change::Contact { id: 1, contact: contact("x:2") },
         ];
         for change in changes {
-            let proposal = Proposal { origin: 3, seq: 4, change };
-            assert_eq!(Proposal::decode(&proposal.encode()), Ok(proposal));
+            let proposal = MembershipProposal { origin: 3, seq: 4, change };
+            assert_eq!(MembershipProposal::decode(&proposal.encode()), Ok(proposal));
         }
     }
 }

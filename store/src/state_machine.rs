@@ -152,7 +152,7 @@ impl StateMachine {
             None => (key, revision),
         };
         let encrypted = draft.encrypted;
-        let value = insert_revision(draft, revision);
+        let value = insert_revision_into_value(draft, revision);
         let entry = Arc::new(Entry { key, value, created, modified: revision, encrypted });
 
         // Replace the previous entry with the new entry.
@@ -192,7 +192,7 @@ impl StateMachine {
     /// Applies a change that does not come from a transaction, such as a change that etcd has
     /// reported. `new_entry` is `None` for a deletion. Returns the event for watches, or `None` if
     /// the key to delete did not exist.
-    pub(crate) fn apply_external_change(
+    pub(crate) fn set_or_delete_entry(
         &mut self,
         key: &str,
         new_entry: Option<Entry>,
@@ -276,7 +276,7 @@ pub(crate) fn entries_in_range<'a>(
 
 /// Returns the draft's bytes with the decimal `revision` inserted at `draft.revision_at`. If the
 /// draft has no such offset, the bytes are returned unchanged.
-pub(crate) fn insert_revision(draft: Draft, revision: Revision) -> Bytes {
+pub(crate) fn insert_revision_into_value(draft: Draft, revision: Revision) -> Bytes {
     // Move the bytes instead of cloning them, because `Bytes` with only one owner needs no
     // reference count.
     let Some(offset) = draft.revision_at else { return draft.bytes };
@@ -323,13 +323,13 @@ pub(crate) mod tests {
     /// A reference model of the state machine. It implements the same rules on a plain map, as
     /// simply as possible.
     #[derive(Default)]
-    struct ReferenceModel {
+    struct ReferenceStateMachine {
         /// Maps each key to its value, its creation revision and the revision of its last write.
         live: BTreeMap<String, (String, u64, u64)>,
         revision: u64,
     }
 
-    impl ReferenceModel {
+    impl ReferenceStateMachine {
         /// Applies a transaction to the model. Returns the revision after the transaction, or the
         /// key whose condition failed.
         fn apply(&mut self, txn: &Txn) -> Result<u64, String> {
@@ -412,7 +412,7 @@ pub(crate) mod tests {
         #[test]
         fn behaves_like_the_model(txns in arbitrary_txns()) {
             let mut machine = StateMachine::default();
-            let mut model = ReferenceModel::default();
+            let mut model = ReferenceStateMachine::default();
             let mut undoing = Vec::new();
             for txn in txns {
                 let before = machine.entries().clone();

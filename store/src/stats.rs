@@ -133,7 +133,7 @@ pub(crate) struct Counters {
 
 impl Counters {
     /// Records the duration of one synced write to the log, and logs a warning if the disk is slow.
-    pub(crate) fn record_sync(&self, took: Duration) {
+    pub(crate) fn record_disk_sync_duration(&self, took: Duration) {
         let micros = took.as_micros() as u64;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
@@ -177,13 +177,13 @@ mod tests {
     fn sync_times_fall_into_their_buckets() {
         let counters = Counters::default();
         for micros in [0, 100, 101, 1_000_000, 1_000_001] {
-            counters.record_sync(Duration::from_micros(micros));
+            counters.record_disk_sync_duration(Duration::from_micros(micros));
         }
         let mut stats = Stats::default();
         counters.copy_into(&mut stats);
         assert_eq!(stats.sync_histogram, [2, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
         assert_eq!(stats.syncs, 5);
-        counters.record_sync(Duration::from_millis(499));
+        counters.record_disk_sync_duration(Duration::from_millis(499));
         assert_eq!(counters.slow_sync.lock().unwrap().took, Duration::from_micros(1_000_001));
     }
 }

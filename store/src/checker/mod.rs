@@ -31,7 +31,7 @@ use crate::types::{Compare, Event, Txn, Write};
 
 /// One operation that a client has started, together with its outcome once the outcome is recorded.
 #[derive(Debug)]
-struct Call {
+struct RecordedOperation {
     operation: Operation,
     /// The newest revision that any client knew when the call began.
     known_revision: u64,
@@ -101,7 +101,7 @@ pub struct Change {
 /// A record of all calls of clients, and of all changes of the store, during one test run.
 #[derive(Default)]
 pub struct History {
-    calls: Vec<Call>,
+    calls: Vec<RecordedOperation>,
     /// The changes that the members have published, by revision.
     changes: BTreeMap<u64, Vec<Change>>,
     /// The newest revision that a member has published or a client has seen so far.
@@ -125,7 +125,7 @@ impl History {
 
     /// Records the start of a call, and returns the call's number.
     pub fn begin(&mut self, operation: Operation) -> usize {
-        self.calls.push(Call {
+        self.calls.push(RecordedOperation {
             operation,
             known_revision: self.newest_known_revision,
             outcome: None,
@@ -287,7 +287,7 @@ impl History {
                     }
                 }
                 (Operation::Write(txn), Some(Outcome::Refused)) => {
-                    if !states.was_any_condition_false_since(&txn.compares, call.known_revision) {
+                    if !states.could_txn_have_failed_since(&txn.compares, call.known_revision) {
                         return violation(format!(
                             "the transaction was refused, but all its conditions were true at \
                              revision {} and later",
@@ -355,7 +355,7 @@ impl History {
                 duplicate[0]
             ));
         }
-        self.check_changes_belong_to_calls(&acknowledged_deletes)
+        self.check_each_write_was_requested(&acknowledged_deletes)
     }
 
     /// Returns the reason why a transaction cannot have succeeded at `revision`, or `None` if the
@@ -404,7 +404,7 @@ impl History {
 
     /// Checks that each change was made by a call, and that each call took effect at most once. A
     /// written value identifies its call, because the value is the call's number.
-    fn check_changes_belong_to_calls(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
+    fn check_each_write_was_requested(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
         let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         let mut unacknowledged_deletes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -412,7 +412,7 @@ impl History {
             for change in changes {
                 match &change.value {
                     Some(value) => {
-                        let call = self.call_that_wrote(value, *revision)?;
+                        let call = self.find_operation_that_wrote_value(value, *revision)?;
                         if let Some(before) = revision_by_value.insert(value.clone(), *revision)
                             && before != *revision
                         {
@@ -432,7 +432,7 @@ impl History {
         // tried to delete the key.
         for (key, count) in unacknowledged_deletes {
             let deletes_key = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
-            let may_have_deleted_key = |call: &&Call| {
+            let may_have_deleted_key = |call: &&RecordedOperation| {
                 let Operation::Write(txn) = &call.operation else { return false };
                 let is_unanswered = matches!(call.outcome, None | Some(Outcome::Unknown));
                 is_unanswered && txn.writes.iter().any(deletes_key)
@@ -450,7 +450,11 @@ impl History {
 
     /// Returns the number of the call that wrote `value`. Returns an error if there is no such
     /// call, or if that call cannot have taken effect at `revision`.
-    fn call_that_wrote(&self, value: &[u8], revision: u64) -> Result<usize, String> {
+    fn find_operation_that_wrote_value(
+        &self,
+        value: &[u8],
+        revision: u64,
+    ) -> Result<usize, String> {
         let number: usize =
             (std::str::from_utf8(value).ok()).and_then(|text| text.parse().ok()).ok_or_else(
                 || format!("revision {revision} contains the value {value:?}, which no call wrote"),
@@ -547,7 +551,7 @@ impl StateHistory {
 
     /// Returns each state that the key had at the revision `from` or later. A state is the revision
     /// of the key's last write, or `None` while the key does not exist.
-    fn key_states_since(&self, key: &str, from: u64) -> impl Iterator<Item = Option<u64>> {
+    fn key_versions_since(&self, key: &str, from: u64) -> impl Iterator<Item = Option<u64>> {
         let history = self.0.get(key).map_or(&[][..], Vec::as_slice);
         let later = &history[history.partition_point(|(changed_at, _)| *changed_at <= from)..];
         std::iter::once(self.last_write_revision(key, from))
@@ -556,15 +560,15 @@ impl StateHistory {
 
     /// Returns whether the key was ever in the state `modified`, at the revision `from` or later.
     fn had_state_since(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
-        self.key_states_since(key, from).any(|state| state == modified)
+        self.key_versions_since(key, from).any(|state| state == modified)
     }
 
     /// Returns whether at least one of the conditions was ever false, at the revision `from` or
     /// later.
-    fn was_any_condition_false_since(&self, compares: &[Compare], from: u64) -> bool {
+    fn could_txn_have_failed_since(&self, compares: &[Compare], from: u64) -> bool {
         compares.iter().any(|compare| {
             let Some(key) = condition_key(compare) else { return false };
-            self.key_states_since(key, from).any(|state| !is_condition_true(compare, state))
+            self.key_versions_since(key, from).any(|state| !is_condition_true(compare, state))
         })
     }
 

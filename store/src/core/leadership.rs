@@ -5,14 +5,14 @@
 //! changes, and fails them early if no leader is elected for a long time. It also counts the
 //! failed elections, because each of them lengthens the election timeout (see `timing`).
 
-use super::{Core, TICK, timing};
+use super::{RaftMemberCore, TICK, timing};
 use crate::log::LogStore;
 
 /// The number of election timeouts without a leader after which requests fail immediately. The
 /// clients can then try another member, which may know a leader.
 const LEADERLESS_TIMEOUTS: u64 = 3;
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Publishes a change of the term or the leader, and sends the open requests to the new leader.
     pub(super) fn handle_leadership_change(&mut self) {
         if self.has_applied_current_term() {
@@ -39,7 +39,7 @@ impl<L: LogStore> Core<L> {
         // initial value, so leaving it does not count.
         let term_changed = previous.term != current.term;
         if term_changed && previous.term != 0 && current.leader.is_none() {
-            self.count_election();
+            self.record_election_start();
         }
 
         // The previous leader may never answer the open requests, so retry them.
@@ -55,7 +55,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Counts a new election, and logs a warning if several elections in a row have failed.
-    fn count_election(&mut self) {
+    fn record_election_start(&mut self) {
         self.election.recent_elections += 1;
         if self.failed_elections() > 1 {
             let timeout = TICK * self.election_timeout() as u32;
@@ -90,7 +90,7 @@ impl<L: LogStore> Core<L> {
     /// Returns the current election timeout, in ticks.
     pub(super) fn election_timeout(&self) -> u64 {
         #[cfg(test)]
-        if crate::sim::planted::is_planted(crate::sim::planted::PlantedBug::FixedTimeout) {
+        if crate::sim::planted::is_bug_injected(crate::sim::planted::PlantedBug::FixedTimeout) {
             return timing::ticks_of(timing::DEFAULT_ELECTION_TIMEOUT);
         }
         self.clock.timing.timeout(self.clock.ticks, self.failed_elections())

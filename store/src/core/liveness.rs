@@ -6,7 +6,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Core;
+use super::RaftMemberCore;
 use crate::log::LogStore;
 use crate::raft_node::HEARTBEAT_TICKS;
 use crate::stats::Follower;
@@ -18,7 +18,7 @@ pub(super) struct LastContact {
     term: u64,
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Records that the peer `from` is alive, and how much later than expected its message has
     /// arrived.
     pub(super) fn record_peer_contact(&mut self, from: u64, message: &Message) {
@@ -41,7 +41,7 @@ impl<L: LogStore> Core<L> {
         {
             // One heartbeat interval between two messages is normal. The rest is a delay.
             let delay = (self.clock.ticks - previous.tick).saturating_sub(HEARTBEAT_TICKS as u64);
-            self.clock.timing.record_delay(self.clock.ticks, delay);
+            self.clock.timing.record_disk_or_peer_delay(self.clock.ticks, delay);
         }
     }
 

@@ -12,15 +12,15 @@
 
 use std::collections::VecDeque;
 
-use crate::log::Position;
+use crate::log::LogPosition;
 
 /// The number of cut points that are remembered within the amount of log that is kept.
 const CUT_POINTS_IN_KEPT_LOG: u64 = 16;
 
 /// A position at which the log can be truncated.
 #[derive(Debug, Clone, Copy)]
-struct CutPoint {
-    position: Position,
+struct LogTruncationPoint {
+    position: LogPosition,
     /// The total size of the entries that were applied up to `position`.
     applied_bytes: u64,
 }
@@ -31,22 +31,22 @@ pub(super) struct LogRetention {
     /// The maximum bytes of log that are kept before a checkpoint.
     max_kept_bytes: u64,
     /// The positions at which the log can be truncated, oldest first.
-    cut_points: VecDeque<CutPoint>,
+    cut_points: VecDeque<LogTruncationPoint>,
     /// The position of the last applied entry.
-    last_applied: CutPoint,
+    last_applied: LogTruncationPoint,
 }
 
 impl LogRetention {
     /// Starts to track the log after `applied`. No entries before that position will be kept.
-    pub(super) fn new(max_kept_bytes: u64, applied: Position) -> Self {
-        let last_applied = CutPoint { position: applied, applied_bytes: 0 };
+    pub(super) fn new(max_kept_bytes: u64, applied: LogPosition) -> Self {
+        let last_applied = LogTruncationPoint { position: applied, applied_bytes: 0 };
         Self { max_kept_bytes, cut_points: VecDeque::from([last_applied]), last_applied }
     }
 
     /// Records that the log entry at `position`, whose size is `bytes`, has been applied.
-    pub(super) fn record_applied_entry(&mut self, position: Position, bytes: u64) {
+    pub(super) fn record_applied_entry(&mut self, position: LogPosition, bytes: u64) {
         let applied_bytes = self.last_applied.applied_bytes + bytes;
-        self.last_applied = CutPoint { position, applied_bytes };
+        self.last_applied = LogTruncationPoint { position, applied_bytes };
 
         let bytes_at_last_point = self.cut_points.back().map_or(0, |point| point.applied_bytes);
         let min_distance = (self.max_kept_bytes / CUT_POINTS_IN_KEPT_LOG).max(1);
@@ -56,13 +56,13 @@ impl LogRetention {
     }
 
     /// Forgets all tracked entries, because the log now begins after `position`.
-    pub(super) fn restart(&mut self, position: Position) {
+    pub(super) fn reset_to_log_start(&mut self, position: LogPosition) {
         *self = Self::new(self.max_kept_bytes, position);
     }
 
     /// Returns the position at which to truncate the log, if a checkpoint includes all entries
     /// up to `covered`. The cut points before the returned position are forgotten.
-    pub(super) fn choose_truncation_position(&mut self, covered: Position) -> Position {
+    pub(super) fn choose_truncation_position(&mut self, covered: LogPosition) -> LogPosition {
         // The bytes up to `covered` are not known exactly, so round up to the next cut point.
         let next_point = self.cut_points.iter().find(|point| point.position.index >= covered.index);
         let covered_bytes = next_point.unwrap_or(&self.last_applied).applied_bytes;
@@ -72,7 +72,9 @@ impl LogRetention {
             point.position.index <= covered.index
                 && covered_bytes - point.applied_bytes <= self.max_kept_bytes
         });
-        let Some(&CutPoint { position, .. }) = oldest_within_limit else { return covered };
+        let Some(&LogTruncationPoint { position, .. }) = oldest_within_limit else {
+            return covered;
+        };
         self.cut_points.retain(|point| point.position.index >= position.index);
         position
     }
@@ -82,8 +84,8 @@ impl LogRetention {
 mod tests {
     use super::*;
 
-    fn position_at(index: u64) -> Position {
-        Position { index, term: 2 }
+    fn position_at(index: u64) -> LogPosition {
+        LogPosition { index, term: 2 }
     }
 
     /// Returns a `LogRetention` with a limit of `bytes`, after the entries 11 to 100 were applied.
@@ -122,7 +124,7 @@ mod tests {
         assert_eq!(retention.choose_truncation_position(position_at(60)), position_at(50), "again");
         let oldest_point = retention.cut_points.front();
         assert_eq!(oldest_point.map(|point| point.position), Some(position_at(50)));
-        retention.restart(position_at(500));
+        retention.reset_to_log_start(position_at(500));
         retention.record_applied_entry(position_at(501), 10);
         assert_eq!(retention.choose_truncation_position(position_at(501)), position_at(500));
         assert!(retention.cut_points.len() <= 2);

@@ -19,12 +19,12 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, MessageType};
 
-use super::{Core, RequestOutcome, Ticket, fatal_log_error, is_from_leader};
-use crate::log::{LogStore, Position};
-use crate::members::{Change, MAX_VOTERS, Members, Proposal, Refusal};
+use super::{RaftMemberCore, RequestOutcome, Ticket, fatal_log_error, is_from_leader};
+use crate::log::{LogPosition, LogStore};
+use crate::members::{Change, MAX_VOTERS, Members, MembershipProposal, Refusal};
 use crate::messages::peer::PeerMessage;
 #[cfg(test)]
-use crate::sim::planted::{PlantedBug, is_planted};
+use crate::sim::planted::{PlantedBug, is_bug_injected};
 use crate::stats::Follower;
 use crate::types::StoreError;
 
@@ -38,7 +38,7 @@ const AUTOMATIC_CHANGE_INTERVAL_TICKS: u64 = 10;
 /// interval in ticks.
 const MEMBERSHIP_QUERY_INTERVAL_TICKS: u64 = 30;
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Returns whether member `id` is alive from the leader's point of view. That is true for the
     /// leader itself, and for followers that have responded recently.
     fn is_member_alive(&self, id: u64) -> bool {
@@ -97,8 +97,8 @@ impl<L: LogStore> Core<L> {
     /// Checks an encoded membership change and proposes it to Raft. This runs on the leader, for
     /// its own changes and for changes that other members have forwarded.
     pub(super) fn propose_change(&mut self, data: &[u8]) -> Result<(), Refusal> {
-        let Proposal { origin, seq, change } =
-            Proposal::decode(data).map_err(|error| error.to_string())?;
+        let MembershipProposal { origin, seq, change } =
+            MembershipProposal::decode(data).map_err(|error| error.to_string())?;
 
         // A leader never removes itself. It transfers its leadership instead, and the client
         // repeats the request with the new leader.
@@ -109,7 +109,7 @@ impl<L: LogStore> Core<L> {
         if removes_leader {
             let (_, conf_change) = self.members().plan_change(change)?;
             self.check_quorum_after_change(&conf_change)?;
-            let successor = self.best_successor();
+            let successor = self.choose_next_leader();
             let successor = successor.ok_or(
                 "no other voter is up to date enough to take over as the leader".to_owned(),
             )?;
@@ -145,12 +145,12 @@ impl<L: LogStore> Core<L> {
             )));
         }
         self.node
-            .propose_change(&Proposal { origin, seq, change }, &conf_change)
+            .propose_change(&MembershipProposal { origin, seq, change }, &conf_change)
             .map_err(|dropped| Refusal::transient(dropped.to_string()))
     }
 
     /// Returns the id of the live voter that can take over as the leader soonest, if there is one.
-    fn best_successor(&self) -> Option<u64> {
+    fn choose_next_leader(&self) -> Option<u64> {
         let mut candidates = self.followers();
         candidates
             .retain(|follower| follower.is_alive && self.members().voters.contains(&follower.id));
@@ -167,7 +167,7 @@ impl<L: LogStore> Core<L> {
     /// Starts to transfer the leadership, if this member is the leader and another voter can take
     /// over. Returns whether a transfer has started.
     pub(crate) fn hand_over_leadership(&mut self) -> bool {
-        let Some(successor) = self.best_successor() else { return false };
+        let Some(successor) = self.choose_next_leader() else { return false };
         if !self.node.is_raft_leader() {
             return false;
         }
@@ -177,14 +177,14 @@ impl<L: LogStore> Core<L> {
 
     /// Applies a committed membership change, and adds the responses for the requests that proposed
     /// it to `answers`.
-    pub(super) fn apply_change(
+    pub(super) fn apply_membership_entry(
         &mut self,
         entry: &Entry,
         answers: &mut Vec<(Ticket, Result<RequestOutcome, StoreError>)>,
     ) -> Result<(), StoreError> {
         let changed = self.node.apply_membership_change(entry).map_err(fatal_log_error)?;
         self.applied.members = Arc::new(changed.members);
-        if let Some(Proposal { origin, seq, change }) = changed.proposal {
+        if let Some(MembershipProposal { origin, seq, change }) = changed.proposal {
             let answer = match changed.refused {
                 None => Ok(RequestOutcome::Changed(change.member_id())),
                 Some(refusal) => Err(StoreError::from(refusal)),
@@ -193,7 +193,7 @@ impl<L: LogStore> Core<L> {
                 Ok(_) => tracing::info!(?change, "the members of the Raft group have changed"),
                 Err(why) => tracing::info!(?change, %why, "a membership change was refused"),
             }
-            for ticket in self.proposals.take_committed(origin, seq) {
+            for ticket in self.proposals.finish_committed_proposal(origin, seq) {
                 answers.push((ticket, answer.clone()));
             }
         }
@@ -222,7 +222,7 @@ impl<L: LogStore> Core<L> {
         let removed = self.members().has_removed(from);
         #[cfg(test)]
         let removed = removed
-            || is_planted(PlantedBug::ReportLearnersRemoved)
+            || is_bug_injected(PlantedBug::ReportLearnersRemoved)
                 && !self.members().voters.contains(&from);
         if removed {
             let position = self.applied.position;
@@ -232,7 +232,7 @@ impl<L: LogStore> Core<L> {
 
     /// Handles the message in which member `from` reports that this member was removed from the
     /// group.
-    pub(super) fn on_removed(&mut self, from: u64, position: Position) {
+    pub(super) fn handle_own_removal_notice(&mut self, from: u64, position: LogPosition) {
         // Ignore the report if this member has applied the log at least as far as the sender, and
         // is still in the group.
         if position.index <= self.applied.position.index {
@@ -255,13 +255,13 @@ impl<L: LogStore> Core<L> {
     /// the real log for different entries.
     pub(super) fn is_from_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
         #[cfg(test)]
-        if is_planted(PlantedBug::FollowUnknownVoters) {
+        if is_bug_injected(PlantedBug::FollowUnknownVoters) {
             return false;
         }
         let members = self.members();
         let is_vote_request =
             matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
-        let is_sole_voter = members.is_single() && members.voters == [self.member];
+        let is_sole_voter = members.has_single_voter() && members.voters == [self.member];
         is_sole_voter && (is_from_leader(kind) || is_vote_request) && !members.has_removed(from)
     }
 
@@ -271,9 +271,9 @@ impl<L: LogStore> Core<L> {
 
     /// Returns the membership change that this member should propose without a client's request, if
     /// any. The change publishes the member's new address or name, or promotes a learner.
-    fn plan_automatic_change(&self) -> Option<Change> {
+    fn plan_address_update_or_promotion(&self) -> Option<Change> {
         let members = self.members();
-        if members.is_joint() || self.election.leadership.leader.is_none() {
+        if members.is_changing_voters() || self.election.leadership.leader.is_none() {
             return None;
         }
         if let Some(contact) = &self.membership.contact
@@ -299,19 +299,19 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Returns whether this member has an automatic membership change to propose at the next tick.
-    pub(super) fn has_automatic_change(&self) -> bool {
-        self.plan_automatic_change().is_some()
+    pub(super) fn needs_address_update_or_promotion(&self) -> bool {
+        self.plan_address_update_or_promotion().is_some()
     }
 
     /// Proposes the next automatic membership change, unless this member has proposed one very
     /// recently.
-    pub(super) fn propose_automatic_change(&mut self) {
+    pub(super) fn propose_address_update_or_promotion(&mut self) {
         if self.membership.own_change_at.is_some_and(|proposed_at| {
             self.clock.ticks < proposed_at + AUTOMATIC_CHANGE_INTERVAL_TICKS
         }) {
             return;
         }
-        if let Some(change) = self.plan_automatic_change() {
+        if let Some(change) = self.plan_address_update_or_promotion() {
             self.membership.own_change_at = Some(self.clock.ticks);
             self.propose_membership_change(None, change);
         }

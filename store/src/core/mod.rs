@@ -11,7 +11,7 @@
 //!    [`Core::request_reads`] and [`Core::propose_membership_change`] deliver the requests of
 //!    clients. These calls only record their input.
 //! 2. It calls [`Core::turn`]. A *turn* does all the work that is possible now, and passes the
-//!    resulting messages and answers to [`Effects`], in order.
+//!    resulting messages and answers to [`RaftMemberEffects`], in order.
 //!
 //! The core reaches the disk only through the traits [`LogStore`] and [`Checkpointer`].
 //!
@@ -67,20 +67,20 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::checkpointer::Checkpointer;
 use crate::encryption::Cipher;
-use crate::log::{LogError, LogStore, Position};
+use crate::log::{LogError, LogPosition, LogStore};
 use crate::members::{Contact, Members};
 use crate::messages::peer::{PeerMessage, is_sent_to_peers};
-use crate::raft_node::{RaftNode, ReadyOutput};
+use crate::raft_node::{RaftNode, RaftOutputToApply};
 use crate::state_machine::StateMachine;
 use crate::types::{Committed, Event, Leadership, StoreError};
-use crate::view::{Applied, Shared, Snapshot};
+use crate::view::{AppliedLogState, SharedStoreState, Snapshot};
 use crate::wire;
 use liveness::LastContact;
 use log_retention::LogRetention;
-use proposals::Proposals;
-use reads::Reads;
+use proposals::PendingRaftProposals;
+use reads::PendingClientReads;
 use snapshots::{IncomingSnapshot, OutgoingSnapshots, ReceivedSnapshot};
-use timing::Timing;
+use timing::AdaptiveElectionTimeout;
 
 /// The duration of one tick of Raft's clock.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -107,7 +107,7 @@ pub(crate) enum RequestOutcome {
 
 /// Connects the core to the outside world. Provides the time, and receives the core's messages and
 /// answers in order.
-pub(crate) trait Effects {
+pub(crate) trait RaftMemberEffects {
     /// Returns the monotonic time since an arbitrary start. The core uses it to measure the age of
     /// events and the duration of disk syncs.
     fn now(&self) -> Duration;
@@ -116,11 +116,11 @@ pub(crate) trait Effects {
     fn send(&mut self, to: u64, message: PeerMessage);
 
     /// Delivers the result of a request to its client. It is called once for each ticket.
-    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>);
+    fn answer_client_request(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>);
 }
 
-/// The settings and the loaded state from which a [`Core`] is created.
-pub(crate) struct CoreParts<L> {
+/// The settings and the loaded state from which a [`RaftMemberCore`] is created.
+pub(crate) struct RaftMemberSetup<L> {
     /// The id of this member.
     pub(crate) member: u64,
     /// A number that identifies this run of the process, and that no other run of any member has.
@@ -136,18 +136,18 @@ pub(crate) struct CoreParts<L> {
     pub(crate) contact: Option<Contact>,
     pub(crate) log: L,
     pub(crate) machine: StateMachine,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedLogState,
     pub(crate) checkpointer: Box<dyn Checkpointer>,
     /// The number of bytes of the log that are kept for slow followers, although a checkpoint
     /// already covers them.
     pub(crate) kept_log_bytes: u64,
     pub(crate) cipher: Arc<Cipher>,
     /// The applied state as published to readers and watches.
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedStoreState>,
 }
 
 /// One member of the Raft group, with its log, its data and its unanswered requests.
-pub(crate) struct Core<L: LogStore> {
+pub(crate) struct RaftMemberCore<L: LogStore> {
     /// The id of this member.
     member: u64,
     /// The Raft protocol, together with the log.
@@ -155,20 +155,20 @@ pub(crate) struct Core<L: LogStore> {
     /// The data that results from the applied log entries.
     machine: StateMachine,
     /// The position of the last applied log entry, and the group's members at that position.
-    applied: Applied,
+    applied: AppliedLogState,
     /// Keeps the files on disk small and up to date.
     files: Files,
     /// Encrypts and decrypts the values of log entries and snapshots.
     cipher: Arc<Cipher>,
     /// The state that readers and watches see.
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     /// The current tick, and the timeouts that are measured in ticks.
     clock: Clock,
 
     /// This member's writes and membership changes that are not applied yet.
-    proposals: Proposals,
+    proposals: PendingRaftProposals,
     /// This member's reads that are not answered yet.
-    reads: Reads,
+    reads: PendingClientReads,
 
     /// The snapshots that this member is sending or receiving.
     snapshots: SnapshotTransfers,
@@ -192,7 +192,7 @@ struct Files {
     /// Decides how much of the log is kept for slow followers.
     retention: LogRetention,
     /// The open requests to rewrite the files, each with the position applied when it arrived.
-    rewrites: Vec<(Ticket, Position)>,
+    rewrites: Vec<(Ticket, LogPosition)>,
 }
 
 /// The core's logical clock, which only [`Core::tick`] advances, and the timeouts that use it.
@@ -200,7 +200,7 @@ struct Clock {
     /// The number of ticks since the start.
     ticks: u64,
     /// Adapts the election timeout to slow disks and peers.
-    timing: Timing,
+    timing: AdaptiveElectionTimeout,
     /// The configured timeout of a request, in ticks.
     request_timeout_ticks: u64,
 }
@@ -228,7 +228,7 @@ struct ElectionState {
     recent_elections: u64,
 }
 
-/// A member's local state about its own membership. The list of all members is in [`Applied`].
+/// A member's local state about its own membership. The list of all members is in [`AppliedLogState`].
 struct OwnMembership {
     /// The address and name of this member, if it has peers.
     contact: Option<Contact>,
@@ -249,7 +249,7 @@ struct Damage {
     outdated_by: Option<u64>,
 }
 
-/// The output that arises outside Raft. It is queued, because only a turn can use [`Effects`].
+/// The output that arises outside Raft. It is queued, because only a turn can use [`RaftMemberEffects`].
 #[derive(Default)]
 struct QueuedOutput {
     /// The messages that the next turn sends, each with the id of its receiver.
@@ -258,10 +258,10 @@ struct QueuedOutput {
     answers: Vec<Answer>,
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Restores a member from its log and its saved state.
-    pub(crate) fn new(parts: CoreParts<L>) -> Result<Self, StoreError> {
-        let CoreParts { member, log, applied, .. } = parts;
+    pub(crate) fn new(parts: RaftMemberSetup<L>) -> Result<Self, StoreError> {
+        let RaftMemberSetup { member, log, applied, .. } = parts;
         let node = RaftNode::new(member, log, applied.position.index, &applied.members, parts.seed)
             .map_err(fatal_log_error)?;
         let files = Files {
@@ -271,7 +271,7 @@ impl<L: LogStore> Core<L> {
         };
         let clock = Clock {
             ticks: 0,
-            timing: Timing::new(parts.election_timeout),
+            timing: AdaptiveElectionTimeout::new(parts.election_timeout),
             request_timeout_ticks: parts.timeout_ticks,
         };
         let election = ElectionState {
@@ -294,8 +294,8 @@ impl<L: LogStore> Core<L> {
             cipher: parts.cipher,
             shared: parts.shared,
             clock,
-            proposals: Proposals::new(parts.run),
-            reads: Reads::new(parts.run),
+            proposals: PendingRaftProposals::new(parts.run),
+            reads: PendingClientReads::new(parts.run),
             snapshots: SnapshotTransfers::default(),
             election,
             peers: BTreeMap::new(),
@@ -308,29 +308,30 @@ impl<L: LogStore> Core<L> {
     /// Applies the committed part of the log, and starts an election if this member is the only
     /// voter. When this returns, a group with one member has a leader and has recorded that
     /// member's address.
-    pub(crate) fn start(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+    pub(crate) fn start(&mut self, effects: &mut impl RaftMemberEffects) -> Result<(), StoreError> {
         // Apply the log first, because Raft starts no election while a committed membership
         // change is not applied yet.
         self.publish_last_log_position();
-        self.turn(effects)?;
+        self.process_pending_work(effects)?;
 
         // The only voter needs no other votes, so it does not wait for an election timeout.
         let members: &Members = &self.applied.members;
-        if members.voters == [self.member] && members.is_single() {
+        if members.voters == [self.member] && members.has_single_voter() {
             self.node.campaign().map_err(fatal_log_error)?;
         }
-        self.turn(effects)?;
+        self.process_pending_work(effects)?;
 
         // Tell the group if this member's address has changed.
-        self.propose_automatic_change();
-        self.turn(effects)
+        self.propose_address_update_or_promotion();
+        self.process_pending_work(effects)
     }
 
     /// Returns whether the caller must call [`Core::tick`]. An idle leader without other members
     /// needs no ticks.
-    pub(crate) fn needs_ticks(&self) -> bool {
-        let is_idle =
-            self.proposals.is_empty() && self.reads.is_empty() && !self.has_automatic_change();
+    pub(crate) fn needs_periodic_timer(&self) -> bool {
+        let is_idle = self.proposals.is_empty()
+            && self.reads.is_empty()
+            && !self.needs_address_update_or_promotion();
         let is_lone_leader = self.is_only_member() && self.election.leadership.is_leader;
         !(is_lone_leader && is_idle)
     }
@@ -344,7 +345,7 @@ impl<L: LogStore> Core<L> {
     /// Returns whether the group has no other member, not even a learner.
     fn is_only_member(&self) -> bool {
         let members = self.members();
-        members.is_single() && members.learners.is_empty()
+        members.has_single_voter() && members.learners.is_empty()
     }
 
     /// Advances the core's clock by one [`TICK`].
@@ -362,16 +363,16 @@ impl<L: LogStore> Core<L> {
 
         // Propose a membership change if one is needed, and check that this member has not been
         // removed.
-        self.propose_automatic_change();
+        self.propose_address_update_or_promotion();
         self.query_membership();
 
         // Publish the followers' progress and the ages of the revisions.
         *self.shared.followers.lock() = self.followers();
-        self.advance_revision_ages();
+        self.advance_clock_for_revision_age();
     }
 
     /// Records a message from another member.
-    pub(crate) fn step(&mut self, from: u64, message: PeerMessage) {
+    pub(crate) fn receive_peer_message(&mut self, from: u64, message: PeerMessage) {
         match message {
             PeerMessage::Raft(message) => self.step_raft(from, *message),
             PeerMessage::Forward(forward) => self.on_forwarded_proposal(from, forward),
@@ -381,7 +382,7 @@ impl<L: LogStore> Core<L> {
                 self.on_snapshot_chunk(from, position, after, records, last);
             }
             PeerMessage::MembershipQuery => self.on_membership_query(from),
-            PeerMessage::Removed { position } => self.on_removed(from, position),
+            PeerMessage::Removed { position } => self.handle_own_removal_notice(from, position),
         }
     }
 
@@ -416,14 +417,17 @@ impl<L: LogStore> Core<L> {
 
         // Raft must not see a heartbeat that commits entries which this member has lost.
         match self.node.check_heartbeat(&message) {
-            Ok(()) => self.node.step(message),
+            Ok(()) => self.node.receive_raft_message(message),
             Err(damage) => self.damage.error = Some(damage),
         }
     }
 
     /// Does all the work that is possible now: saves, replicates and applies log entries, and
     /// answers clients. After an error, the core must not be used again.
-    pub(crate) fn turn(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+    pub(crate) fn process_pending_work(
+        &mut self,
+        effects: &mut impl RaftMemberEffects,
+    ) -> Result<(), StoreError> {
         if let Some(damage) = &self.damage.error {
             return Err(damage.clone());
         }
@@ -445,7 +449,7 @@ impl<L: LogStore> Core<L> {
             effects.send(to, message);
         }
         for (ticket, answer) in self.queued.answers.drain(..) {
-            effects.answer(ticket, answer);
+            effects.answer_client_request(ticket, answer);
         }
 
         // Keep the files on disk small and up to date.
@@ -474,10 +478,10 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Applies committed entries, publishes the new state and answers requests.
-    fn apply_and_answer(
+    fn apply_log_and_answer_clients(
         &mut self,
-        ready: ReadyOutput,
-        effects: &mut impl Effects,
+        ready: RaftOutputToApply,
+        effects: &mut impl RaftMemberEffects,
     ) -> Result<(), StoreError> {
         // Install a snapshot first, because the committed entries continue from it.
         if let Some(position) = ready.restored {
@@ -491,8 +495,8 @@ impl<L: LogStore> Core<L> {
 
         // Answer the reads for which this member has now applied enough of the log.
         self.reads.record_read_indexes(ready.reads);
-        for ticket in self.reads.take_readable(self.applied.position.index) {
-            effects.answer(ticket, Ok(RequestOutcome::Readable));
+        for ticket in self.reads.take_answerable_reads(self.applied.position.index) {
+            effects.answer_client_request(ticket, Ok(RequestOutcome::Readable));
         }
 
         // Send the reads that arrived during the last query, and the proposals that still wait.
@@ -505,7 +509,7 @@ impl<L: LogStore> Core<L> {
     fn apply_committed_entries(
         &mut self,
         entries: &[Entry],
-        effects: &mut impl Effects,
+        effects: &mut impl RaftMemberEffects,
     ) -> Result<(), StoreError> {
         // Apply the entries in the order of the log.
         let mut answers = Vec::new();
@@ -513,18 +517,18 @@ impl<L: LogStore> Core<L> {
         for entry in entries {
             self.apply_entry(entry, &mut answers, &mut events)?;
             let entry_bytes = entry.data.len() as u64;
-            self.files.checkpointer.record_applied_bytes(entry_bytes);
+            self.files.checkpointer.record_log_growth(entry_bytes);
             self.files.retention.record_applied_entry(self.applied.position, entry_bytes);
         }
 
         // Show the new state to readers and watches, and tell Raft how much is applied.
         self.publish_applied_state(events, effects.now(), false);
-        self.node.advance_apply(self.applied.position.index);
+        self.node.report_applied_index(self.applied.position.index);
         self.shared.counters.transactions.fetch_add(answers.len() as u64, Ordering::Relaxed);
 
         // Answer only after publishing, so that each client can read its own write.
         for (ticket, answer) in answers {
-            effects.answer(ticket, answer);
+            effects.answer_client_request(ticket, answer);
         }
         Ok(())
     }
@@ -538,7 +542,7 @@ impl<L: LogStore> Core<L> {
         events: &mut Vec<Vec<Arc<Event>>>,
     ) -> Result<(), StoreError> {
         let previous_term = self.applied.position.term;
-        self.applied.position = Position { index: entry.index, term: entry.term };
+        self.applied.position = LogPosition { index: entry.index, term: entry.term };
 
         // The first entry of a term proves that the open proposals of earlier terms are lost.
         if entry.term > previous_term {
@@ -550,7 +554,7 @@ impl<L: LogStore> Core<L> {
         match entry.get_entry_type() {
             EntryType::EntryNormal => {}
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                return self.apply_change(entry, answers);
+                return self.apply_membership_entry(entry, answers);
             }
         }
         if entry.data.is_empty() {
@@ -562,7 +566,8 @@ impl<L: LogStore> Core<L> {
         let batch = wire::decode_batch(&entry.data, &self.cipher).map_err(|error| {
             StoreError::Damaged(format!("cannot decode log entry {}: {error}", entry.index))
         })?;
-        let mut tickets = self.proposals.take_committed(batch.origin, batch.seq).into_iter();
+        let mut tickets =
+            self.proposals.finish_committed_proposal(batch.origin, batch.seq).into_iter();
         for txn in batch.txns {
             let result = match self.machine.apply_in_term(txn, entry.term) {
                 Ok(outcome) => {
@@ -645,7 +650,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Adds the time since the last tick to the ages of the revisions, if the group can write.
-    fn advance_revision_ages(&mut self) {
+    fn advance_clock_for_revision_age(&mut self) {
         let elapsed_ticks = self.clock.timing.take_elapsed();
 
         // A learner remembers its leader's id throughout an outage, so also check that the
@@ -661,7 +666,7 @@ impl<L: LogStore> Core<L> {
     }
 }
 
-impl<L: LogStore> std::fmt::Debug for Core<L> {
+impl<L: LogStore> std::fmt::Debug for RaftMemberCore<L> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core")
             .field("member", &self.member)

@@ -25,10 +25,10 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::id_set::IdSet;
-use super::{Answer, Core, Ticket};
+use super::{Answer, RaftMemberCore, Ticket};
 use crate::log::LogStore;
-use crate::members::{Change, Proposal, Refusal};
-use crate::messages::peer::{Forward, Payload, PeerMessage};
+use crate::members::{Change, MembershipProposal, Refusal};
+use crate::messages::peer::{Forward, PeerMessage, ProposalPayload};
 use crate::types::StoreError;
 use crate::wire;
 
@@ -42,7 +42,7 @@ const MAX_PENDING_BYTES: usize = 64 << 20;
 /// A batch or a membership change that this member has proposed, and that is not applied yet.
 #[derive(Debug)]
 struct PendingProposal {
-    payload: Payload,
+    payload: ProposalPayload,
     /// The requests that wait for this proposal, in the order of the batch's transactions.
     tickets: Vec<Ticket>,
     /// The tick at which the requests fail with an unknown outcome.
@@ -67,7 +67,7 @@ struct ResendTimer {
 
 /// This member's proposals that are not applied yet.
 #[derive(Debug)]
-pub(super) struct Proposals {
+pub(super) struct PendingRaftProposals {
     /// The number that identifies this run of the process.
     run: u64,
     /// The sequence number that the next proposal gets.
@@ -81,10 +81,10 @@ pub(super) struct Proposals {
     /// The number of the last message in which this member forwarded a proposal.
     last_forward_number: u64,
     /// The forwarded proposals that this member has handled as the leader.
-    handled_forwards: HandledForwards,
+    handled_forwards: HandledForwardedProposals,
 }
 
-impl Proposals {
+impl PendingRaftProposals {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run,
@@ -95,7 +95,7 @@ impl Proposals {
             pending_bytes: 0,
             unsent: VecDeque::new(),
             last_forward_number: 0,
-            handled_forwards: HandledForwards::default(),
+            handled_forwards: HandledForwardedProposals::default(),
         }
     }
 
@@ -106,7 +106,7 @@ impl Proposals {
     /// Adds an unsent proposal. `encode_payload` receives the run and the new sequence number.
     fn enqueue(
         &mut self,
-        encode_payload: impl FnOnce(u64, u64) -> Payload,
+        encode_payload: impl FnOnce(u64, u64) -> ProposalPayload,
         tickets: Vec<Ticket>,
         deadline: u64,
     ) {
@@ -129,7 +129,7 @@ impl Proposals {
     }
 
     /// Removes and returns the pending proposals for which `should_take` is true, oldest first.
-    fn take_pending_if(
+    fn take_matching_proposals(
         &mut self,
         should_take: impl Fn(&PendingProposal) -> bool,
     ) -> impl Iterator<Item = PendingProposal> {
@@ -142,7 +142,7 @@ impl Proposals {
 
     /// Removes a proposal that has been committed, and returns the tickets of its requests.
     /// Returns no tickets if another member or an earlier run has made the proposal.
-    pub(super) fn take_committed(&mut self, origin: u64, seq: u64) -> Vec<Ticket> {
+    pub(super) fn finish_committed_proposal(&mut self, origin: u64, seq: u64) -> Vec<Ticket> {
         if origin != self.run {
             return Vec::new();
         }
@@ -156,22 +156,22 @@ impl Proposals {
 /// A leader's record of the forwarded proposals that it has handled in one term. It keeps the
 /// leader from proposing a repeated message twice.
 #[derive(Debug, Default)]
-struct HandledForwards {
+struct HandledForwardedProposals {
     term: u64,
     /// The forward numbers of the handled proposals, by the run of their sender.
     numbers_by_run: HashMap<u64, IdSet>,
 }
 
-impl HandledForwards {
+impl HandledForwardedProposals {
     /// Returns whether this forward number has not been handled in `term`. If the term has
     /// changed, all recorded numbers are forgotten first.
-    fn is_new_in_term(&mut self, term: u64, run: u64, number: u64) -> bool {
+    fn is_new_message_in_term(&mut self, term: u64, run: u64, number: u64) -> bool {
         if self.term != term {
             self.numbers_by_run.clear();
             self.term = term;
         }
         #[cfg(test)]
-        if crate::sim::planted::is_planted(crate::sim::planted::PlantedBug::RepeatForwards) {
+        if crate::sim::planted::is_bug_injected(crate::sim::planted::PlantedBug::RepeatForwards) {
             return true;
         }
         match self.numbers_by_run.get(&run) {
@@ -181,19 +181,19 @@ impl HandledForwards {
     }
 
     /// Records that this forward number has been handled in the current term.
-    fn mark_handled(&mut self, run: u64, number: u64) {
+    fn mark_message_handled(&mut self, run: u64, number: u64) {
         self.numbers_by_run.entry(run).or_default().insert(number);
     }
 }
 
-impl Payload {
+impl ProposalPayload {
     fn len(&self) -> usize {
         let (Self::Batch(data) | Self::Change(data)) = self;
         data.len()
     }
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Proposes encoded transactions, in as few log entries as their size allows.
     pub(crate) fn propose(&mut self, txns: Vec<(Ticket, Vec<u8>)>) {
         let mut batch = Vec::new();
@@ -227,7 +227,7 @@ impl<L: LogStore> Core<L> {
         let (tickets, txns): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let encode_payload = |run, seq| {
             let data = wire::encode_batch(run, seq, txns.iter().map(Vec::as_slice));
-            Payload::Batch(data.into())
+            ProposalPayload::Batch(data.into())
         };
         let deadline = self.request_deadline();
         self.proposals.enqueue(encode_payload, tickets, deadline);
@@ -236,8 +236,8 @@ impl<L: LogStore> Core<L> {
     /// Proposes a change of the group's members. `ticket` is `None` if no client has requested it.
     pub(crate) fn propose_membership_change(&mut self, ticket: Option<Ticket>, change: Change) {
         let encode_payload = |origin, seq| {
-            let proposal = Proposal { origin, seq, change };
-            Payload::Change(proposal.encode().into())
+            let proposal = MembershipProposal { origin, seq, change };
+            ProposalPayload::Change(proposal.encode().into())
         };
         let tickets = ticket.into_iter().collect();
         let deadline = self.request_deadline();
@@ -281,7 +281,7 @@ impl<L: LogStore> Core<L> {
 
             // The leader appends the proposal to its own log.
             match &proposal.payload {
-                Payload::Batch(data) => {
+                ProposalPayload::Batch(data) => {
                     // Raft drops the batch if too many entries are uncommitted, or if the
                     // leadership is being transferred. The next tick then tries again.
                     if self.node.propose(data.clone()).is_err() {
@@ -290,7 +290,7 @@ impl<L: LogStore> Core<L> {
                     self.proposals.unsent.pop_front();
                     proposal.sent_in_term = Some(term);
                 }
-                Payload::Change(data) => {
+                ProposalPayload::Change(data) => {
                     let data = data.clone();
                     self.proposals.unsent.pop_front();
                     proposal.sent_in_term = Some(term);
@@ -338,20 +338,20 @@ impl<L: LogStore> Core<L> {
             return;
         }
         // Drop a repeated message.
-        if !self.proposals.handled_forwards.is_new_in_term(term, run, number) {
+        if !self.proposals.handled_forwards.is_new_message_in_term(term, run, number) {
             return;
         }
 
         match payload {
-            Payload::Batch(data) => match self.node.propose(data) {
-                Ok(()) => self.proposals.handled_forwards.mark_handled(run, number),
+            ProposalPayload::Batch(data) => match self.node.propose(data) {
+                Ok(()) => self.proposals.handled_forwards.mark_message_handled(run, number),
                 // The batch is not in the log, so a repeated message may still propose it.
                 Err(error) => tracing::debug!(%error, from, "cannot propose a forwarded batch"),
             },
-            Payload::Change(data) => {
+            ProposalPayload::Change(data) => {
                 // Record the number even if the change is refused. The sender may report the
                 // refusal to its client, so a repeated message must not make the change later.
-                self.proposals.handled_forwards.mark_handled(run, number);
+                self.proposals.handled_forwards.mark_message_handled(run, number);
                 if let Err(refusal) = self.propose_change(&data) {
                     self.queued.messages.push((from, PeerMessage::Refused { seq, refusal }));
                 }
@@ -362,7 +362,7 @@ impl<L: LogStore> Core<L> {
     /// Fails the request for a membership change that the leader has refused.
     pub(super) fn fail_membership_change(&mut self, seq: u64, refusal: Refusal) {
         let Some(proposal) = self.proposals.pending.get(&seq) else { return };
-        if !matches!(proposal.payload, Payload::Change(_)) {
+        if !matches!(proposal.payload, ProposalPayload::Change(_)) {
             return;
         }
         if let Some(proposal) = self.proposals.take_pending(seq) {
@@ -384,13 +384,13 @@ impl<L: LogStore> Core<L> {
             let Some(proposal) = self.proposals.pending.get_mut(&seq) else { continue };
             match proposal.payload {
                 // Send a lost batch again, unchanged.
-                Payload::Batch(_) => {
+                ProposalPayload::Batch(_) => {
                     proposal.sent_in_term = None;
                     proposal.resend_timer = None;
                     self.proposals.unsent.push_back(seq);
                 }
                 // Fail a lost membership change, because the group may be different by now.
-                Payload::Change(_) => {
+                ProposalPayload::Change(_) => {
                     self.fail_membership_change(seq, Refusal::transient("the leader changed"));
                 }
             }
@@ -409,7 +409,7 @@ impl<L: LogStore> Core<L> {
             let is_unsent = proposal.sent_in_term.is_none();
             proposal.deadline <= now || (is_leaderless && is_unsent)
         };
-        for proposal in self.proposals.take_pending_if(is_expired) {
+        for proposal in self.proposals.take_matching_proposals(is_expired) {
             let reason =
                 if proposal.sent_in_term.is_none() && self.election.leadership.leader.is_none() {
                     "there is no leader"
@@ -426,7 +426,7 @@ impl<L: LogStore> Core<L> {
     pub(super) fn fail_sent_proposals(&mut self) {
         let reason = "this member fell behind the leader; the write may have taken effect";
         let was_sent = |proposal: &PendingProposal| proposal.sent_in_term.is_some();
-        for proposal in self.proposals.take_pending_if(was_sent) {
+        for proposal in self.proposals.take_matching_proposals(was_sent) {
             let error = StoreError::Unavailable(reason.into());
             fail_requests(&mut self.queued.answers, proposal.tickets, &error);
         }
@@ -446,7 +446,7 @@ mod tests {
 
     #[test]
     fn each_number_is_new_once_in_a_term() {
-        let mut forwards = HandledForwards::default();
+        let mut forwards = HandledForwardedProposals::default();
         let cases = [
             (5, 7, 1, true),
             (5, 7, 1, false),
@@ -459,29 +459,29 @@ mod tests {
         ];
         for (term, run, number, expected) in cases {
             assert_eq!(
-                forwards.is_new_in_term(term, run, number),
+                forwards.is_new_message_in_term(term, run, number),
                 expected,
                 "{term} {run} {number}"
             );
             // The check alone does not record the number, so a second check has the same result.
             assert_eq!(
-                forwards.is_new_in_term(term, run, number),
+                forwards.is_new_message_in_term(term, run, number),
                 expected,
                 "{term} {run} {number}"
             );
-            forwards.mark_handled(run, number);
+            forwards.mark_message_handled(run, number);
         }
     }
 
     #[test]
     fn finds_requests_of_this_run_only() {
-        let mut proposals = Proposals::new(1);
+        let mut proposals = PendingRaftProposals::new(1);
         let seq = proposals.next_seq;
-        proposals.enqueue(|_, _| Payload::Batch(Bytes::from_static(b"x")), vec![4, 5], 0);
-        assert!(proposals.take_committed(2, seq).is_empty());
-        assert!(Proposals::new(2).next_seq.abs_diff(seq) > u64::from(u32::MAX) / 4);
-        assert_eq!(proposals.take_committed(1, seq), [4, 5]);
-        assert!(proposals.take_committed(1, seq).is_empty());
+        proposals.enqueue(|_, _| ProposalPayload::Batch(Bytes::from_static(b"x")), vec![4, 5], 0);
+        assert!(proposals.finish_committed_proposal(2, seq).is_empty());
+        assert!(PendingRaftProposals::new(2).next_seq.abs_diff(seq) > u64::from(u32::MAX) / 4);
+        assert_eq!(proposals.finish_committed_proposal(1, seq), [4, 5]);
+        assert!(proposals.finish_committed_proposal(1, seq).is_empty());
         assert!(proposals.is_empty() && proposals.pending_bytes == 0);
     }
 }

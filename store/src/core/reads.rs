@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use raft::ReadState;
 
-use super::{Core, Ticket};
+use super::{RaftMemberCore, Ticket};
 use crate::log::LogStore;
 use crate::types::StoreError;
 
@@ -50,7 +50,7 @@ struct ConfirmedReads {
 
 /// This member's unanswered reads. Each read is first unsent, then in flight, and then confirmed.
 #[derive(Debug)]
-pub(super) struct Reads {
+pub(super) struct PendingClientReads {
     /// The number that identifies this run of the process.
     run: u64,
     /// The number of queries that this run has sent.
@@ -63,7 +63,7 @@ pub(super) struct Reads {
     confirmed: Vec<ConfirmedReads>,
 }
 
-impl Reads {
+impl PendingClientReads {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run,
@@ -115,7 +115,7 @@ impl Reads {
     }
 
     /// Removes the reads whose read index is at most `applied_index`, and returns their tickets.
-    pub(super) fn take_readable(&mut self, applied_index: u64) -> Vec<Ticket> {
+    pub(super) fn take_answerable_reads(&mut self, applied_index: u64) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         let is_readable = |confirmed: &mut ConfirmedReads| confirmed.read_index <= applied_index;
         for confirmed in self.confirmed.extract_if(.., is_readable) {
@@ -151,10 +151,10 @@ impl Reads {
     }
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Records the reads of clients. Each read is answered as soon as the published state contains
     /// every write that was acknowledged before the read.
-    pub(crate) fn request_reads(&mut self, tickets: Vec<Ticket>) {
+    pub(crate) fn queue_client_reads(&mut self, tickets: Vec<Ticket>) {
         let deadline = self.request_deadline();
         let new_reads = tickets.into_iter().map(|ticket| PendingRead { ticket, deadline });
         self.reads.unsent.extend(new_reads);
@@ -191,8 +191,8 @@ mod tests {
 
     #[test]
     fn one_query_serves_all_earlier_reads() {
-        let mut reads = Reads::new(1);
-        let add = |reads: &mut Reads, ticket| {
+        let mut reads = PendingClientReads::new(1);
+        let add = |reads: &mut PendingClientReads, ticket| {
             reads.unsent.push(PendingRead { ticket, deadline: 10 });
         };
         assert_eq!(reads.start_query_if_due(0), None, "no reads");
@@ -202,17 +202,17 @@ mod tests {
         add(&mut reads, 3);
         assert_eq!(reads.start_query_if_due(0), None, "one at a time");
         reads.record_read_indexes(read_index_response(first, 5));
-        assert!(reads.take_readable(4).is_empty(), "not applied yet");
-        assert_eq!(reads.take_readable(5), [1, 2]);
+        assert!(reads.take_answerable_reads(4).is_empty(), "not applied yet");
+        assert_eq!(reads.take_answerable_reads(5), [1, 2]);
         let second = reads.start_query_if_due(0).unwrap();
         reads.record_read_indexes(read_index_response(second, 5));
-        assert_eq!(reads.take_readable(5), [3]);
+        assert_eq!(reads.take_answerable_reads(5), [3]);
         assert!(reads.is_empty());
     }
 
     #[test]
     fn unanswered_queries_are_repeated_and_then_fail() {
-        let mut reads = Reads::new(1);
+        let mut reads = PendingClientReads::new(1);
         reads.unsent.push(PendingRead { ticket: 1, deadline: 10 });
         let first = reads.start_query_if_due(0).unwrap();
         assert_eq!(reads.start_query_if_due(QUERY_RETRY_TICKS - 1), None);
@@ -222,13 +222,13 @@ mod tests {
         assert_eq!(reads.take_expired(10), [1]);
         reads.record_read_indexes(read_index_response(first, 1));
         reads.record_read_indexes(read_index_response(second, 1));
-        assert!(reads.take_readable(9).is_empty() && reads.is_empty());
+        assert!(reads.take_answerable_reads(9).is_empty() && reads.is_empty());
     }
 
     #[test]
     fn a_late_answer_serves_reads_from_before_its_query() {
-        let mut reads = Reads::new(1);
-        let add_read_and_query = |reads: &mut Reads, ticket, now| {
+        let mut reads = PendingClientReads::new(1);
+        let add_read_and_query = |reads: &mut PendingClientReads, ticket, now| {
             reads.unsent.push(PendingRead { ticket, deadline: 100 });
             reads.start_query_if_due(now).unwrap()
         };
@@ -236,12 +236,12 @@ mod tests {
         let second = add_read_and_query(&mut reads, 2, QUERY_RETRY_TICKS);
         let third = add_read_and_query(&mut reads, 3, 2 * QUERY_RETRY_TICKS);
         reads.record_read_indexes(read_index_response(first, 5));
-        assert_eq!(reads.take_readable(5), [1], "the others arrived after that query");
+        assert_eq!(reads.take_answerable_reads(5), [1], "the others arrived after that query");
         // The response to the second query is lost. The response to the third query serves the
         // reads of both.
         reads.record_read_indexes(read_index_response(third, 5));
-        assert_eq!(reads.take_readable(5), [2, 3]);
+        assert_eq!(reads.take_answerable_reads(5), [2, 3]);
         reads.record_read_indexes(read_index_response(second, 5));
-        assert!(reads.take_readable(5).is_empty() && reads.is_empty());
+        assert!(reads.take_answerable_reads(5).is_empty() && reads.is_empty());
     }
 }

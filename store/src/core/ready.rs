@@ -1,7 +1,7 @@
 //! Carries out the work that Raft has collected.
 //!
 //! The crate `raft` does no I/O. It collects the messages to send and the entries to save in a
-//! `Ready`. `RaftNode::handle_ready` goes through that work in a safe order, and calls back into
+//! `Ready`. `RaftNode::send_messages_and_save_entries` goes through that work in a safe order, and calls back into
 //! this file to send a message, to time a disk sync, or to save a snapshot from the leader.
 
 use std::time::Duration;
@@ -9,24 +9,27 @@ use std::time::Duration;
 use raft::eraftpb::{HardState, Message, MessageType};
 
 use super::snapshots::{self, OutgoingSnapshots, ReceivedSnapshot};
-use super::timing::{Timing, ticks_of};
-use super::{Core, Effects, fatal_log_error};
+use super::timing::{AdaptiveElectionTimeout, ticks_of};
+use super::{RaftMemberCore, RaftMemberEffects, fatal_log_error};
 use crate::checkpointer::Checkpointer;
-use crate::log::{LogError, LogStore, Position};
+use crate::log::{LogError, LogPosition, LogStore};
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
-use crate::raft_node::ReadyHandler;
-use crate::state::{Meta, encode_meta};
+use crate::raft_node::RaftIoCallbacks;
+use crate::state::{SavedDataSummary, encode_meta};
 use crate::state_machine::StateMachine;
 use crate::types::StoreError;
-use crate::view::{Applied, Shared};
+use crate::view::{AppliedLogState, SharedStoreState};
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Handles one `Ready`: sends Raft's messages, saves its new log entries, and applies the
     /// entries that are committed.
-    pub(super) fn process_ready(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+    pub(super) fn process_ready(
+        &mut self,
+        effects: &mut impl RaftMemberEffects,
+    ) -> Result<(), StoreError> {
         // Send the messages and save the new entries.
-        let mut context = ReadyContext {
+        let mut context = RaftOutputHandler {
             effects: &mut *effects,
             member: self.member,
             applied: &self.applied,
@@ -40,12 +43,13 @@ impl<L: LogStore> Core<L> {
             sync_started_at: Duration::ZERO,
             failed_snapshot_receivers: Vec::new(),
         };
-        let output = self.node.handle_ready(&mut context).map_err(fatal_log_error)?;
+        let output =
+            self.node.send_messages_and_save_entries(&mut context).map_err(fatal_log_error)?;
         let failed_snapshot_receivers = context.failed_snapshot_receivers;
         self.publish_last_log_position();
 
         // Apply the committed entries, and answer the clients.
-        self.apply_and_answer(output, effects)?;
+        self.apply_log_and_answer_clients(output, effects)?;
 
         // Let Raft make a new offer for each snapshot that could not be sent.
         for id in failed_snapshot_receivers {
@@ -57,40 +61,43 @@ impl<L: LogStore> Core<L> {
 
 /// The parts of the core that are needed while the Raft node handles one `Ready`. They are
 /// borrowed one by one, because the Raft node is itself a part of the core.
-struct ReadyContext<'a, E> {
+struct RaftOutputHandler<'a, E> {
     effects: &'a mut E,
     member: u64,
-    applied: &'a Applied,
+    applied: &'a AppliedLogState,
     machine: &'a StateMachine,
-    shared: &'a Shared,
+    shared: &'a SharedStoreState,
     checkpointer: &'a mut dyn Checkpointer,
     outgoing_snapshots: &'a mut OutgoingSnapshots,
     received_snapshot: &'a mut Option<ReceivedSnapshot>,
     ticks: u64,
-    timing: &'a mut Timing,
+    timing: &'a mut AdaptiveElectionTimeout,
     /// The time at which the current write to the log began.
     sync_started_at: Duration,
     /// The members for which Raft wanted a snapshot that cannot be sent now.
     failed_snapshot_receivers: Vec<u64>,
 }
 
-impl<L: LogStore, E: Effects> ReadyHandler<L> for ReadyContext<'_, E> {
+impl<L: LogStore, E: RaftMemberEffects> RaftIoCallbacks<L> for RaftOutputHandler<'_, E> {
     fn send(&mut self, mut message: Message) {
         let to = message.to;
 
         // Raft's snapshot message contains only a log position. Add a summary of the state at
         // that position, and keep the state so that the follower can download it.
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            let position = snapshots::offered_position(&message);
+            let position = snapshots::snapshot_log_position(&message);
             if position != self.applied.position {
                 self.failed_snapshot_receivers.push(to);
                 return;
             }
-            let meta =
-                Meta::from_machine(self.machine, self.applied.clone(), self.machine.revision());
+            let meta = SavedDataSummary::from_machine(
+                self.machine,
+                self.applied.clone(),
+                self.machine.revision(),
+            );
             message.mut_snapshot().data = encode_meta(&meta).into();
             let entries = self.machine.entries().clone();
-            self.outgoing_snapshots.start_transfer(to, position, entries, self.ticks);
+            self.outgoing_snapshots.start_snapshot_transfer(to, position, entries, self.ticks);
         }
 
         debug_assert_ne!(to, self.member);
@@ -103,14 +110,14 @@ impl<L: LogStore, E: Effects> ReadyHandler<L> for ReadyContext<'_, E> {
 
     fn after_log_sync(&mut self) {
         let sync_duration = self.effects.now().saturating_sub(self.sync_started_at);
-        self.shared.counters.record_sync(sync_duration);
+        self.shared.counters.record_disk_sync_duration(sync_duration);
         self.timing.note_sync(self.ticks, ticks_of(sync_duration));
     }
 
     fn restore_snapshot(
         &mut self,
         log: &mut L,
-        position: Position,
+        position: LogPosition,
         hard_state: &HardState,
     ) -> Result<Members, LogError> {
         let snapshot = match self.received_snapshot.as_ref() {

@@ -5,27 +5,31 @@
 //! entries from before the request, and the files that contained them. Later entries are kept for
 //! slow followers.
 
-use super::{Core, Effects, RequestOutcome, Ticket, fatal_log_error};
+use super::{RaftMemberCore, RaftMemberEffects, RequestOutcome, Ticket, fatal_log_error};
 use crate::log::LogStore;
 use crate::types::StoreError;
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Handles a request to rewrite all of this member's files with the current encryption key.
-    pub(crate) fn start_file_rewrite(&mut self, ticket: Ticket) {
+    pub(crate) fn start_reencrypting_data_files(&mut self, ticket: Ticket) {
         self.files.rewrites.push((ticket, self.applied.position));
         self.files.checkpointer.request_rewrite();
     }
 
     /// Completes a rewrite of the member's files, if the checkpointer has finished its part. Erases
     /// the old log entries, and responds to the waiting requests.
-    pub(super) fn finish_rewrite(&mut self, effects: &mut impl Effects) -> Result<(), StoreError> {
+    pub(super) fn finish_rewrite(
+        &mut self,
+        effects: &mut impl RaftMemberEffects,
+    ) -> Result<(), StoreError> {
         let Some(&(_, position)) = self.files.rewrites.last() else { return Ok(()) };
-        let Some(result) = self.files.checkpointer.rewrite_result() else { return Ok(()) };
+        let Some(result) = self.files.checkpointer.result_of_file_rewrite() else { return Ok(()) };
         if result.is_ok() {
             self.node.erase_log(position).map_err(fatal_log_error)?;
         }
         for (ticket, _) in self.files.rewrites.drain(..) {
-            effects.answer(ticket, result.clone().map(|()| RequestOutcome::Rewritten));
+            effects
+                .answer_client_request(ticket, result.clone().map(|()| RequestOutcome::Rewritten));
         }
         Ok(())
     }

@@ -25,10 +25,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Message;
 
-use super::Core;
-use crate::log::{LogStore, Position};
+use super::RaftMemberCore;
+use crate::log::{LogPosition, LogStore};
 use crate::messages::peer::PeerMessage;
-use crate::state::{Meta, decode_meta};
+use crate::state::{SavedDataSummary, decode_meta};
 use crate::state_machine::{Entries, StateMachine};
 use crate::wire;
 
@@ -50,7 +50,7 @@ const TRANSFER_TIMEOUT_TICKS: u64 = 1200;
 
 /// Measures how long one side of a snapshot transfer has waited for the other side's next pull or
 /// chunk.
-struct TransferWait {
+struct SnapshotChunkTimer {
     start_tick: u64,
     /// The number of ticks during this wait in which a message from the other side arrived.
     heartbeats: u64,
@@ -58,12 +58,12 @@ struct TransferWait {
     previous_wait_ticks: u64,
 }
 
-impl TransferWait {
+impl SnapshotChunkTimer {
     fn starting_at(now: u64) -> Self {
         Self { start_tick: now, heartbeats: 0, previous_wait_ticks: 0 }
     }
 
-    fn start_next_wait(&mut self, now: u64) {
+    fn restart_for_next_chunk(&mut self, now: u64) {
         *self = Self { previous_wait_ticks: now - self.start_tick, ..Self::starting_at(now) };
     }
 }
@@ -73,43 +73,43 @@ impl TransferWait {
 pub(super) struct OutgoingSnapshots(BTreeMap<u64, OutgoingSnapshot>);
 
 struct OutgoingSnapshot {
-    position: Position,
+    position: LogPosition,
     entries: Entries,
-    wait: TransferWait,
+    wait: SnapshotChunkTimer,
 }
 
 /// A snapshot that this member is receiving from the leader, chunk by chunk.
 pub(super) struct IncomingSnapshot {
     from: u64,
     offer: Message,
-    meta: Meta,
+    meta: SavedDataSummary,
     entries: Entries,
-    wait: TransferWait,
+    wait: SnapshotChunkTimer,
 }
 
 /// A snapshot that was received completely.
 pub(super) struct ReceivedSnapshot {
-    pub(super) meta: Meta,
+    pub(super) meta: SavedDataSummary,
     pub(super) machine: StateMachine,
 }
 
 /// Returns the log position of the snapshot that a Raft snapshot message offers.
-pub(super) fn offered_position(message: &Message) -> Position {
+pub(super) fn snapshot_log_position(message: &Message) -> LogPosition {
     let metadata = message.get_snapshot().get_metadata();
-    Position { index: metadata.index, term: metadata.term }
+    LogPosition { index: metadata.index, term: metadata.term }
 }
 
 impl OutgoingSnapshots {
-    pub(super) fn start_transfer(
+    pub(super) fn start_snapshot_transfer(
         &mut self,
         to: u64,
-        position: Position,
+        position: LogPosition,
         entries: Entries,
         now: u64,
     ) {
         self.0.insert(
             to,
-            OutgoingSnapshot { position, entries, wait: TransferWait::starting_at(now) },
+            OutgoingSnapshot { position, entries, wait: SnapshotChunkTimer::starting_at(now) },
         );
     }
 
@@ -118,14 +118,14 @@ impl OutgoingSnapshots {
     }
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftMemberCore<L> {
     /// Handles a leader's offer of a snapshot.
     pub(super) fn on_snapshot_offer(&mut self, from: u64, offer: Message) {
-        let position = offered_position(&offer);
+        let position = snapshot_log_position(&offer);
         // If this member already has the entries, or the sender is the leader of an old term, no
         // data is needed. Raft then responds to the offer by itself.
         if position.index <= self.node.commit_index() || offer.term < self.node.term() {
-            self.node.step(offer);
+            self.node.receive_raft_message(offer);
             return;
         }
         let meta = match decode_meta(&offer.get_snapshot().data) {
@@ -148,7 +148,7 @@ impl<L: LogStore> Core<L> {
             }
             _ => {
                 let entries = Entries::new();
-                let wait = TransferWait::starting_at(self.clock.ticks);
+                let wait = SnapshotChunkTimer::starting_at(self.clock.ticks);
                 self.snapshots.incoming =
                     Some(IncomingSnapshot { from, offer, meta, entries, wait });
             }
@@ -160,7 +160,7 @@ impl<L: LogStore> Core<L> {
     /// arrived.
     fn pull_next_chunk(&mut self) {
         let Some(incoming) = &mut self.snapshots.incoming else { return };
-        incoming.wait.start_next_wait(self.clock.ticks);
+        incoming.wait.restart_for_next_chunk(self.clock.ticks);
         let position = incoming.meta.applied.position;
         let after = incoming.entries.get_max().map(|(key, _)| key.to_string());
         self.queued.messages.push((incoming.from, PeerMessage::Pull { position, after }));
@@ -171,7 +171,7 @@ impl<L: LogStore> Core<L> {
     pub(super) fn on_snapshot_pull(
         &mut self,
         from: u64,
-        position: Position,
+        position: LogPosition,
         after: Option<String>,
     ) {
         let now = self.clock.ticks;
@@ -180,7 +180,7 @@ impl<L: LogStore> Core<L> {
         let (records, is_last_chunk) = match sending {
             None => (None, false),
             Some(sending) => {
-                sending.wait.start_next_wait(now);
+                sending.wait.restart_for_next_chunk(now);
                 let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let mut remaining_entries =
                     sending.entries.range::<_, str>((start, Bound::Unbounded));
@@ -215,7 +215,7 @@ impl<L: LogStore> Core<L> {
     pub(super) fn on_snapshot_chunk(
         &mut self,
         from: u64,
-        position: Position,
+        position: LogPosition,
         after: Option<String>,
         records: Option<Vec<Bytes>>,
         is_last_chunk: bool,
@@ -278,20 +278,20 @@ impl<L: LogStore> Core<L> {
         }
         self.snapshots.received = Some(ReceivedSnapshot { meta, machine });
         // Raft installs the snapshot, unless the snapshot is outdated by now.
-        self.node.step(offer);
+        self.node.receive_raft_message(offer);
     }
 
     /// Replaces the applied state in memory with the received snapshot. The log and the state on
     /// disk have already been replaced when this is called.
-    pub(super) fn install_snapshot(&mut self, position: Position) {
+    pub(super) fn install_snapshot(&mut self, position: LogPosition) {
         let Some(received) = self.snapshots.received.take() else { return };
         tracing::info!(index = position.index, "installed a snapshot");
         self.machine = received.machine;
         self.applied = received.meta.applied;
-        self.files.retention.restart(position);
+        self.files.retention.reset_to_log_start(position);
         self.fail_sent_proposals();
         self.publish_applied_state(Vec::new(), std::time::Duration::ZERO, true);
-        self.node.advance_apply(position.index);
+        self.node.report_applied_index(position.index);
     }
 
     /// Checks the snapshot transfers once per tick. Repeats a pull that seems to be lost, and stops
@@ -323,7 +323,7 @@ impl<L: LogStore> Core<L> {
 
     /// Advances the wait of a snapshot transfer by one tick. Returns false if the transfer has made
     /// no progress for too long, and must be abandoned.
-    fn tick_transfer(&self, peer: u64, wait: &mut TransferWait) -> bool {
+    fn tick_transfer(&self, peer: u64, wait: &mut SnapshotChunkTimer) -> bool {
         wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
         let has_timed_out = self.clock.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;
         if has_timed_out {

@@ -47,7 +47,7 @@ pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
 
 /// The data from which a member computes its election timeout. All times are in ticks.
 #[derive(Debug)]
-pub(super) struct Timing {
+pub(super) struct AdaptiveElectionTimeout {
     configured_timeout: u64,
     /// The longest recent delay of a disk sync or a peer. `delay_ended_at` is the tick at which
     /// that delay ended.
@@ -58,7 +58,7 @@ pub(super) struct Timing {
     ticks_in_syncs: u64,
 }
 
-impl Timing {
+impl AdaptiveElectionTimeout {
     pub(super) fn new(election_timeout: Duration) -> Self {
         let configured_timeout = ticks_of(election_timeout.max(DEFAULT_ELECTION_TIMEOUT));
         Self { configured_timeout, longest_delay: 0, delay_ended_at: 0, ticks_in_syncs: 0 }
@@ -67,7 +67,7 @@ impl Timing {
     /// Returns the election timeout at tick `now`, if `failed_elections` elections have failed in a
     /// row.
     pub(super) fn timeout(&self, now: u64, failed_elections: u64) -> u64 {
-        let timeout_for_delay = DELAY_TO_TIMEOUT_FACTOR * self.decayed_delay(now);
+        let timeout_for_delay = DELAY_TO_TIMEOUT_FACTOR * self.longest_recent_delay(now);
         let base_timeout = self.configured_timeout.max(timeout_for_delay);
         // Each failed election doubles the timeout.
         let doublings = failed_elections.min(MAX_TIMEOUT_FACTOR);
@@ -76,12 +76,12 @@ impl Timing {
     }
 
     /// Records a delay of a disk sync or a peer. The delay ended at tick `now`.
-    pub(super) fn record_delay(&mut self, now: u64, delay: u64) {
+    pub(super) fn record_disk_or_peer_delay(&mut self, now: u64, delay: u64) {
         // Limit the delay to the current timeout. Then a single long pause, for example of a
         // suspended machine, can at most triple the timeout.
         let max_delay = MAX_TIMEOUT_FACTOR * self.configured_timeout / DELAY_TO_TIMEOUT_FACTOR;
         let delay = delay.min(self.timeout(now, 0)).min(max_delay);
-        if delay > self.decayed_delay(now) {
+        if delay > self.longest_recent_delay(now) {
             self.longest_delay = delay;
             self.delay_ended_at = now;
         }
@@ -89,7 +89,7 @@ impl Timing {
 
     /// Records a disk sync that lasted `took` ticks and ended at tick `now`.
     pub(super) fn note_sync(&mut self, now: u64, took: u64) {
-        self.record_delay(now, took);
+        self.record_disk_or_peer_delay(now, took);
         self.ticks_in_syncs = (self.ticks_in_syncs + took).min(self.timeout(now, 0));
     }
 
@@ -100,7 +100,7 @@ impl Timing {
         std::mem::take(&mut self.ticks_in_syncs).max(1)
     }
 
-    fn decayed_delay(&self, now: u64) -> u64 {
+    fn longest_recent_delay(&self, now: u64) -> u64 {
         self.longest_delay.saturating_sub((now - self.delay_ended_at) / DELAY_DECAY_TICKS)
     }
 }
@@ -123,8 +123,8 @@ mod tests {
             ("configured too short", 0, &[], 0, 0, 10),
         ];
         for (name, seconds, delays, now, failed_elections, expected) in cases {
-            let mut timing = Timing::new(Duration::from_secs(seconds));
-            delays.iter().for_each(|delay| timing.record_delay(0, *delay));
+            let mut timing = AdaptiveElectionTimeout::new(Duration::from_secs(seconds));
+            delays.iter().for_each(|delay| timing.record_disk_or_peer_delay(0, *delay));
             assert_eq!(timing.timeout(now, failed_elections), expected, "{name}");
         }
     }

@@ -17,15 +17,15 @@ use super::{
     StoreConfig, adopt_received_snapshot, disk_error, first_revision_after_recovery, force,
     log_to_store_error, open,
 };
-use crate::driver::DriverParts;
+use crate::driver::LoadedStoreParts;
 use crate::encryption::Cipher;
 use crate::log::engine::EngineLog;
-use crate::log::{LogStore, Position};
-use crate::members::{Members, Proposal};
-use crate::state::{Meta, snapshot_file};
+use crate::log::{LogPosition, LogStore};
+use crate::members::{Members, MembershipProposal};
+use crate::state::{SavedDataSummary, snapshot_file};
 use crate::state_machine::StateMachine;
 use crate::types::{StoreError, Write};
-use crate::view::{Applied, Snapshot};
+use crate::view::{AppliedLogState, Snapshot};
 
 /// Moves the stores of all members of a group to a revision that the group has never used. The
 /// stores must be closed. `stores` has each store's configuration and its former encryption keys.
@@ -60,19 +60,24 @@ pub fn advance_revisions_with(
     // Place the snapshot after the end of every member's log, so that it replaces all the logs.
     let highest_index = replayed.iter().map(|store| store.position.index).max().unwrap_or(0);
     let index = highest_index.saturating_add(1);
-    let position = Position { index, term: most_current.position.term };
+    let position = LogPosition { index, term: most_current.position.term };
     let mut machine = StateMachine::restore(
         most_current.machine.entries().clone(),
         most_current.machine.revision(),
     );
     apply_planned_writes(&mut machine, plan)?;
     let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
-    let applied = Applied { position, members: Arc::new(most_current.members.clone()) };
-    let meta = Meta::from_machine(&machine, applied, revision);
+    let applied = AppliedLogState { position, members: Arc::new(most_current.members.clone()) };
+    let meta = SavedDataSummary::from_machine(&machine, applied, revision);
     for store in replayed.iter_mut().filter(|store| meta.applied.members.contains(store.member)) {
         let snapshot_dir = store.dir.join("snapshot");
-        snapshot_file::write_received(&snapshot_dir, &meta, machine.entries(), &store.cipher)
-            .map_err(|error| disk_error(&snapshot_dir, &error))?;
+        snapshot_file::write_received_snapshot(
+            &snapshot_dir,
+            &meta,
+            machine.entries(),
+            &store.cipher,
+        )
+        .map_err(|error| disk_error(&snapshot_dir, &error))?;
         adopt_received_snapshot(store.dir, &store.cipher, &mut store.log)?;
         store.log.close().map_err(|error| log_to_store_error(store.dir, &error))?;
     }
@@ -86,7 +91,7 @@ struct ReplayedStore<'a> {
     member: u64,
     log: EngineLog,
     machine: StateMachine,
-    position: Position,
+    position: LogPosition,
     members: Members,
     _lock: Option<std::fs::File>,
 }
@@ -94,9 +99,9 @@ struct ReplayedStore<'a> {
 impl<'a> ReplayedStore<'a> {
     fn open(config: &'a StoreConfig, other_keys: &[[u8; 32]]) -> Result<Self, StoreError> {
         let dir = &config.dir;
-        let cipher = Cipher::with_decryption_keys(&config.encryption_key, other_keys);
+        let cipher = Cipher::with_extra_decryption_keys(&config.encryption_key, other_keys);
         let cipher = Arc::new(cipher.map_err(|error| disk_error(dir, &error))?);
-        let DriverParts { member, log, mut machine, applied, lock, .. } =
+        let LoadedStoreParts { member, log, mut machine, applied, lock, .. } =
             open(config, cipher.clone())?;
         let mut position = applied.position;
         let mut members = Members::clone(&applied.members);
@@ -120,7 +125,7 @@ fn members_after_entry(members: &Members, entry: &Entry) -> Option<Members> {
     if entry.context.is_empty() {
         return Some(members.after_conf_change(&conf, None));
     }
-    let change = Proposal::decode(&entry.context).ok()?.change;
+    let change = MembershipProposal::decode(&entry.context).ok()?.change;
     let (_, conf_change) = members.plan_change(change.clone()).ok()?;
     for step in conf_change.get_changes() {
         conf.voters.retain(|id| *id != step.node_id);

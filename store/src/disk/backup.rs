@@ -28,17 +28,17 @@ use ring::digest::{Context, SHA256};
 use super::recovery;
 use super::{
     FIRST_MEMBER, RESTORING_FILE, REVISION_GAP, StoreConfig, first_revision_after_recovery,
-    write_format,
+    write_format_version_file,
 };
 use crate::encryption::{Cipher, EncryptionError, fingerprint_to_key_id, key_id};
 use crate::log::engine::{EngineLog, write_durably};
-use crate::log::{FIRST_POSITION, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogPosition, LogStore};
 use crate::members::Members;
-use crate::state::Meta;
+use crate::state::SavedDataSummary;
 use crate::state::snapshot_file::{self, SnapshotError};
 use crate::state_machine::{self, Entries, StateMachine, entry_digest};
 use crate::types::{Entry, Key, KeyRange, Revision, StoreError, Txn, Write};
-use crate::view::{Applied, Snapshot};
+use crate::view::{AppliedLogState, Snapshot};
 use crate::wire::{self, Kind, WireError, put_bytes, put_u64, put_u128};
 
 /// The first word of every backup file. It is followed by the format version, which must be
@@ -95,10 +95,10 @@ pub struct Backup {
     cipher: Arc<Cipher>,
     recovery_key_id: Option<String>,
     checksum: Context,
-    next_piece: NextPiece,
+    next_piece: NextBackupSection,
 }
 
-enum NextPiece {
+enum NextBackupSection {
     Header,
     /// The next piece contains entries, beginning with this key.
     Entries(Key),
@@ -134,7 +134,7 @@ impl Backup {
             cipher,
             recovery_key_id,
             checksum,
-            next_piece: NextPiece::Header,
+            next_piece: NextBackupSection::Header,
         })
     }
 
@@ -164,16 +164,19 @@ impl Backup {
 
     /// Encodes one piece of the backup, with the entries that begin at the key `from`. Also returns
     /// where the following piece begins.
-    fn encode_entries_from(&self, from: Key) -> Result<(Vec<u8>, NextPiece), EncryptionError> {
+    fn encode_entries_from(
+        &self,
+        from: Key,
+    ) -> Result<(Vec<u8>, NextBackupSection), EncryptionError> {
         let mut piece = Vec::with_capacity(PIECE_BYTES + (PIECE_BYTES >> 2));
         let remaining_keys = KeyRange { start: from, end: None };
         for entry in state_machine::entries_in_range(self.snapshot.entries(), &remaining_keys) {
             if piece.len() >= PIECE_BYTES {
-                return Ok((piece, NextPiece::Entries(entry.key.clone())));
+                return Ok((piece, NextBackupSection::Entries(entry.key.clone())));
             }
             put_bytes(&mut piece, &wire::encode_entry(entry, &self.cipher)?);
         }
-        Ok((piece, NextPiece::Trailer))
+        Ok((piece, NextBackupSection::Trailer))
     }
 
     fn encode_trailer(&self) -> Vec<u8> {
@@ -191,15 +194,18 @@ impl Iterator for Backup {
     type Item = Result<Bytes, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (piece, next) = match std::mem::replace(&mut self.next_piece, NextPiece::Finished) {
-            NextPiece::Header => (self.encode_header(), NextPiece::Entries(Key::from(""))),
-            NextPiece::Entries(from) => match self.encode_entries_from(from) {
-                Ok(piece) => piece,
-                Err(error) => return Some(Err(StoreError::Invalid(error.to_string()))),
-            },
-            NextPiece::Trailer => (self.encode_trailer(), NextPiece::Finished),
-            NextPiece::Finished => return None,
-        };
+        let (piece, next) =
+            match std::mem::replace(&mut self.next_piece, NextBackupSection::Finished) {
+                NextBackupSection::Header => {
+                    (self.encode_header(), NextBackupSection::Entries(Key::from("")))
+                }
+                NextBackupSection::Entries(from) => match self.encode_entries_from(from) {
+                    Ok(piece) => piece,
+                    Err(error) => return Some(Err(StoreError::Invalid(error.to_string()))),
+                },
+                NextBackupSection::Trailer => (self.encode_trailer(), NextBackupSection::Finished),
+                NextBackupSection::Finished => return None,
+            };
         self.checksum.update(&piece);
         self.next_piece = next;
         Some(Ok(piece.into()))
@@ -223,7 +229,8 @@ pub fn plain_entries(
 
 /// Verifies that a file can be restored with one of these encryption keys. Writes nothing.
 pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
-    let cipher = keys.first().and_then(|first| Cipher::with_decryption_keys(first, keys).ok());
+    let cipher =
+        keys.first().and_then(|first| Cipher::with_extra_decryption_keys(first, keys).ok());
     let machine = load_backup(file, &cipher.ok_or(BackupError::Key)?)?;
     Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
@@ -291,7 +298,7 @@ fn restore_at_revision(
     {
         return Err(BackupError::Exists(dir.clone()));
     }
-    let cipher = Cipher::with_decryption_keys(&config.encryption_key, other_keys)
+    let cipher = Cipher::with_extra_decryption_keys(&config.encryption_key, other_keys)
         .map_err(|_| BackupError::Key)?;
     let mut machine = load_backup(file, &cipher)?;
     let saved_revision = machine.revision();
@@ -334,11 +341,11 @@ fn write_store_files(
     let to_backup_error = |error: &dyn std::fmt::Display| backup_disk_error(dir, error);
     let snapshot_dir = dir.join("snapshot");
     std::fs::create_dir_all(&snapshot_dir).map_err(|error| to_backup_error(&error))?;
-    write_format(dir, cipher).map_err(|error| to_backup_error(&error))?;
+    write_format_version_file(dir, cipher).map_err(|error| to_backup_error(&error))?;
     // The new group gets a new random number, so that members of the old group refuse to talk to
     // it.
     let members = Members { group: rand::random(), ..Members::with_single_voter(FIRST_MEMBER) };
-    let position = Position { index: FIRST_POSITION.index + 1, term: FIRST_POSITION.term };
+    let position = LogPosition { index: FIRST_POSITION.index + 1, term: FIRST_POSITION.term };
     let mut log = EngineLog::open(&dir.join("log")).map_err(|error| to_backup_error(&error))?;
     let hard_state =
         HardState { term: position.term, commit: position.index, ..HardState::default() };
@@ -346,8 +353,11 @@ fn write_store_files(
         .and_then(|()| log.reset(position, &hard_state))
         .and_then(|()| log.close())
         .map_err(|error| to_backup_error(&error))?;
-    let meta =
-        Meta::from_machine(machine, Applied { position, members: Arc::new(members) }, revision);
+    let meta = SavedDataSummary::from_machine(
+        machine,
+        AppliedLogState { position, members: Arc::new(members) },
+        revision,
+    );
     snapshot_file::write(&snapshot_dir, &meta, machine.entries(), cipher)
         .and_then(|_| Ok(File::open(dir)?.sync_all()?))
         .map_err(|error| to_backup_error(&error))
@@ -390,7 +400,7 @@ fn load_backup(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError
     if (count, machine.digest()) != (header.contents.keys, header.digest) {
         return Err(BackupError::Damaged("its entries do not match its header".into()));
     }
-    machine.apply_external_change(recovery::ENTRY_KEY, None, header.contents.revision);
+    machine.set_or_delete_entry(recovery::ENTRY_KEY, None, header.contents.revision);
     Ok(machine)
 }
 
@@ -413,9 +423,9 @@ impl RecordReader {
             file: BufReader::with_capacity(256 << 10, file),
             checksum: Context::new(&SHA256),
         };
-        records.check_first_line()?;
+        records.check_magic_word_and_version()?;
         let record = records.next_record()?;
-        let mut reader = wire::open_frame(Kind::BackupHead, &record)?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::BackupHead, &record)?;
         let mut fingerprint = [0; 8];
         for byte in &mut fingerprint {
             *byte = reader.u8()?;
@@ -427,7 +437,7 @@ impl RecordReader {
     }
 
     /// Reads the backup's first line, and checks the magic word and the format version in it.
-    fn check_first_line(&mut self) -> Result<(), BackupError> {
+    fn check_magic_word_and_version(&mut self) -> Result<(), BackupError> {
         let mut line = Vec::new();
         while line.last() != Some(&b'\n') {
             let mut byte = [0];
@@ -459,7 +469,7 @@ impl RecordReader {
     /// Reads the trailer, and checks that its SHA-256 matches and that the file ends after it.
     fn check_trailer(mut self) -> Result<(), BackupError> {
         let trailer = self.read_without_hashing()?;
-        let mut reader = wire::open_frame(Kind::BackupTail, &trailer)?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::BackupTail, &trailer)?;
         for expected in self.checksum.finish().as_ref() {
             if reader.u8()? != *expected {
                 return Err(BackupError::Damaged("its checksum does not match".into()));

@@ -21,18 +21,18 @@ use std::time::SystemTime;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::{
-    adopt_received_snapshot, disk_error, first_revision_after_recovery, load_snapshot, load_tree,
-    log_to_store_error,
+    adopt_received_snapshot, disk_error, first_revision_after_recovery, load_snapshot,
+    load_state_from_database, log_to_store_error,
 };
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
-use crate::log::{LogStore, Position};
+use crate::log::{LogPosition, LogStore};
 use crate::members::Members;
-use crate::state::tree::TreeState;
-use crate::state::{Meta, snapshot_file};
+use crate::state::tree::SledStateDatabase;
+use crate::state::{SavedDataSummary, snapshot_file};
 use crate::state_machine::StateMachine;
 use crate::types::StoreError;
-use crate::view::Applied;
+use crate::view::AppliedLogState;
 use crate::wire;
 
 /// The name of a marker file which records that a new group was forced. The next start without
@@ -43,7 +43,7 @@ const FORCED_FILE: &str = "FORCED";
 const REPLAY_PAGE_ENTRIES: u64 = 1024;
 
 /// Starts a new group if `force_new_group` is true, unless the previous start has already done so.
-pub(super) fn force_new_group_once(
+pub(super) fn recover_from_lost_quorum_once(
     force_new_group: bool,
     dir: &Path,
     member: u64,
@@ -54,7 +54,7 @@ pub(super) fn force_new_group_once(
     let marker = dir.join(FORCED_FILE);
     match (force_new_group, marker.exists()) {
         (true, false) => {
-            start_new_group(dir, member, bootstrap, log, cipher)?;
+            start_single_member_raft_group(dir, member, bootstrap, log, cipher)?;
             write_durably(&marker, b"").map_err(|error| disk_error(&marker, &error))
         }
         (true, true) => {
@@ -70,7 +70,7 @@ pub(super) fn force_new_group_once(
 }
 
 /// Makes `member` the only member of a new group.
-fn start_new_group(
+fn start_single_member_raft_group(
     dir: &Path,
     member: u64,
     bootstrap: &Members,
@@ -78,8 +78,8 @@ fn start_new_group(
     cipher: &Arc<Cipher>,
 ) -> Result<(), StoreError> {
     let snapshot_dir = dir.join("snapshot");
-    let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
-    let loaded = match load_tree(&mut tree, log)? {
+    let mut tree = SledStateDatabase::new(&dir.join("state"), cipher.clone());
+    let loaded = match load_state_from_database(&mut tree, log)? {
         Some(loaded) => loaded,
         None => load_snapshot(&snapshot_dir, log, bootstrap.clone(), cipher)?,
     };
@@ -90,14 +90,14 @@ fn start_new_group(
     // Skip ahead to unused revisions. The lost members may have had newer revisions, and clients
     // may have seen them.
     let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
-    let meta = Meta::from_machine(&machine, applied, revision);
+    let meta = SavedDataSummary::from_machine(&machine, applied, revision);
     tracing::warn!(
         member,
         left = ?old.members.ids(),
         index,
         "starting a new Raft group with this member as its only member"
     );
-    snapshot_file::write_received(&snapshot_dir, &meta, machine.entries(), cipher)
+    snapshot_file::write_received_snapshot(&snapshot_dir, &meta, machine.entries(), cipher)
         .map_err(|error| disk_error(&snapshot_dir, &error))?;
     adopt_received_snapshot(dir, cipher, log)
 }
@@ -109,9 +109,9 @@ pub(crate) fn replay_into_new_group(
     log: &impl LogStore,
     cipher: &Cipher,
     machine: &mut StateMachine,
-    old: &Applied,
+    old: &AppliedLogState,
     random: u32,
-) -> Result<Applied, StoreError> {
+) -> Result<AppliedLogState, StoreError> {
     let mut position = old.position;
     let old_members = &old.members;
     if !old_members.contains(member) {
@@ -126,7 +126,7 @@ pub(crate) fn replay_into_new_group(
     members.last_id = old_members.last_id.max(old_members.ids().last().copied().unwrap_or(member));
     members.contacts = old_members.contacts.clone();
     members.contacts.retain(|id, _| *id == member);
-    Ok(Applied { position, members: Arc::new(members) })
+    Ok(AppliedLogState { position, members: Arc::new(members) })
 }
 
 /// Applies the transactions in all log entries after `position`, and advances `position`. Entries
@@ -135,7 +135,7 @@ pub(super) fn replay_log(
     log: &impl LogStore,
     cipher: &Cipher,
     machine: &mut StateMachine,
-    position: &mut Position,
+    position: &mut LogPosition,
     mut on_other_entry: impl FnMut(&Entry),
 ) -> Result<(), StoreError> {
     while position.index < log.last_index() {
@@ -145,7 +145,7 @@ pub(super) fn replay_log(
             .entries(low, high, u64::MAX)
             .map_err(|error| log_to_store_error(Path::new("log"), &error))?;
         for entry in entries {
-            *position = Position { index: entry.index, term: entry.term };
+            *position = LogPosition { index: entry.index, term: entry.term };
             if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
                 on_other_entry(&entry);
                 continue;

@@ -37,17 +37,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::checkpointer::{CheckpointWorker, Checkpointer, DiskCheckpointer};
-use crate::driver::{DriverParts, StartCheckpointer};
+use crate::driver::{LoadedStoreParts, StartCheckpointer};
 use crate::encryption::Cipher;
 use crate::log::engine::{EngineLog, write_durably};
-use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogPosition, LogStore};
 use crate::members::Members;
-use crate::state::tree::TreeState;
-use crate::state::{self, LoadedState, StateError, StateStore, snapshot_file};
+use crate::state::tree::SledStateDatabase;
+use crate::state::{self, LoadedStoreData, StateError, StateStore, snapshot_file};
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Revision, StoreError};
-use crate::view::Applied;
-use crate::view::history::History;
+use crate::view::AppliedLogState;
+use crate::view::history::WatchEventHistory;
 pub use config::StoreConfig;
 
 /// The version of the data directory's format that this release of Skiff reads and writes.
@@ -72,7 +72,7 @@ pub const REVISION_GAP: u64 = 1_000_000_000;
 pub(crate) fn open(
     config: &StoreConfig,
     cipher: Arc<Cipher>,
-) -> Result<DriverParts<EngineLog>, StoreError> {
+) -> Result<LoadedStoreParts<EngineLog>, StoreError> {
     let dir = &config.dir;
     std::fs::create_dir_all(dir).map_err(|error| disk_error(dir, &error))?;
     let lock = lock_data_dir(dir)?;
@@ -84,7 +84,7 @@ pub(crate) fn open(
     ensure_format_file(dir, &cipher)?;
     let snapshot_dir = dir.join("snapshot");
     std::fs::create_dir_all(&snapshot_dir).map_err(|error| disk_error(&snapshot_dir, &error))?;
-    snapshot_file::remove_unfinished(&snapshot_dir)
+    snapshot_file::remove_unfinished_snapshots(&snapshot_dir)
         .map_err(|error| disk_error(&snapshot_dir, &error))?;
 
     let mut log =
@@ -111,10 +111,17 @@ pub(crate) fn open(
     };
 
     adopt_received_snapshot(dir, &cipher, &mut log)?;
-    force::force_new_group_once(config.force_new_group, dir, member, &members, &mut log, &cipher)?;
+    force::recover_from_lost_quorum_once(
+        config.force_new_group,
+        dir,
+        member,
+        &members,
+        &mut log,
+        &cipher,
+    )?;
 
-    let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
-    let loaded_from_tree = load_tree(&mut tree, &log)?;
+    let mut tree = SledStateDatabase::new(&dir.join("state"), cipher.clone());
+    let loaded_from_tree = load_state_from_database(&mut tree, &log)?;
     let (loaded, tree_content) = match loaded_from_tree {
         Some(loaded) => {
             let tree_content = (loaded.machine.entries().clone(), loaded.machine.revision());
@@ -135,12 +142,13 @@ pub(crate) fn open(
         return Err(log_to_store_error(dir, &LogError::Damaged(reason)));
     }
 
-    let mut history = History::new(loaded.floor, config.history_window, config.history_bytes);
+    let mut history =
+        WatchEventHistory::new(loaded.floor, config.history_window, config.history_bytes);
     history.push(loaded.events, Duration::ZERO);
-    let snapshot_position = snapshot_file::newest_position(&snapshot_dir)
+    let snapshot_position = snapshot_file::newest_snapshot_log_position(&snapshot_dir)
         .map_err(|error| disk_error(&snapshot_dir, &error))?;
     let uncovered_log_bytes =
-        log.entry_bytes_after(snapshot_position.map_or(0, |position| position.index));
+        log.log_size_after_index(snapshot_position.map_or(0, |position| position.index));
     let snapshot_log_bytes = config.snapshot_log_bytes;
     let checkpointer: StartCheckpointer = Box::new(move |shared, driver_tx| {
         let (saved, saved_revision) = tree_content;
@@ -156,7 +164,7 @@ pub(crate) fn open(
             DiskCheckpointer::start(worker, driver_tx, snapshot_log_bytes, uncovered_log_bytes)?;
         Ok(Box::new(checkpointer) as Box<dyn Checkpointer>)
     });
-    Ok(DriverParts {
+    Ok(LoadedStoreParts {
         member,
         log,
         machine: loaded.machine,
@@ -218,23 +226,23 @@ fn adopt_received_snapshot(
     log: &mut EngineLog,
 ) -> Result<(), StoreError> {
     let snapshot_dir = &dir.join("snapshot");
-    let Some(position) = snapshot_file::received_position(snapshot_dir)
+    let Some(position) = snapshot_file::received_snapshot_log_position(snapshot_dir)
         .map_err(|error| disk_error(snapshot_dir, &error))?
     else {
         return Ok(());
     };
     // Delete the state tree. It may belong to another group, even if it has the same log position
     // as the snapshot.
-    let mut tree = TreeState::new(&dir.join("state"), cipher.clone());
+    let mut tree = SledStateDatabase::new(&dir.join("state"), cipher.clone());
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
-    if log.truncated_position().index < position.index {
+    if log.last_truncated_entry().index < position.index {
         let mut hard_state = log.hard_state();
         hard_state.term = hard_state.term.max(position.term);
         hard_state.commit = position.index;
         log.reset(position, &hard_state)
             .map_err(|error| log_to_store_error(snapshot_dir, &error))?;
     }
-    snapshot_file::adopt_received(snapshot_dir, position)
+    snapshot_file::make_received_snapshot_current(snapshot_dir, position)
         .map_err(|error| disk_error(snapshot_dir, &error))
 }
 
@@ -277,7 +285,8 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
                     dir.display()
                 )));
             }
-            return write_format(dir, cipher).map_err(|error| disk_error(&path, &error));
+            return write_format_version_file(dir, cipher)
+                .map_err(|error| disk_error(&path, &error));
         }
         Err(error) => return Err(disk_error(&path, &error)),
     };
@@ -302,24 +311,27 @@ fn ensure_format_file(dir: &Path, cipher: &Cipher) -> Result<(), StoreError> {
 
 /// Writes the file `DIR/FORMAT` with the id of the current encryption key. Call this only if no
 /// data in the directory needs another key.
-pub(crate) fn write_format(dir: &Path, cipher: &Cipher) -> std::io::Result<()> {
+pub(crate) fn write_format_version_file(dir: &Path, cipher: &Cipher) -> std::io::Result<()> {
     let text = format!("skiff-store {FORMAT_VERSION} {}\n", cipher.current_key_id());
     write_durably(&dir.join("FORMAT"), text.as_bytes())
 }
 
 /// Loads the state tree. Returns `None` if the tree is empty, damaged or too old. A damaged or
 /// outdated tree is deleted.
-fn load_tree(tree: &mut TreeState, log: &EngineLog) -> Result<Option<LoadedState>, StoreError> {
+fn load_state_from_database(
+    tree: &mut SledStateDatabase,
+    log: &EngineLog,
+) -> Result<Option<LoadedStoreData>, StoreError> {
     let reason = match tree.load().and_then(state::verify_loaded_state) {
         // The tree is usable if the log has no gap after it. If the tree is ahead of the end of the
         // log, the log is damaged and not the tree, because every applied entry was in the log.
-        Ok(Some(loaded)) if loaded.applied.position.index >= log.truncated_position().index => {
+        Ok(Some(loaded)) if loaded.applied.position.index >= log.last_truncated_entry().index => {
             return Ok(Some(loaded));
         }
         Ok(Some(loaded)) => format!(
             "the state tree ends at entry {}, but the log only begins after entry {}",
             loaded.applied.position.index,
-            log.truncated_position().index
+            log.last_truncated_entry().index
         ),
         Ok(None) => return Ok(None),
         Err(StateError::Damaged(reason) | StateError::Io { reason, .. }) => reason,
@@ -339,12 +351,12 @@ fn load_snapshot(
     log: &EngineLog,
     members: Members,
     cipher: &Cipher,
-) -> Result<LoadedState, StoreError> {
-    let truncated = log.truncated_position();
-    let beginning = if members.voters.is_empty() { Position::default() } else { FIRST_POSITION };
+) -> Result<LoadedStoreData, StoreError> {
+    let truncated = log.last_truncated_entry();
+    let beginning = if members.voters.is_empty() { LogPosition::default() } else { FIRST_POSITION };
     match snapshot_file::read_newest(dir, cipher) {
         Ok(Some((machine, meta))) if meta.applied.position.index >= truncated.index => {
-            Ok(LoadedState {
+            Ok(LoadedStoreData {
                 machine,
                 applied: meta.applied,
                 floor: meta.revision,
@@ -352,9 +364,9 @@ fn load_snapshot(
             })
         }
         // A missing or damaged snapshot does not matter if the log still has all its entries.
-        _ if truncated == beginning => Ok(LoadedState {
+        _ if truncated == beginning => Ok(LoadedStoreData {
             machine: StateMachine::default(),
-            applied: Applied { position: beginning, members: Arc::new(members) },
+            applied: AppliedLogState { position: beginning, members: Arc::new(members) },
             floor: Revision(0),
             events: Vec::new(),
         }),

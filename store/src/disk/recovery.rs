@@ -26,14 +26,14 @@ pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + S
 /// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
 /// made without a recovery key.
 pub fn recovery_key_id(file: &Path) -> Result<Option<String>, BackupError> {
-    Ok(read_recovery_entry(file)?.map(|(id, _)| id))
+    Ok(read_encrypted_recovery_data(file)?.map(|(id, _)| id))
 }
 
 /// Decrypts the recovery data in a backup. Returns `None` if the backup has no recovery data, or if
 /// the data was encrypted with a different key.
 pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, BackupError> {
     let cipher = Cipher::new(key).map_err(|_| BackupError::Key)?;
-    let Some((key_id, encrypted)) = read_recovery_entry(file)? else { return Ok(None) };
+    let Some((key_id, encrypted)) = read_encrypted_recovery_data(file)? else { return Ok(None) };
     if !cipher.has_key_id(&key_id) {
         return Ok(None);
     }
@@ -64,7 +64,7 @@ pub(super) fn new_recovery_entry(
 
 /// Returns the recovery key's fingerprint and the ciphertext from a backup's recovery entry, or
 /// `None` if the backup has no valid recovery entry.
-fn read_recovery_entry(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
+fn read_encrypted_recovery_data(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
     let (contents, entry) = scan_unencrypted_entries(file, &mut |_, _| {})?;
     let entry = entry.filter(|entry| entry.modified == contents.revision);
     let parts = entry.as_ref().and_then(|entry| entry.value.split_first_chunk());

@@ -14,14 +14,14 @@ const MIN_TXNS_TO_KEEP: usize = 2;
 
 /// Switches the calling thread between the normal scheduling policy and `SCHED_BATCH`.
 #[derive(Default)]
-pub(crate) struct BatchScheduling {
+pub(crate) struct ThreadSchedulingPolicy {
     is_enabled: bool,
 }
 
-impl BatchScheduling {
+impl ThreadSchedulingPolicy {
     /// Chooses the scheduling policy from the number of transactions in a round. A single client
     /// gets the normal policy, so that its writes do not wait for other processes.
-    pub(crate) fn adapt_to_round(&mut self, transactions: usize) {
+    pub(crate) fn adapt_to_write_load(&mut self, transactions: usize) {
         let threshold = if self.is_enabled { MIN_TXNS_TO_KEEP } else { MIN_TXNS_TO_ENABLE };
         let should_enable = transactions >= threshold;
         if should_enable == self.is_enabled {
@@ -51,9 +51,9 @@ mod tests {
 
     #[test]
     fn the_policy_lasts_from_a_crowded_round_to_a_lone_write() {
-        let mut batching = BatchScheduling::default();
+        let mut batching = ThreadSchedulingPolicy::default();
         let policies = [3, 4, 2, 1, 2].map(|transactions| {
-            batching.adapt_to_round(transactions);
+            batching.adapt_to_write_load(transactions);
             // SAFETY: `sched_getscheduler` takes no pointer.
             unsafe { libc::sched_getscheduler(0) == libc::SCHED_BATCH }
         });

@@ -2,7 +2,7 @@
 //!
 //! A write is safe only after the disk has synced it, and a sync is slow. If each write had its own
 //! sync, the store could handle only a few writes at a time. So the driver works in *rounds*. In
-//! each round, it takes all waiting requests from a queue, and passes them to the [`Core`]. Then it
+//! each round, it takes all waiting requests from a queue, and passes them to the [`RaftMemberCore`]. Then it
 //! runs one turn of the core, which saves all transactions in one log entry with one `fdatasync`,
 //! applies and publishes them, and answers the clients.
 //!
@@ -32,16 +32,16 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 
-use crate::core::{Core, Effects, RequestOutcome, TICK, Ticket};
+use crate::core::{RaftMemberCore, RaftMemberEffects, RequestOutcome, TICK, Ticket};
 use crate::log::LogStore;
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
 use crate::messages::request::{Reply, Request};
 use crate::peers::Transport;
 use crate::types::{Committed, StoreError};
-use crate::view::{Shared, Snapshot};
-use batching::BatchScheduling;
-pub(crate) use parts::{DriverParts, StartCheckpointer};
+use crate::view::{SharedStoreState, Snapshot};
+use batching::ThreadSchedulingPolicy;
+pub(crate) use parts::{LoadedStoreParts, StartCheckpointer};
 
 /// The maximum number of requests that the driver takes from its queue in one round.
 const MAX_ROUND_REQUESTS: usize = 4096;
@@ -50,9 +50,9 @@ const MAX_ROUND_REQUESTS: usize = 4096;
 const MAX_ROUND_BYTES: usize = 16 << 20;
 
 /// Feeds requests and ticks to the core, and passes the core's answers back to the clients.
-pub(crate) struct Driver<L: LogStore> {
-    core: Core<L>,
-    effects: ProcessEffects,
+pub(crate) struct RaftDriver<L: LogStore> {
+    core: RaftMemberCore<L>,
+    effects: RealClockAndNetwork,
     /// The ticket that was given to the latest request.
     last_ticket: Ticket,
     /// The list of members that the transport was last told about.
@@ -68,11 +68,11 @@ pub(crate) struct DriverExit {
 }
 
 /// Connects the core to the real clock, the real network and the waiting clients.
-struct ProcessEffects {
+struct RealClockAndNetwork {
     started: Instant,
     /// The clients that wait for an answer, by the ticket of their request.
     waiting_clients: HashMap<Ticket, WaitingClient>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     transport: Arc<dyn Transport>,
 }
 
@@ -85,7 +85,7 @@ enum WaitingClient {
     Rewrite(Reply<()>),
 }
 
-impl Effects for ProcessEffects {
+impl RaftMemberEffects for RealClockAndNetwork {
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -94,7 +94,11 @@ impl Effects for ProcessEffects {
         self.transport.send(to, message);
     }
 
-    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
+    fn answer_client_request(
+        &mut self,
+        ticket: Ticket,
+        result: Result<RequestOutcome, StoreError>,
+    ) {
         let Some(client) = self.waiting_clients.remove(&ticket) else { return };
         match (client, result) {
             (WaitingClient::Commit(reply), Ok(RequestOutcome::Committed(committed))) => {
@@ -158,21 +162,25 @@ impl RequestRound {
 
     /// Reports the round's size to the memory allocator, and to the code that chooses the thread's
     /// scheduling policy.
-    fn record_load(&self, scheduling: &mut BatchScheduling) {
+    fn record_load(&self, scheduling: &mut ThreadSchedulingPolicy) {
         skiff_malloc::record_work(self.txn_bytes);
 
         // A round with only reads or messages says nothing about the number of writers. A round
         // without any request is a tick, and shows that the member is idle.
         let is_idle_tick = self.request_count == 0;
         if !self.txns.is_empty() || is_idle_tick {
-            scheduling.adapt_to_round(self.txns.len());
+            scheduling.adapt_to_write_load(self.txns.len());
         }
     }
 }
 
-impl<L: LogStore> Driver<L> {
-    pub(crate) fn new(core: Core<L>, shared: Arc<Shared>, transport: Arc<dyn Transport>) -> Self {
-        let effects = ProcessEffects {
+impl<L: LogStore> RaftDriver<L> {
+    pub(crate) fn new(
+        core: RaftMemberCore<L>,
+        shared: Arc<SharedStoreState>,
+        transport: Arc<dyn Transport>,
+    ) -> Self {
+        let effects = RealClockAndNetwork {
             started: Instant::now(),
             waiting_clients: HashMap::new(),
             shared,
@@ -191,7 +199,7 @@ impl<L: LogStore> Driver<L> {
 
     /// Returns the id of the peer whose message has proved that this store is an outdated copy, if
     /// there is such a peer.
-    pub(crate) fn outdated_by(&self) -> Option<u64> {
+    pub(crate) fn peer_that_proved_data_outdated(&self) -> Option<u64> {
         self.core.outdated_by()
     }
 
@@ -201,12 +209,12 @@ impl<L: LogStore> Driver<L> {
         requests: &mut mpsc::Receiver<Request>,
         runtime: &Handle,
     ) -> DriverExit {
-        let mut scheduling = BatchScheduling::default();
+        let mut scheduling = ThreadSchedulingPolicy::default();
         let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
         loop {
             // Collect: wait for a request or a tick, then take all requests that have queued up.
-            let tick_due = if self.core.needs_ticks() { Some(next_tick) } else { None };
-            let Some(round) = self.collect_round(requests, tick_due, runtime) else {
+            let tick_due = if self.core.needs_periodic_timer() { Some(next_tick) } else { None };
+            let Some(round) = self.collect_queued_requests(requests, tick_due, runtime) else {
                 // All handles of the store were dropped, so no more requests can come.
                 return DriverExit { result: self.core.close(), close_reply: None };
             };
@@ -214,7 +222,7 @@ impl<L: LogStore> Driver<L> {
 
             // Propose: the transactions share one log entry, or several if they are large.
             self.core.propose(round.txns);
-            self.core.request_reads(round.reads);
+            self.core.queue_client_reads(round.reads);
 
             // Tick only after the messages are handled. A member that was suspended then hears
             // from its leader before it can start an election. Even a long pause is one tick.
@@ -226,7 +234,7 @@ impl<L: LogStore> Driver<L> {
 
             // Turn: save and replicate the new entries, apply the entries that a majority has
             // saved, and answer their clients.
-            if let Err(error) = self.core.turn(&mut self.effects) {
+            if let Err(error) = self.core.process_pending_work(&mut self.effects) {
                 return DriverExit { result: Err(error), close_reply: round.close_reply };
             }
             self.update_transport_members();
@@ -241,7 +249,7 @@ impl<L: LogStore> Driver<L> {
     /// Waits for a request, and returns it together with the other queued requests. The round may
     /// be empty if `tick_due` is reached first. Returns `None` if all handles of the store were
     /// dropped.
-    fn collect_round(
+    fn collect_queued_requests(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
         tick_due: Option<tokio::time::Instant>,
@@ -286,7 +294,7 @@ impl<L: LogStore> Driver<L> {
                 let ticket = self.issue_ticket(WaitingClient::Change(reply));
                 self.core.propose_membership_change(Some(ticket), change);
             }
-            Request::Step { from, message } => self.core.step(from, message),
+            Request::Step { from, message } => self.core.receive_peer_message(from, message),
             Request::Unreachable { id } => self.core.mark_unreachable(id),
             Request::HandOver { begun_tx } => {
                 let has_begun = self.core.hand_over_leadership();
@@ -294,7 +302,7 @@ impl<L: LogStore> Driver<L> {
             }
             Request::Rewrite { reply } => {
                 let ticket = self.issue_ticket(WaitingClient::Rewrite(reply));
-                self.core.start_file_rewrite(ticket);
+                self.core.start_reencrypting_data_files(ticket);
             }
             // This request only wakes the driver, so that it runs a turn.
             Request::Wake => {}

@@ -10,17 +10,17 @@ use crate::checkpointer::Checkpointer;
 use crate::messages::request::Request;
 use crate::state_machine::StateMachine;
 use crate::types::StoreError;
-use crate::view::history::History;
-use crate::view::{Applied, Shared};
+use crate::view::history::WatchEventHistory;
+use crate::view::{AppliedLogState, SharedStoreState};
 
 /// Everything that a driver needs from a data directory, or from its replacement in memory.
-pub(crate) struct DriverParts<L> {
+pub(crate) struct LoadedStoreParts<L> {
     /// The id of this member.
     pub(crate) member: u64,
     pub(crate) log: L,
     pub(crate) machine: StateMachine,
-    pub(crate) applied: Applied,
-    pub(crate) history: History,
+    pub(crate) applied: AppliedLogState,
+    pub(crate) history: WatchEventHistory,
     pub(crate) checkpointer: StartCheckpointer,
     /// The number of bytes of the log that are kept for slow followers. See
     /// [`StoreConfig::kept_log_bytes`](crate::StoreConfig::kept_log_bytes).
@@ -32,6 +32,9 @@ pub(crate) struct DriverParts<L> {
 /// A function that starts the checkpointer. It is called later, because the checkpointer needs the
 /// shared state and the driver's queue.
 pub(crate) type StartCheckpointer = Box<
-    dyn FnOnce(Arc<Shared>, mpsc::WeakSender<Request>) -> Result<Box<dyn Checkpointer>, StoreError>
+    dyn FnOnce(
+            Arc<SharedStoreState>,
+            mpsc::WeakSender<Request>,
+        ) -> Result<Box<dyn Checkpointer>, StoreError>
         + Send,
 >;

@@ -34,25 +34,30 @@ impl Client {
     }
 
     /// Reads one key or a range of keys from etcd.
-    pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, CallError> {
-        self.channel.call(proto::RANGE, request).await
+    pub(super) async fn read_key_range(
+        &self,
+        request: &RangeRequest,
+    ) -> Result<RangeResponse, CallError> {
+        self.channel.call_etcd_method(proto::RANGE, request).await
     }
 
     /// Runs a transaction.
     pub(super) async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, CallError> {
-        self.channel.call(TXN, request).await
+        self.channel.call_etcd_method(TXN, request).await
     }
 
     /// Requests etcd's newest revision, confirmed by its quorum.
     pub(super) async fn newest_revision(&self) -> Result<Revision, CallError> {
         // Only the revision in the response's header is needed, so read a key that never exists.
         let request = RangeRequest { key: self.metadata_key("newest"), ..RangeRequest::default() };
-        response_revision(self.range(&request).await?.header)
+        revision_from_response_header(self.read_key_range(&request).await?.header)
     }
 }
 
 /// Returns the revision in the header of a response from etcd.
-pub(super) fn response_revision(header: Option<proto::Header>) -> Result<Revision, CallError> {
+pub(super) fn revision_from_response_header(
+    header: Option<proto::Header>,
+) -> Result<Revision, CallError> {
     header
         .map(|header| Revision(header.revision as u64))
         .ok_or_else(|| CallError::Failed("the response has no header".into()))

@@ -12,13 +12,13 @@ const FORMAT_VERSION: u32 = 1;
 
 /// Checks that the data in etcd has the expected format version and a known encryption key. If etcd
 /// has no format key yet and `reserve` is true, writes that key.
-pub(super) async fn check_format(
+pub(super) async fn check_etcd_data_format(
     client: &Client,
     cipher: &Cipher,
     reserve: bool,
 ) -> Result<(), StoreError> {
     let format_key = client.metadata_key("format");
-    let key_is_absent = proto::Compare {
+    let key_is_absent = proto::TxnCondition {
         result: EQUAL,
         target: CREATED,
         key: format_key.clone(),
@@ -27,7 +27,7 @@ pub(super) async fn check_format(
     let txn_response = client
         .txn(&TxnRequest {
             compare: vec![key_is_absent],
-            success: Vec::from_iter(reserve.then(|| put_format_op(client, cipher))),
+            success: Vec::from_iter(reserve.then(|| build_format_version_write(client, cipher))),
             failure: vec![
                 Operation::Range(RangeRequest { key: format_key, ..RangeRequest::default() })
                     .into(),
@@ -49,21 +49,24 @@ pub(super) async fn check_format(
     let known_key_id = stored_format.rsplit(' ').next().filter(|id| cipher.has_key_id(id));
     compare_format(
         &stored_format,
-        &format_key_value(known_key_id.unwrap_or(&cipher.current_key_id())),
+        &format_version_string(known_key_id.unwrap_or(&cipher.current_key_id())),
         &client.prefix,
     )
 }
 
 /// Writes the current encryption key's id to etcd's format key. This records that no value needs an
 /// older key any more.
-pub(super) async fn write_format(client: &Client, cipher: &Cipher) -> Result<(), StoreError> {
-    let success = vec![put_format_op(client, cipher)];
+pub(super) async fn write_format_version_to_etcd(
+    client: &Client,
+    cipher: &Cipher,
+) -> Result<(), StoreError> {
+    let success = vec![build_format_version_write(client, cipher)];
     client.txn(&TxnRequest { success, ..TxnRequest::default() }).await?;
     Ok(())
 }
 
-fn put_format_op(client: &Client, cipher: &Cipher) -> proto::RequestOp {
-    let value = format_key_value(&cipher.current_key_id()).into_bytes();
+fn build_format_version_write(client: &Client, cipher: &Cipher) -> proto::RequestOp {
+    let value = format_version_string(&cipher.current_key_id()).into_bytes();
     Operation::Put(PutRequest {
         key: client.metadata_key("format"),
         value,
@@ -72,7 +75,7 @@ fn put_format_op(client: &Client, cipher: &Cipher) -> proto::RequestOp {
     .into()
 }
 
-fn format_key_value(key_id: &str) -> String {
+fn format_version_string(key_id: &str) -> String {
     format!("skiff-store {FORMAT_VERSION} {key_id}")
 }
 

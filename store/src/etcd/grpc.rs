@@ -97,7 +97,7 @@ impl Channel {
     }
 
     /// Sends a request to etcd and returns the response.
-    pub(super) async fn call<A: Message + Default>(
+    pub(super) async fn call_etcd_method<A: Message + Default>(
         &self,
         method: &'static str,
         request: &impl Message,

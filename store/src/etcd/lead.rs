@@ -16,15 +16,15 @@ use skiff_clock::after;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::client::{Client, response_revision};
+use super::client::{Client, revision_from_response_header};
 use super::grpc::CallError;
 use super::proto::{
-    CREATED, Compare, EQUAL, EmptyResponse, KeyValue, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE,
+    CREATED, EQUAL, EmptyResponse, KeyValue, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE,
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRequest, Operand,
-    Operation, PutRequest, TxnRequest,
+    Operation, PutRequest, TxnCondition, TxnRequest,
 };
 use crate::types::Leadership;
-use crate::view::Shared;
+use crate::view::SharedStoreState;
 
 /// The duration of the leader's lease. If the leader dies, another master can take over after this
 /// time.
@@ -61,9 +61,9 @@ pub(super) struct ElectionState {
 }
 
 /// The task with which this master takes part in the leader election.
-pub(super) struct Candidate {
+pub(super) struct LeaderElectionCandidate {
     client: Client,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     election_rx: watch::Receiver<ElectionState>,
     resign_rx: watch::Receiver<bool>,
     /// This master's id in the election. It is chosen at random at each start, so a restarted
@@ -71,10 +71,10 @@ pub(super) struct Candidate {
     member: u64,
 }
 
-impl Candidate {
+impl LeaderElectionCandidate {
     pub(super) fn new(
         client: Client,
-        shared: Arc<Shared>,
+        shared: Arc<SharedStoreState>,
         election_rx: watch::Receiver<ElectionState>,
         resign_rx: watch::Receiver<bool>,
     ) -> Self {
@@ -92,7 +92,7 @@ impl Candidate {
                 return;
             }
             if election.connected && election.leader.is_none() {
-                if let Err(error) = self.try_to_lead().await {
+                if let Err(error) = self.try_to_become_leader().await {
                     tracing::warn!(
                         %error,
                         "cannot take part in the leader election in etcd, will try again"
@@ -110,7 +110,7 @@ impl Candidate {
 
     /// Tries to become the leader. Returns when this master has lost the election, or has stopped
     /// being the leader.
-    async fn try_to_lead(&mut self) -> Result<(), CallError> {
+    async fn try_to_become_leader(&mut self) -> Result<(), CallError> {
         let lease_requested_at = Instant::now();
         let lease = self.with_timeout(self.request_lease()).await?;
         let result = self.campaign(lease, lease_requested_at).await;
@@ -118,7 +118,7 @@ impl Candidate {
         // Revoking the lease deletes the leader key, so that the other masters do not have to wait
         // until the lease expires.
         let request = LeaseRequest { id: lease };
-        let revoke = self.client.channel.call::<EmptyResponse>(LEASE_REVOKE, &request);
+        let revoke = self.client.channel.call_etcd_method::<EmptyResponse>(LEASE_REVOKE, &request);
         if let Err(error) = self.with_timeout(revoke).await {
             tracing::debug!(%error, "cannot revoke the leader's lease; it will expire by itself");
         }
@@ -128,7 +128,7 @@ impl Candidate {
     /// Tries to create the leader key with `lease`. If that succeeds, acts as the leader until the
     /// leadership ends.
     async fn campaign(&mut self, lease: i64, lease_requested_at: Instant) -> Result<(), CallError> {
-        let key_is_absent = Compare {
+        let key_is_absent = TxnCondition {
             result: EQUAL,
             target: CREATED,
             key: self.client.metadata_key("leader"),
@@ -146,7 +146,7 @@ impl Candidate {
             failure: Vec::new(),
         };
         let response = self.with_timeout(self.client.txn(&request)).await?;
-        let revision = response_revision(response.header)?;
+        let revision = revision_from_response_header(response.header)?;
         let has_won = response.succeeded;
         let this_master = Leader { member: self.member, term: revision.0 };
 
@@ -198,8 +198,8 @@ impl Candidate {
             }
             let renewal_requested_at = Instant::now();
             let request = LeaseRequest { id: lease };
-            let renewal =
-                (self.client.channel).call::<LeaseKeepAliveResponse>(LEASE_KEEP_ALIVE, &request);
+            let renewal = (self.client.channel)
+                .call_etcd_method::<LeaseKeepAliveResponse>(LEASE_KEEP_ALIVE, &request);
             match tokio::time::timeout_at(deadline, renewal).await {
                 Ok(Ok(response)) if response.ttl > 0 => {
                     deadline = after(renewal_requested_at, GIVE_UP_AFTER);
@@ -216,7 +216,12 @@ impl Candidate {
 
     async fn request_lease(&self) -> Result<i64, CallError> {
         let request = LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64 };
-        Ok(self.client.channel.call::<LeaseGrantResponse>(LEASE_GRANT, &request).await?.id)
+        Ok(self
+            .client
+            .channel
+            .call_etcd_method::<LeaseGrantResponse>(LEASE_GRANT, &request)
+            .await?
+            .id)
     }
 
     async fn with_timeout<T>(

@@ -17,17 +17,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use super::EtcdConfig;
-use super::client::{Client, response_revision};
+use super::client::{Client, revision_from_response_header};
 use super::grpc::CallError;
 use super::lead::{ElectionState, Leader};
 use super::proto::{self, CompactRequest, EmptyResponse, RangeRequest, WatchCreate, WatchRequest};
 use super::writer::entry_from_etcd;
 use crate::encryption::Cipher;
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Key, KeyRange, Revision, StoreError};
-use crate::view::history::History;
-use crate::view::{Applied, Shared, Snapshot, View};
+use crate::view::history::WatchEventHistory;
+use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState, Snapshot};
 
 /// The number of keys that are requested at once while the mirror loads all keys.
 const KEYS_PER_PAGE: i64 = 500;
@@ -40,10 +40,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const SAMPLES_PER_WINDOW: u32 = 10;
 
 /// An in-memory copy of the store's keys in etcd, which a watch keeps up to date.
-pub(super) struct Mirror {
+pub(super) struct InMemoryEtcdMirror {
     client: Client,
     cipher: Arc<Cipher>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     machine: StateMachine,
     leader: Option<Leader>,
     started: Instant,
@@ -70,7 +70,7 @@ impl From<CallError> for WatchStopReason {
     }
 }
 
-impl Mirror {
+impl InMemoryEtcdMirror {
     /// Creates the mirror by loading all of the store's keys from etcd.
     pub(super) async fn load(
         client: Client,
@@ -81,9 +81,10 @@ impl Mirror {
         let revision = machine.revision();
         // The list of members is empty. So the store never counts as a group with a single member,
         // and every linearizable read asks etcd.
-        let applied = Applied { position: Position::default(), members: Arc::default() };
-        let history = History::new(revision, config.history_window, config.history_bytes);
-        let shared = Arc::new(Shared::new(View::new(&machine, applied, history)));
+        let applied = AppliedLogState { position: LogPosition::default(), members: Arc::default() };
+        let history = WatchEventHistory::new(revision, config.history_window, config.history_bytes);
+        let shared =
+            Arc::new(SharedStoreState::new(ReadableStoreState::new(&machine, applied, history)));
         Ok(Self {
             client,
             cipher,
@@ -96,7 +97,7 @@ impl Mirror {
         })
     }
 
-    pub(super) fn shared(&self) -> Arc<Shared> {
+    pub(super) fn state_shared_with_readers(&self) -> Arc<SharedStoreState> {
         self.shared.clone()
     }
 
@@ -144,7 +145,7 @@ impl Mirror {
         let (machine, leader) = load_entries_and_leader(&self.client, &self.cipher).await?;
         let request =
             RangeRequest { key: self.client.metadata_key("format"), ..RangeRequest::default() };
-        let format = self.client.range(&request).await?;
+        let format = self.client.read_key_range(&request).await?;
         // etcd was emptied if the format key is gone. But a master that starts on an emptied etcd
         // writes that key again, so a newly written format key without any entries counts too.
         let mirror_revision = self.machine.revision().0 as i64;
@@ -242,10 +243,10 @@ impl Mirror {
             let revision = Revision(kv.mod_revision as u64);
             let new_entry =
                 if deleted { None } else { Some(entry_from_etcd(key.clone(), &kv, &self.cipher)?) };
-            changes.extend(self.machine.apply_external_change(&key, new_entry, revision));
+            changes.extend(self.machine.set_or_delete_entry(&key, new_entry, revision));
         }
         self.machine.advance_to(newest);
-        self.publish_state(|history, now| {
+        self.publish_data_to_readers(|history, now| {
             history.push(changes, now);
             history.advance_without_events(newest);
         });
@@ -258,10 +259,13 @@ impl Mirror {
         self.machine = machine;
         self.leader = leader;
         let revision = self.machine.revision();
-        self.publish_state(|history, _| history.drop_through(revision));
+        self.publish_data_to_readers(|history, _| history.drop_through(revision));
     }
 
-    fn publish_state(&self, update_history: impl FnOnce(&mut History, Duration)) {
+    fn publish_data_to_readers(
+        &self,
+        update_history: impl FnOnce(&mut WatchEventHistory, Duration),
+    ) {
         let revision = self.machine.revision();
         {
             let mut view = self.shared.view.write();
@@ -300,7 +304,8 @@ impl Mirror {
         }
 
         let request = CompactRequest { revision: expired.0 as i64 };
-        match self.client.channel.call::<EmptyResponse>(proto::COMPACT, &request).await {
+        match self.client.channel.call_etcd_method::<EmptyResponse>(proto::COMPACT, &request).await
+        {
             Ok(_) => tracing::debug!(revision = expired.0, "etcd compacted its history"),
             // Another client, or etcd itself, has probably compacted this revision already.
             Err(error) => tracing::debug!(%error, "etcd did not compact its history"),
@@ -321,8 +326,8 @@ async fn load_entries_and_leader(
     cipher: &Cipher,
 ) -> Result<(StateMachine, Option<Leader>), StoreError> {
     let request = RangeRequest { key: client.metadata_key("leader"), ..RangeRequest::default() };
-    let response = client.range(&request).await?;
-    let revision = response_revision(response.header)?;
+    let response = client.read_key_range(&request).await?;
+    let revision = revision_from_response_header(response.header)?;
     let leader = response.kvs.first().and_then(Leader::from_key_value);
     let all_keys = KeyRange::prefix(&format!("{}/", client.prefix));
     let range_end = all_keys.end.as_deref().unwrap_or("\0").as_bytes().to_vec();
@@ -335,7 +340,7 @@ async fn load_entries_and_leader(
             limit: KEYS_PER_PAGE,
             revision: revision.0 as i64,
         };
-        let page = client.range(&request).await?;
+        let page = client.read_key_range(&request).await?;
         for kv in &page.kvs {
             let Some(key) = client.store_key(&kv.key).map(Key::from) else { continue };
             entries.insert(key.clone(), Arc::new(entry_from_etcd(key, kv, cipher)?));

@@ -49,10 +49,10 @@ use crate::types::StoreError;
 use client::Client;
 use config::tls_client_config;
 pub use config::{EtcdConfig, EtcdTls};
-use format::check_format;
+use format::check_etcd_data_format;
 use grpc::Channel;
-use lead::{Candidate, ElectionState};
-use mirror::Mirror;
+use lead::{ElectionState, LeaderElectionCandidate};
+use mirror::InMemoryEtcdMirror;
 pub(crate) use writer::Writer;
 use writer::timeout_error;
 
@@ -74,23 +74,27 @@ pub(crate) async fn open(
     };
     client.channel.select_working_endpoint(|| client.newest_revision()).await?;
     let opening = async {
-        check_format(&client, &cipher, reserve).await?;
-        Mirror::load(client.clone(), cipher.clone(), config).await
+        check_etcd_data_format(&client, &cipher, reserve).await?;
+        InMemoryEtcdMirror::load(client.clone(), cipher.clone(), config).await
     };
     let mirror = timeout(config.request_timeout, opening)
         .await
         .map_err(|_| timeout_error(config.request_timeout))??;
-    let shared = mirror.shared();
+    let shared = mirror.state_shared_with_readers();
     let writer = Writer { client, shared, cipher, request_timeout: config.request_timeout };
     tokio::spawn(run_store_tasks(mirror, writer.clone(), requests));
     Ok(writer)
 }
 
 /// Runs the mirror and the leader election, and serves requests until the store is closed.
-async fn run_store_tasks(mirror: Mirror, writer: Writer, mut requests: mpsc::Receiver<Request>) {
+async fn run_store_tasks(
+    mirror: InMemoryEtcdMirror,
+    writer: Writer,
+    mut requests: mpsc::Receiver<Request>,
+) {
     let (election_tx, election_rx) = watch::channel(ElectionState::default());
     let resign_tx = watch::Sender::new(false);
-    let candidate = Candidate::new(
+    let candidate = LeaderElectionCandidate::new(
         writer.client.clone(),
         writer.shared.clone(),
         election_rx,

@@ -133,7 +133,7 @@ pub(super) const CREATED: i32 = 1;
 pub(super) const MODIFIED: i32 = 2;
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Compare {
+pub(super) struct TxnCondition {
     #[prost(int32, tag = "1")]
     pub(super) result: i32,
     #[prost(int32, tag = "2")]
@@ -155,7 +155,7 @@ pub(super) enum Operand {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
-    pub(super) compare: Vec<Compare>,
+    pub(super) compare: Vec<TxnCondition>,
     #[prost(message, repeated, tag = "2")]
     pub(super) success: Vec<RequestOp>,
     #[prost(message, repeated, tag = "3")]

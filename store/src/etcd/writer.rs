@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::client::{Client, response_revision};
-use super::format::write_format;
+use super::client::{Client, revision_from_response_header};
+use super::format::write_format_version_to_etcd;
 use super::proto::{
     self, CREATED, DeleteRequest, EQUAL, GREATER, KeyValue, MODIFIED, Operand, Operation,
     PutRequest, RangeRequest, Response, TxnRequest, TxnResponse,
@@ -14,14 +14,14 @@ use super::proto::{
 use crate::encryption::{Cipher, EncryptionError};
 use crate::state_machine;
 use crate::types::{Committed, Compare, Entry, Key, Revision, StoreError, Txn, Write};
-use crate::view::{Shared, Snapshot};
+use crate::view::{SharedStoreState, Snapshot};
 use crate::wire;
 
 /// Sends the store's requests to etcd.
 #[derive(Clone)]
 pub(crate) struct Writer {
     pub(super) client: Client,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedStoreState>,
     pub(super) cipher: Arc<Cipher>,
     pub(super) request_timeout: Duration,
 }
@@ -34,12 +34,12 @@ impl Writer {
         let request = self.etcd_txn_request(&txn).map_err(|error| invalid(&error))?;
         self.with_timeout(async {
             let response = self.client.txn(&request).await?;
-            let revision = response_revision(response.header.clone())?;
+            let revision = revision_from_response_header(response.header.clone())?;
             // Wait for the mirror even if a condition failed, because a client that retries must be
             // able to read the conflicting state.
-            self.wait_for_mirror(revision).await?;
+            self.wait_until_revision_received(revision).await?;
             if response.succeeded {
-                self.committed_from_response(&txn, revision, response)
+                self.convert_successful_txn_response(&txn, revision, response)
             } else {
                 Err(self.failed_condition_error(&txn, response)?)
             }
@@ -50,7 +50,7 @@ impl Writer {
     /// Returns a snapshot that includes all writes that etcd acknowledged before this call.
     pub(super) async fn latest_snapshot(&self) -> Result<Snapshot, StoreError> {
         self.with_timeout(async {
-            self.wait_for_mirror(self.client.newest_revision().await?).await?;
+            self.wait_until_revision_received(self.client.newest_revision().await?).await?;
             Ok(self.shared.view.read().snapshot.clone())
         })
         .await
@@ -66,12 +66,13 @@ impl Writer {
         for key in keys {
             let request =
                 RangeRequest { key: self.client.etcd_key(&key), ..RangeRequest::default() };
-            let response =
-                self.with_timeout(async { Ok(self.client.range(&request).await?) }).await?;
+            let response = self
+                .with_timeout(async { Ok(self.client.read_key_range(&request).await?) })
+                .await?;
             let has_old_key =
-                |kv: &&KeyValue| wire::decode_draft(&key, &kv.value, &current_cipher).is_err();
+                |kv: &&KeyValue| wire::decode_etcd_value(&key, &kv.value, &current_cipher).is_err();
             let Some(kv) = response.kvs.first().filter(has_old_key) else { continue };
-            let draft = wire::decode_draft(&key, &kv.value, &self.cipher)
+            let draft = wire::decode_etcd_value(&key, &kv.value, &self.cipher)
                 .map_err(|error| invalid(&error))?;
             // Write only if the value is unchanged. Otherwise a concurrent write has already
             // encrypted it with the current key.
@@ -80,11 +81,11 @@ impl Writer {
             let request = self.etcd_txn_request(&txn).map_err(|error| invalid(&error))?;
             self.with_timeout(async { Ok(self.client.txn(&request).await?) }).await?;
         }
-        self.with_timeout(write_format(&self.client, &current_cipher)).await
+        self.with_timeout(write_format_version_to_etcd(&self.client, &current_cipher)).await
     }
 
     /// Waits until the mirror has reached `revision`.
-    async fn wait_for_mirror(&self, revision: Revision) -> Result<(), StoreError> {
+    async fn wait_until_revision_received(&self, revision: Revision) -> Result<(), StoreError> {
         let mut newest_rx = self.shared.newest_tx.subscribe();
         newest_rx.wait_for(|newest| *newest >= revision).await.map_err(|_| StoreError::Closed)?;
         Ok(())
@@ -116,7 +117,7 @@ impl Writer {
             Ok(match write {
                 Write::Put(key, draft) => Operation::Put(PutRequest {
                     key: self.client.etcd_key(key),
-                    value: wire::encode_draft(key, draft, &self.cipher)?,
+                    value: wire::encode_etcd_value(key, draft, &self.cipher)?,
                     lease: 0,
                     prev_kv: true,
                 }),
@@ -133,16 +134,16 @@ impl Writer {
             failure: txn
                 .compares
                 .iter()
-                .map(|compare| self.read_condition_key_op(compare))
+                .map(|compare| self.build_read_for_condition(compare))
                 .collect(),
         })
     }
 
-    fn etcd_compare(&self, compare: &Compare) -> proto::Compare {
+    fn etcd_compare(&self, compare: &Compare) -> proto::TxnCondition {
         let (key, result, target, operand) = match compare {
             // On etcd, the leader's term is the revision at which the leader key was created.
             Compare::Term(term) => {
-                return proto::Compare {
+                return proto::TxnCondition {
                     result: EQUAL,
                     target: CREATED,
                     key: self.client.metadata_key("leader"),
@@ -159,12 +160,17 @@ impl Writer {
                 (key, EQUAL, MODIFIED, Operand::Modified(revision.0 as i64))
             }
         };
-        proto::Compare { result, target, key: self.client.etcd_key(key), operand: Some(operand) }
+        proto::TxnCondition {
+            result,
+            target,
+            key: self.client.etcd_key(key),
+            operand: Some(operand),
+        }
     }
 
     /// Returns an operation that reads the key of a condition. etcd runs it if the transaction
     /// fails, so that the error can report the key's current state.
-    fn read_condition_key_op(&self, compare: &Compare) -> proto::RequestOp {
+    fn build_read_for_condition(&self, compare: &Compare) -> proto::RequestOp {
         let key = match compare {
             Compare::Absent(key) | Compare::Present(key) | Compare::Unchanged(key, _) => {
                 self.client.etcd_key(key)
@@ -175,7 +181,7 @@ impl Writer {
     }
 
     /// Converts etcd's response to a successful transaction into the store's result.
-    fn committed_from_response(
+    fn convert_successful_txn_response(
         &self,
         txn: &Txn,
         revision: Revision,
@@ -189,7 +195,7 @@ impl Writer {
                         put.prev_kv.map_or(revision, |kv| Revision(kv.create_revision as u64));
                     committed.entries.push(Arc::new(Entry {
                         key: key.clone(),
-                        value: state_machine::insert_revision(draft.clone(), revision),
+                        value: state_machine::insert_revision_into_value(draft.clone(), revision),
                         created,
                         modified: revision,
                         encrypted: draft.encrypted,
@@ -261,7 +267,7 @@ pub(super) fn entry_from_etcd(
     kv: &KeyValue,
     cipher: &Cipher,
 ) -> Result<Entry, StoreError> {
-    let draft = wire::decode_draft(&key, &kv.value, cipher).map_err(|error| {
+    let draft = wire::decode_etcd_value(&key, &kv.value, cipher).map_err(|error| {
         StoreError::Disk(format!("cannot decode etcd's value of {key}: {error}"))
     })?;
     let modified = Revision(kv.mod_revision as u64);
@@ -270,6 +276,6 @@ pub(super) fn entry_from_etcd(
         created: Revision(kv.create_revision as u64),
         modified,
         encrypted: draft.encrypted,
-        value: state_machine::insert_revision(draft, modified),
+        value: state_machine::insert_revision_into_value(draft, modified),
     })
 }

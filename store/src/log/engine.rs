@@ -31,8 +31,8 @@ use raft_engine::internals::LogQueue;
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{self, LogFiles};
-use super::tail::{self, Damage};
-use super::{FIRST_POSITION, LogError, LogStore, Position, entry_bytes, truncate_to_bytes};
+use super::tail::{self, LogDamage};
+use super::{FIRST_POSITION, LogError, LogPosition, LogStore, entry_bytes, truncate_to_bytes};
 use crate::members::Members;
 use crate::wire::{self, Kind, WireError, put_u64};
 
@@ -72,7 +72,7 @@ pub(crate) struct EngineLog {
     hard_state: HardState,
     /// The number of the last batch that was written to the log.
     last_batch_number: u64,
-    truncated: Position,
+    truncated: LogPosition,
     last_index: u64,
     /// A cache of the newest entries. They are consecutive, and end at `last_index`.
     recent: VecDeque<Entry>,
@@ -102,25 +102,26 @@ impl EngineLog {
 
         // Let the engine recover its files, and read the hard state from the last batch's marker.
         let files = Arc::new(LogFiles::new(closed_after_batch));
-        let engine = Engine::open_with_file_system(engine_config(dir), files)
+        let engine = Engine::open_with_file_system(raft_engine_config(dir), files)
             .map_err(open_failure_to_log_error)?;
         let marker = match engine.get(RAFT_GROUP_ID, MARKER_KEY) {
-            Some(bytes) => BatchMarker::decode(&bytes).map_err(|error| {
+            Some(bytes) => LogWriteMetadata::decode(&bytes).map_err(|error| {
                 log_damaged_error("the marker of its last batch is unreadable", &error)
             })?,
-            None => BatchMarker::default(),
+            None => LogWriteMetadata::default(),
         };
         if let Some(closed_after_batch) = closed_after_batch {
             tail::check_complete_after_close(closed_after_batch, marker.batch_number)
-                .map_err(|Damage(why)| LogError::Damaged(why))?;
+                .map_err(|LogDamage(why)| LogError::Damaged(why))?;
         }
 
         // Find both ends of the log, and verify the entries between them.
-        let bootstrap = read_record(&engine, BOOTSTRAP_KEY, Kind::Bootstrap, Members::decode)?;
-        let truncated = read_record(&engine, TRUNCATED_KEY, Kind::Truncated, |reader| {
-            Ok(Position { index: reader.u64()?, term: reader.u64()? })
+        let bootstrap =
+            read_log_metadata(&engine, BOOTSTRAP_KEY, Kind::Bootstrap, Members::decode)?;
+        let truncated = read_log_metadata(&engine, TRUNCATED_KEY, Kind::Truncated, |reader| {
+            Ok(LogPosition { index: reader.u64()?, term: reader.u64()? })
         })?;
-        let log_start = if bootstrap.is_some() { FIRST_POSITION } else { Position::default() };
+        let log_start = if bootstrap.is_some() { FIRST_POSITION } else { LogPosition::default() };
         let truncated = truncated.unwrap_or(log_start);
         let last_index =
             engine.last_index(RAFT_GROUP_ID).unwrap_or(truncated.index).max(truncated.index);
@@ -148,7 +149,7 @@ impl EngineLog {
 
     /// Returns the size that the entries after `index` had when the log was opened. The result may
     /// be a little too large, because sizes are recorded only for whole pages of entries.
-    pub(crate) fn entry_bytes_after(&self, index: u64) -> u64 {
+    pub(crate) fn log_size_after_index(&self, index: u64) -> u64 {
         let total_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
         let earlier_page =
             self.sizes_at_open.iter().rev().find(|&&(last_index, _)| last_index <= index);
@@ -241,12 +242,17 @@ impl EngineLog {
 
     /// Records that the log now begins after `to`, and deletes the entries up to and including the
     /// index `last`.
-    fn compact(&mut self, to: Position, last: u64, hard_state: &HardState) -> Result<(), LogError> {
+    fn compact(
+        &mut self,
+        to: LogPosition,
+        last: u64,
+        hard_state: &HardState,
+    ) -> Result<(), LogError> {
         let record = wire::frame(Kind::Truncated, |out| {
             put_u64(out, to.index);
             put_u64(out, to.term);
         });
-        let marker = BatchMarker {
+        let marker = LogWriteMetadata {
             hard_state: hard_state.clone(),
             batch_number: self.last_batch_number + 1,
         };
@@ -279,7 +285,7 @@ impl LogStore for EngineLog {
             commit: FIRST_POSITION.index,
             ..HardState::default()
         };
-        let marker = BatchMarker { hard_state, batch_number: self.last_batch_number + 1 };
+        let marker = LogWriteMetadata { hard_state, batch_number: self.last_batch_number + 1 };
         let record = wire::frame(Kind::Bootstrap, |out| members.encode(out));
         let mut batch = LogBatch::default();
         put_record(&mut batch, BOOTSTRAP_KEY, record)?;
@@ -297,7 +303,7 @@ impl LogStore for EngineLog {
         self.hard_state.clone()
     }
 
-    fn truncated_position(&self) -> Position {
+    fn last_truncated_entry(&self) -> LogPosition {
         self.truncated
     }
 
@@ -306,7 +312,7 @@ impl LogStore for EngineLog {
     }
 
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
-        let marker = BatchMarker {
+        let marker = LogWriteMetadata {
             hard_state: hard_state.clone(),
             batch_number: self.last_batch_number + 1,
         };
@@ -354,7 +360,7 @@ impl LogStore for EngineLog {
         }
     }
 
-    fn truncate(&mut self, to: Position) -> Result<(), LogError> {
+    fn truncate(&mut self, to: LogPosition) -> Result<(), LogError> {
         if to.index <= self.truncated.index {
             return Ok(());
         }
@@ -363,7 +369,7 @@ impl LogStore for EngineLog {
 
     /// If the disk fails during this call, the engine panics. That stops the process, as a returned
     /// error would.
-    fn erase(&mut self, to: Position) -> Result<(), LogError> {
+    fn erase(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.truncate(to)?;
         self.engine.purge_manager().must_rewrite_rewrite_queue();
         // Start a new file, and append an empty batch to it. The check for damage needs a batch
@@ -376,7 +382,7 @@ impl LogStore for EngineLog {
         sync_dir(&self.dir)
     }
 
-    fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {
+    fn reset(&mut self, to: LogPosition, hard_state: &HardState) -> Result<(), LogError> {
         self.compact(to, to.index.max(self.last_index), hard_state)?;
         self.recent.clear();
         self.recent_bytes = 0;
@@ -399,12 +405,12 @@ impl LogStore for EngineLog {
 
 /// The record that is written with every batch. It has the batch's number and Raft's hard state.
 #[derive(Default)]
-struct BatchMarker {
+struct LogWriteMetadata {
     hard_state: HardState,
     batch_number: u64,
 }
 
-impl BatchMarker {
+impl LogWriteMetadata {
     fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::HardState, |out| {
             out.extend_from_slice(tail::MAGIC);
@@ -416,7 +422,7 @@ impl BatchMarker {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut reader = wire::open_frame(Kind::HardState, bytes)?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::HardState, bytes)?;
         if reader.u64()?.to_le_bytes() != *tail::MAGIC {
             return Err(WireError::Invalid("it is not a batch marker"));
         }
@@ -430,7 +436,7 @@ impl BatchMarker {
     }
 }
 
-fn engine_config(dir: &Path) -> Config {
+fn raft_engine_config(dir: &Path) -> Config {
     Config {
         dir: dir.to_string_lossy().into_owned(),
         // This mode would also tolerate real damage at the end of the log, but `LogFiles` detects
@@ -449,14 +455,14 @@ fn put_record(batch: &mut LogBatch, key: &[u8], value: Vec<u8>) -> Result<(), Lo
     batch.put(RAFT_GROUP_ID, key.to_vec(), value).map_err(|error| log_io_error("written", &error))
 }
 
-fn read_record<T>(
+fn read_log_metadata<T>(
     engine: &Engine<LogFiles>,
     key: &[u8],
     kind: Kind,
     decode: impl FnOnce(&mut wire::Reader<'_>) -> Result<T, WireError>,
 ) -> Result<Option<T>, LogError> {
     let Some(bytes) = engine.get(RAFT_GROUP_ID, key) else { return Ok(None) };
-    wire::open_frame(kind, &bytes)
+    wire::verify_frame_and_read_body(kind, &bytes)
         .and_then(|mut reader| {
             let record = decode(&mut reader)?;
             reader.expect_end()?;
@@ -468,7 +474,7 @@ fn read_record<T>(
 fn open_failure_to_log_error(error: raft_engine::Error) -> LogError {
     let raft_engine::Error::Io(error) = error else { return LogError::Damaged(error.to_string()) };
     match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(Damage(reason)) => LogError::Damaged(reason.clone()),
+        Some(LogDamage(reason)) => LogError::Damaged(reason.clone()),
         None => log_io_error("opened", &error),
     }
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission};
 
 use super::engine::write_durably;
-use super::tail::{self, Damage};
+use super::tail::{self, LogDamage};
 
 type Descriptor = <DefaultFileSystem as FileSystem>::Handle;
 
@@ -153,7 +153,7 @@ impl LogFile {
     fn check_truncation(&self, offset: usize) -> io::Result<()> {
         if !self.is_newest {
             let name = self.path.display();
-            return Err(io::Error::other(Damage(format!("{name} is damaged before its end"))));
+            return Err(io::Error::other(LogDamage(format!("{name} is damaged before its end"))));
         }
         // A file of rewritten entries can be truncated safely, because the engine keeps the
         // original entries until their copies are durable.
@@ -164,17 +164,17 @@ impl LogFile {
         let (kept, removed) = content.split_at(offset.min(content.len()));
 
         // Find the last batch that would remain. It may be in an older file.
-        let mut last_kept = tail::highest_batch_number(kept);
+        let mut last_kept = tail::highest_log_write_number(kept);
         let dir = self.path.parent().unwrap_or(Path::new("."));
         let mut older_files = files_with_extension(dir, APPEND_EXTENSION)?;
         older_files.retain(|path| *path < self.path);
         while last_kept.is_none()
             && let Some(path) = older_files.pop()
         {
-            last_kept = tail::highest_batch_number(&std::fs::read(path)?);
+            last_kept = tail::highest_log_write_number(&std::fs::read(path)?);
         }
 
-        let newest_removed = tail::highest_batch_number(removed);
+        let newest_removed = tail::highest_log_write_number(removed);
         tail::check_truncation(last_kept.unwrap_or(0), newest_removed, self.closed_after_batch)
             .map_err(io::Error::other)
     }

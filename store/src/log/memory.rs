@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, HardState};
 
-use super::{LogError, LogStore, Position, entry_bytes, truncate_to_bytes};
+use super::{LogError, LogPosition, LogStore, entry_bytes, truncate_to_bytes};
 use crate::members::Members;
 
 /// A Raft log that keeps its entries in a queue in memory.
@@ -12,7 +12,7 @@ use crate::members::Members;
 pub(crate) struct MemoryLog {
     bootstrap: Option<Members>,
     hard_state: HardState,
-    truncated: Position,
+    truncated: LogPosition,
     entries: VecDeque<Entry>,
     bytes: u64,
 }
@@ -41,7 +41,7 @@ impl LogStore for MemoryLog {
         self.hard_state.clone()
     }
 
-    fn truncated_position(&self) -> Position {
+    fn last_truncated_entry(&self) -> LogPosition {
         self.truncated
     }
 
@@ -75,7 +75,7 @@ impl LogStore for MemoryLog {
         Ok(self.entries[self.queue_offset(index)].term)
     }
 
-    fn truncate(&mut self, to: Position) -> Result<(), LogError> {
+    fn truncate(&mut self, to: LogPosition) -> Result<(), LogError> {
         if to.index > self.truncated.index {
             let dropped_count = (self.queue_offset(to.index) + 1).min(self.entries.len());
             self.entries.drain(..dropped_count);
@@ -85,7 +85,7 @@ impl LogStore for MemoryLog {
         Ok(())
     }
 
-    fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {
+    fn reset(&mut self, to: LogPosition, hard_state: &HardState) -> Result<(), LogError> {
         self.entries.clear();
         self.bytes = 0;
         self.truncated = to;

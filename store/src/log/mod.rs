@@ -30,7 +30,7 @@ use crate::members::Members;
 
 /// Identifies a log entry by its index, and by the term of the leader that created the entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Position {
+pub(crate) struct LogPosition {
     pub(crate) index: u64,
     pub(crate) term: u64,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Position {
 /// The log position at which every group begins. It is not zero, so a new member's empty log is
 /// always behind the start of the group's log. A new member therefore always receives a snapshot
 /// first.
-pub(crate) const FIRST_POSITION: Position = Position { index: 1, term: 1 };
+pub(crate) const FIRST_POSITION: LogPosition = LogPosition { index: 1, term: 1 };
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
@@ -66,10 +66,10 @@ pub(crate) trait LogStore: Send + 'static {
 
     /// Returns the position up to which the log was truncated. The first entry in the log follows
     /// this position.
-    fn truncated_position(&self) -> Position;
+    fn last_truncated_entry(&self) -> LogPosition;
 
     /// Returns the index of the last entry. If the log is empty, returns the index of
-    /// [`LogStore::truncated_position`].
+    /// [`LogStore::last_truncated_entry`].
     fn last_index(&self) -> u64;
 
     /// Saves `entries` and the hard state. The new entries replace all existing entries at the same
@@ -87,17 +87,17 @@ pub(crate) trait LogStore: Send + 'static {
 
     /// Deletes the entries up to and including `to`. A durable snapshot must already include those
     /// entries.
-    fn truncate(&mut self, to: Position) -> Result<(), LogError>;
+    fn truncate(&mut self, to: LogPosition) -> Result<(), LogError>;
 
     /// Deletes entries like [`LogStore::truncate`], and also ensures that no file still contains
     /// the deleted entries.
-    fn erase(&mut self, to: Position) -> Result<(), LogError> {
+    fn erase(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.truncate(to)
     }
 
     /// Deletes all entries, so that the log continues after `to`, which is the position of a
     /// received snapshot. The change is durable when this method returns.
-    fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError>;
+    fn reset(&mut self, to: LogPosition, hard_state: &HardState) -> Result<(), LogError>;
 
     /// Returns the size of the log on disk, in bytes.
     fn size_bytes(&self) -> u64;
@@ -140,7 +140,7 @@ mod tests {
     }
 
     fn assert_log_entries(kind: &str, log: &dyn LogStore, expected: &[(u64, u64)]) {
-        let low = log.truncated_position().index + 1;
+        let low = log.last_truncated_entry().index + 1;
         assert_eq!(log.last_index(), expected.last().map_or(low - 1, |last| last.0), "{kind}");
         let Some((high, _)) = expected.last() else { return };
         let entries = log.entries(low, high + 1, u64::MAX).unwrap();
@@ -159,7 +159,7 @@ mod tests {
         log = reopen(log);
         assert_eq!(log.initial_members(), Some(members), "{kind}");
         assert_eq!(
-            (log.truncated_position(), log.hard_state().commit),
+            (log.last_truncated_entry(), log.hard_state().commit),
             (FIRST_POSITION, FIRST_POSITION.index),
             "{kind}"
         );
@@ -181,14 +181,14 @@ mod tests {
         assert_eq!(log.entries(2, 5, 1).unwrap().len(), 1, "{kind}: at least one");
         assert_eq!(log.entries(2, 5, 90).unwrap().len(), 2, "{kind}: as many as fit");
 
-        log.truncate(Position { index: 3, term: 3 }).unwrap();
+        log.truncate(LogPosition { index: 3, term: 3 }).unwrap();
         assert_log_entries(kind, &log, &[(4, 4)]);
         log = reopen(log);
         assert_log_entries(kind, &log, &[(4, 4)]);
         assert_eq!(log.term(3).unwrap(), 3, "{kind}: the term before the first entry is known");
-        log.truncate(Position { index: 2, term: 2 }).unwrap();
-        assert_eq!(log.truncated_position().index, 3, "{kind}: never backwards");
-        log.truncate(Position { index: 4, term: 4 }).unwrap();
+        log.truncate(LogPosition { index: 2, term: 2 }).unwrap();
+        assert_eq!(log.last_truncated_entry().index, 3, "{kind}: never backwards");
+        log.truncate(LogPosition { index: 4, term: 4 }).unwrap();
         assert_log_entries(kind, &log, &[]);
         log = reopen(log);
         assert_log_entries(kind, &log, &[]);
@@ -198,14 +198,14 @@ mod tests {
 
         // Reset the log as for a received snapshot: first to a position after the end of the log,
         // and then to a position inside the log.
-        log.reset(Position { index: 20, term: 5 }, &hard_state(6, 20)).unwrap();
+        log.reset(LogPosition { index: 20, term: 5 }, &hard_state(6, 20)).unwrap();
         assert_log_entries(kind, &log, &[]);
         log = reopen(log);
-        assert_eq!((log.truncated_position().index, log.term(20).unwrap()), (20, 5), "{kind}");
+        assert_eq!((log.last_truncated_entry().index, log.term(20).unwrap()), (20, 5), "{kind}");
         assert_eq!(log.hard_state(), hard_state(6, 20), "{kind}");
         log.append(&[entry(21, 6, 3), entry(22, 6, 3), entry(23, 6, 3)], &hard_state(6, 20))
             .unwrap();
-        log.reset(Position { index: 21, term: 7 }, &hard_state(7, 21)).unwrap();
+        log.reset(LogPosition { index: 21, term: 7 }, &hard_state(7, 21)).unwrap();
         assert_log_entries(kind, &log, &[]);
         log.append(&[entry(22, 7, 9)], &hard_state(7, 21)).unwrap();
         assert_log_entries(kind, &log, &[(22, 7)]);
@@ -295,7 +295,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = engine::EngineLog::open(dir.path()).unwrap();
         log.initialize(&Members::with_single_voter(1)).unwrap();
-        assert_eq!(log.entry_bytes_after(0), 0, "nothing was there when it was opened");
+        assert_eq!(log.log_size_after_index(0), 0, "nothing was there when it was opened");
         // The log counts its size in pages of 1024 entries, so write enough entries for several
         // pages.
         let entries: Vec<_> = (2..=3000).map(|index| entry(index, 2, 10)).collect();
@@ -303,10 +303,14 @@ mod tests {
         drop(log);
         let log = engine::EngineLog::open(dir.path()).unwrap();
         let bytes_per_entry = entry_bytes(&entries[0]);
-        assert_eq!(log.entry_bytes_after(0), 2999 * bytes_per_entry);
-        assert_eq!(log.entry_bytes_after(1025), (3000 - 1025) * bytes_per_entry);
-        assert_eq!(log.entry_bytes_after(1026), (3000 - 1025) * bytes_per_entry, "a few too many");
-        assert_eq!(log.entry_bytes_after(3000), 0);
+        assert_eq!(log.log_size_after_index(0), 2999 * bytes_per_entry);
+        assert_eq!(log.log_size_after_index(1025), (3000 - 1025) * bytes_per_entry);
+        assert_eq!(
+            log.log_size_after_index(1026),
+            (3000 - 1025) * bytes_per_entry,
+            "a few too many"
+        );
+        assert_eq!(log.log_size_after_index(3000), 0);
     }
 
     #[test]
@@ -318,7 +322,7 @@ mod tests {
         for index in 2..400u64 {
             log.append(&[entry(index, 2, 300_000)], &hard_state(2, index - 1)).unwrap();
             if index % 20 == 0 {
-                log.truncate(Position { index: index - 5, term: 2 }).unwrap();
+                log.truncate(LogPosition { index: index - 5, term: 2 }).unwrap();
             }
             largest = largest.max(log.size_bytes());
         }

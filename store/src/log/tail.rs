@@ -26,7 +26,7 @@ const MARKER_LEN: usize = 2 + 8 + 4 * 8 + 4;
 /// Describes damage to the log that would go unnoticed if the engine truncated the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Damage(pub(super) String);
+pub(super) struct LogDamage(pub(super) String);
 
 /// Checks whether the newest file may be truncated after batch `last_kept`. `newest_removed` is the
 /// newest batch whose marker the truncation would remove. If the log was closed cleanly,
@@ -35,12 +35,12 @@ pub(super) fn check_truncation(
     last_kept: u64,
     newest_removed: Option<u64>,
     closed_after_batch: Option<u64>,
-) -> Result<(), Damage> {
+) -> Result<(), LogDamage> {
     if let Some(closed_after_batch) = closed_after_batch {
         check_complete_after_close(closed_after_batch, last_kept)?;
     }
     match newest_removed {
-        Some(newest) if newest != last_kept + 1 => Err(Damage(format!(
+        Some(newest) if newest != last_kept + 1 => Err(LogDamage(format!(
             "batch {} is unreadable, although batch {newest} was written after it",
             last_kept + 1
         ))),
@@ -53,11 +53,11 @@ pub(super) fn check_truncation(
 pub(super) fn check_complete_after_close(
     closed_after_batch: u64,
     last_readable: u64,
-) -> Result<(), Damage> {
+) -> Result<(), LogDamage> {
     if closed_after_batch == last_readable {
         return Ok(());
     }
-    Err(Damage(format!(
+    Err(LogDamage(format!(
         "the log was closed after batch {closed_after_batch}, but batch {last_readable} is the \
          last readable batch"
     )))
@@ -65,7 +65,7 @@ pub(super) fn check_complete_after_close(
 
 /// Returns the highest batch number of all complete markers in `bytes`, or `None` if there is no
 /// marker.
-pub(super) fn highest_batch_number(bytes: &[u8]) -> Option<u64> {
+pub(super) fn highest_log_write_number(bytes: &[u8]) -> Option<u64> {
     markers_from_end(bytes).map(|(_, batch_number)| batch_number).max()
 }
 
@@ -81,7 +81,7 @@ fn markers_from_end(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
     let read_marker = |offset: usize| {
         // The frame begins two bytes (version and kind) before the magic.
         let frame = bytes.get(offset.checked_sub(2)?..)?.get(..MARKER_LEN)?;
-        let mut reader = wire::open_frame(Kind::HardState, frame).ok()?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::HardState, frame).ok()?;
         // Skip the magic bytes. The batch number follows them.
         reader.u64().ok()?;
         Some((offset, reader.u64().ok()?))

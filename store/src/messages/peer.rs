@@ -7,9 +7,11 @@
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::members::{Members, Refusal};
-use crate::wire::{Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64};
+use crate::wire::{
+    Kind, Reader, WireError, frame, put_bytes, put_u32, put_u64, verify_frame_and_read_body,
+};
 
 /// A message from one member to another.
 #[derive(Debug, Clone, PartialEq)]
@@ -23,16 +25,16 @@ pub(crate) enum PeerMessage {
     Refused { seq: u64, refusal: Refusal },
     /// Requests the next chunk of a snapshot. The chunk begins after the key `after`, or at the
     /// first key if `after` is `None`.
-    Pull { position: Position, after: Option<String> },
+    Pull { position: LogPosition, after: Option<String> },
     /// A chunk of a snapshot, in response to a `Pull`. `records` contains encoded entries in key
     /// order, or is `None` if the leader no longer has the snapshot.
-    Chunk { position: Position, after: Option<String>, records: Option<Vec<Bytes>>, last: bool },
+    Chunk { position: LogPosition, after: Option<String>, records: Option<Vec<Bytes>>, last: bool },
     /// Asks whether the sender, which has no leader, still belongs to the
     /// group.
     MembershipQuery,
     /// Tells the receiver that it was removed from the group. `position` is the point up to which
     /// the sender has applied the log.
-    Removed { position: Position },
+    Removed { position: LogPosition },
 }
 
 /// A proposal forwarded to the leader.
@@ -47,12 +49,12 @@ pub(crate) struct Forward {
     pub(crate) number: u64,
     /// The sequence number that the sender's process gave to the batch or the membership change.
     pub(crate) seq: u64,
-    pub(crate) payload: Payload,
+    pub(crate) payload: ProposalPayload,
 }
 
 /// The content of a proposal, which is either transactions or a membership change.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Payload {
+pub(crate) enum ProposalPayload {
     /// An encoded batch of transactions.
     Batch(Bytes),
     /// An encoded membership change; see [`Proposal`](crate::members::Proposal).
@@ -73,8 +75,8 @@ impl PeerMessage {
                     put_u64(out, number);
                 }
                 let (tag, data) = match &forward.payload {
-                    Payload::Batch(data) => (1, data),
-                    Payload::Change(data) => (2, data),
+                    ProposalPayload::Batch(data) => (1, data),
+                    ProposalPayload::Change(data) => (2, data),
                 };
                 out.push(tag);
                 put_bytes(out, data);
@@ -110,7 +112,7 @@ impl PeerMessage {
 
     /// Reads what [`PeerMessage::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut reader = open_frame(Kind::Peer, bytes)?;
+        let mut reader = verify_frame_and_read_body(Kind::Peer, bytes)?;
         let message = match reader.u8()? {
             1 => Self::Raft(Box::new(read_raft_message(&mut reader)?)),
             2 => {
@@ -119,8 +121,8 @@ impl PeerMessage {
                 let number = reader.u64()?;
                 let seq = reader.u64()?;
                 let payload = match reader.u8()? {
-                    1 => Payload::Batch(read_owned_bytes(&mut reader)?),
-                    2 => Payload::Change(read_owned_bytes(&mut reader)?),
+                    1 => ProposalPayload::Batch(read_owned_bytes(&mut reader)?),
+                    2 => ProposalPayload::Change(read_owned_bytes(&mut reader)?),
                     _ => {
                         return Err(WireError::Invalid(
                             "the forwarded proposal has an unknown type",
@@ -289,13 +291,13 @@ fn read_owned_bytes(reader: &mut Reader<'_>) -> Result<Bytes, WireError> {
     Ok(Bytes::copy_from_slice(reader.bytes()?))
 }
 
-fn put_position(out: &mut Vec<u8>, position: Position) {
+fn put_position(out: &mut Vec<u8>, position: LogPosition) {
     put_u64(out, position.index);
     put_u64(out, position.term);
 }
 
-fn read_position(reader: &mut Reader<'_>) -> Result<Position, WireError> {
-    Ok(Position { index: reader.u64()?, term: reader.u64()? })
+fn read_position(reader: &mut Reader<'_>) -> Result<LogPosition, WireError> {
+    Ok(LogPosition { index: reader.u64()?, term: reader.u64()? })
 }
 
 fn put_optional_text(out: &mut Vec<u8>, text: Option<&str>) {
@@ -355,7 +357,7 @@ mod tests {
         let bytes = || prop::collection::vec(any::<u8>(), 0..20);
         let after = || prop::option::of("[a-z/]{0,9}");
         let position =
-            || (any::<u64>(), any::<u64>()).prop_map(|(index, term)| Position { index, term });
+            || (any::<u64>(), any::<u64>()).prop_map(|(index, term)| LogPosition { index, term });
         let entries = prop::collection::vec((any::<u64>(), bytes()), 0..4);
         prop_oneof![
             (0..PEER_MESSAGE_TYPES.len(), any::<[u64; 6]>(), entries, any::<bool>()).prop_map(
@@ -366,7 +368,11 @@ mod tests {
             (any::<[u64; 4]>(), bytes(), any::<bool>()).prop_map(
                 |([term, run, number, seq], data, batch)| {
                     let data = Bytes::from(data);
-                    let payload = if batch { Payload::Batch(data) } else { Payload::Change(data) };
+                    let payload = if batch {
+                        ProposalPayload::Batch(data)
+                    } else {
+                        ProposalPayload::Change(data)
+                    };
                     PeerMessage::Forward(Forward { term, run, number, seq, payload })
                 }
             ),

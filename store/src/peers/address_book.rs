@@ -8,10 +8,10 @@
 
 use std::collections::HashMap;
 
-use super::stream::{Greeting, PeerError};
+use super::stream::{PeerError, PeerHandshake};
 use crate::members::{Contact, Members};
 #[cfg(test)]
-use crate::sim::planted::{PlantedBug, is_planted};
+use crate::sim::planted::{PlantedBug, is_bug_injected};
 
 /// The addresses at which one member can reach the other members.
 #[derive(Default)]
@@ -40,14 +40,17 @@ impl AddressBook {
         self.announced.get(&peer).or_else(|| self.recorded.get(&peer)).map(String::as_str)
     }
 
-    pub(crate) fn greeting(&self, to: u64, contact: Contact) -> Greeting {
-        Greeting { group: self.group, from: self.member, to, contact }
+    pub(crate) fn build_peer_handshake(&self, to: u64, contact: Contact) -> PeerHandshake {
+        PeerHandshake { group: self.group, from: self.member, to, contact }
     }
 
     /// Checks a peer's greeting, and records the address that the peer announces. If the peer is
     /// refused, the error explains why.
-    pub(crate) fn accept_greeting(&mut self, greeting: &Greeting) -> Result<(), PeerError> {
-        let Greeting { group, from, to, contact } = greeting;
+    pub(crate) fn accept_peer_handshake(
+        &mut self,
+        greeting: &PeerHandshake,
+    ) -> Result<(), PeerError> {
+        let PeerHandshake { group, from, to, contact } = greeting;
         if *to != self.member || from == to {
             return Err(PeerError::Greeting(format!(
                 "member {from} wants to connect to member {to}, but this is member {}",
@@ -61,12 +64,12 @@ impl AddressBook {
         }
         let is_other_group = *group != self.group;
         #[cfg(test)]
-        let is_other_group = is_other_group && !is_planted(PlantedBug::AcceptOtherGroups);
+        let is_other_group = is_other_group && !is_bug_injected(PlantedBug::AcceptOtherGroups);
         if is_other_group {
             return Err(PeerError::Greeting(format!("member {from} belongs to another group")));
         }
         #[cfg(test)]
-        if is_planted(PlantedBug::IgnoreAnnouncedAddresses) {
+        if is_bug_injected(PlantedBug::IgnoreAnnouncedAddresses) {
             return Ok(());
         }
         if !contact.address.is_empty() {
@@ -113,7 +116,7 @@ mod tests {
 
     #[test]
     fn greetings_are_checked() {
-        let greeting = |group, from, to| Greeting { group, from, to, contact: contact("c:1") };
+        let greeting = |group, from, to| PeerHandshake { group, from, to, contact: contact("c:1") };
         let cases = [
             ("a member", greeting(7, 2, 1), Ok(())),
             (
@@ -129,8 +132,9 @@ mod tests {
             ("another group", greeting(8, 2, 1), Err("member 2 belongs to another group")),
         ];
         for (name, greeting, expected) in cases {
-            let result =
-                book_of_member_1().accept_greeting(&greeting).map_err(|error| error.to_string());
+            let result = book_of_member_1()
+                .accept_peer_handshake(&greeting)
+                .map_err(|error| error.to_string());
             assert_eq!(result, expected.map_err(String::from), "{name}");
         }
     }
@@ -139,8 +143,11 @@ mod tests {
     fn announced_addresses_take_precedence() {
         let mut book = book_of_member_1();
         assert_eq!(book.address(2), Some("b:1"));
-        let greeting = Greeting { group: 7, from: 2, to: 1, contact: contact("c:1") };
-        assert_eq!(book.accept_greeting(&greeting).map_err(|error| error.to_string()), Ok(()));
+        let greeting = PeerHandshake { group: 7, from: 2, to: 1, contact: contact("c:1") };
+        assert_eq!(
+            book.accept_peer_handshake(&greeting).map_err(|error| error.to_string()),
+            Ok(())
+        );
         assert_eq!(book.address(2), Some("c:1"));
         book.update_members(&Members { group: 7, ..Members::with_single_voter(1) });
         assert_eq!(book.address(2), None, "a removed member is forgotten");
@@ -150,8 +157,11 @@ mod tests {
     fn new_members_accept_the_first_group() {
         let mut book = AddressBook::default();
         book.set_member_id(4);
-        let greeting = |group| Greeting { group, from: 2, to: 4, contact: contact("b:1") };
-        assert_eq!(book.accept_greeting(&greeting(7)).map_err(|error| error.to_string()), Ok(()));
-        assert!(book.accept_greeting(&greeting(8)).is_err());
+        let greeting = |group| PeerHandshake { group, from: 2, to: 4, contact: contact("b:1") };
+        assert_eq!(
+            book.accept_peer_handshake(&greeting(7)).map_err(|error| error.to_string()),
+            Ok(())
+        );
+        assert!(book.accept_peer_handshake(&greeting(8)).is_err());
     }
 }

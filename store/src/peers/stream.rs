@@ -89,7 +89,7 @@ pub enum PeerError {
 /// The first frame on a stream between members. It identifies the group, the sender and the
 /// intended receiver.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Greeting {
+pub(crate) struct PeerHandshake {
     pub(crate) group: u64,
     pub(crate) from: u64,
     pub(crate) to: u64,
@@ -100,11 +100,11 @@ pub(crate) struct Greeting {
 /// Reads the greeting on a stream from a peer, and returns the address at which that peer listens.
 pub async fn greeting_address(mut stream: impl AsyncRead + Unpin) -> Option<String> {
     let frame = read_frame(&mut stream).await.ok()?;
-    let greeting = Greeting::decode(&frame).ok()?;
+    let greeting = PeerHandshake::decode(&frame).ok()?;
     Some(greeting.contact.address)
 }
 
-impl Greeting {
+impl PeerHandshake {
     fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::Greeting, |out| {
             [self.group, self.from, self.to].into_iter().for_each(|number| put_u64(out, number));
@@ -113,7 +113,7 @@ impl Greeting {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut reader = wire::open_frame(Kind::Greeting, bytes)?;
+        let mut reader = wire::verify_frame_and_read_body(Kind::Greeting, bytes)?;
         let group = reader.u64()?;
         let from = reader.u64()?;
         let to = reader.u64()?;
@@ -124,7 +124,7 @@ impl Greeting {
 }
 
 /// The transport that connects one member to its peers through TLS streams.
-pub(crate) struct Streams {
+pub(crate) struct TlsPeerTransport {
     config: PeerConfig,
     /// The configured election timeout, from which the network timeouts are derived.
     election_timeout: Duration,
@@ -149,7 +149,7 @@ struct OutgoingLink {
     messages_tx: mpsc::Sender<PeerMessage>,
 }
 
-impl Streams {
+impl TlsPeerTransport {
     pub(crate) fn new(config: PeerConfig, election_timeout: Duration) -> Self {
         let addresses = AddressBook::new(config.moved.iter().cloned());
         let state = Mutex::new(StreamsState { addresses, ..StreamsState::default() });
@@ -170,7 +170,7 @@ impl Streams {
         let first_frame =
             timeout(self.election_timeout * GREETING_TIMEOUT_FACTOR, read_frame(&mut stream));
         let first_frame = first_frame.await.map_err(std::io::Error::from)??;
-        let greeting = Greeting::decode(&first_frame)
+        let greeting = PeerHandshake::decode(&first_frame)
             .map_err(|error| PeerError::Message(error.to_string()))?;
         let from = greeting.from;
         // This call changes the address book, which the driver also uses. So a panic here must be
@@ -199,10 +199,10 @@ impl Streams {
     /// driver's queue, and a receiver that completes when the new stream must close.
     fn register_incoming_stream(
         &self,
-        greeting: Greeting,
+        greeting: PeerHandshake,
     ) -> Result<(mpsc::WeakSender<Request>, oneshot::Receiver<()>), PeerError> {
         let mut state = self.state.lock();
-        state.addresses.accept_greeting(&greeting)?;
+        state.addresses.accept_peer_handshake(&greeting)?;
         let Some(requests) = state.requests.clone() else { return Err(PeerError::Replaced) };
         let (replaced_tx, replaced) = oneshot::channel();
         state.incoming.insert(greeting.from, replaced_tx);
@@ -210,7 +210,7 @@ impl Streams {
     }
 }
 
-impl Transport for Streams {
+impl Transport for TlsPeerTransport {
     fn start(&self, member: u64, requests: mpsc::WeakSender<Request>) {
         let mut state = self.state.lock();
         state.addresses.set_member_id(member);
@@ -230,7 +230,10 @@ impl Transport for Streams {
             let (messages_tx, messages_rx) = mpsc::channel(QUEUE_CAPACITY);
             let Some(requests) = state.requests.clone() else { return };
             let outgoing = OutgoingStream {
-                greeting: state.addresses.greeting(to, self.config.contact.clone()).encode(),
+                greeting: state
+                    .addresses
+                    .build_peer_handshake(to, self.config.contact.clone())
+                    .encode(),
                 to,
                 address: address.clone(),
                 tls: self.config.tls.clone(),
@@ -396,8 +399,8 @@ mod tests {
     #[test]
     fn greetings_survive_encoding() {
         let contact = Contact { address: "a:1".into(), name: "n".into(), promote: false };
-        let greeting = Greeting { group: 1, from: 2, to: 3, contact };
-        assert_eq!(Greeting::decode(&greeting.encode()), Ok(greeting));
-        assert!(Greeting::decode(b"GET / HTTP/1.1").is_err());
+        let greeting = PeerHandshake { group: 1, from: 2, to: 3, contact };
+        assert_eq!(PeerHandshake::decode(&greeting.encode()), Ok(greeting));
+        assert!(PeerHandshake::decode(b"GET / HTTP/1.1").is_err());
     }
 }

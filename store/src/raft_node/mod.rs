@@ -8,7 +8,7 @@
 //! never lost or replaced, because a member votes only for a candidate whose log is at least as new
 //! as the member's own log.
 //!
-//! The crate `raft` does no I/O. It collects its work in a `Ready`, and [`RaftNode::handle_ready`]
+//! The crate `raft` does no I/O. It collects its work in a `Ready`, and [`RaftNode::send_messages_and_save_entries`]
 //! does that work in an order that keeps these invariants:
 //!
 //! - A vote is on disk before it is sent, so no member votes twice in a term.
@@ -36,8 +36,8 @@ use raft::{
     StateRole,
 };
 
-use crate::log::{LogError, LogStore, Position};
-use crate::members::{Change, Members, Proposal, Refusal};
+use crate::log::{LogError, LogPosition, LogStore};
+use crate::members::{Change, Members, MembershipProposal, Refusal};
 use crate::types::{Leadership, StoreError};
 use storage::{RaftStorage, tracing_logger};
 
@@ -90,11 +90,11 @@ pub(crate) struct RaftNode<L: LogStore> {
 
 /// The work that remains for the caller after the node has handled a `Ready`.
 #[derive(Default)]
-pub(crate) struct ReadyOutput {
+pub(crate) struct RaftOutputToApply {
     /// The position of the leader's snapshot, if one has replaced the log and the saved state.
-    pub(crate) restored: Option<Position>,
+    pub(crate) restored: Option<LogPosition>,
     /// The committed entries, which the caller must apply in order. Afterwards it must call
-    /// [`RaftNode::advance_apply`].
+    /// [`RaftNode::report_applied_index`].
     pub(crate) committed: Vec<Entry>,
     /// Raft's responses to read index queries. A read may be answered as soon as its index is
     /// applied.
@@ -102,7 +102,7 @@ pub(crate) struct ReadyOutput {
 }
 
 /// The callbacks that the Raft node uses while it handles a `Ready`.
-pub(crate) trait ReadyHandler<L> {
+pub(crate) trait RaftIoCallbacks<L> {
     /// Sends a message to another member. Any vote or log entry that the message acknowledges is
     /// already on disk.
     fn send(&mut self, message: Message);
@@ -119,7 +119,7 @@ pub(crate) trait ReadyHandler<L> {
     fn restore_snapshot(
         &mut self,
         log: &mut L,
-        position: Position,
+        position: LogPosition,
         hard_state: &HardState,
     ) -> Result<Members, LogError>;
 }
@@ -130,7 +130,7 @@ pub(crate) struct MembershipChangeOutcome {
     pub(crate) members: Members,
     /// The proposal that requested the change. It is `None` if Raft itself wrote the entry to leave
     /// a joint configuration, in which both the old and the new voters decide.
-    pub(crate) proposal: Option<Proposal>,
+    pub(crate) proposal: Option<MembershipProposal>,
     /// The reason why the change was refused, or `None` if it took effect.
     pub(crate) refused: Option<Refusal>,
 }
@@ -175,14 +175,14 @@ impl<L: LogStore> RaftNode<L> {
         let raw = RawNode::new(&config, storage, &tracing_logger())
             .map_err(|error| LogError::Damaged(format!("Raft cannot start from it: {error}")))?;
         let mut node = Self { raw, applied_own_term: 0, seed, partial_step: 0 };
-        node.derandomize_timeout();
+        node.set_election_timeout_from_seed();
         Ok(node)
     }
 
     /// Starts an election.
     pub(crate) fn campaign(&mut self) -> Result<(), LogError> {
         let result = self.raw.campaign();
-        self.derandomize_timeout();
+        self.set_election_timeout_from_seed();
         result.map_err(|error| LogError::Damaged(format!("cannot start an election: {error}")))
     }
 
@@ -206,17 +206,17 @@ impl<L: LogStore> RaftNode<L> {
             self.raw.tick();
             self.raw.raft.election_elapsed = election_elapsed;
         }
-        self.derandomize_timeout();
+        self.set_election_timeout_from_seed();
     }
 
     /// Passes a message from another member to Raft.
-    pub(crate) fn step(&mut self, message: Message) {
+    pub(crate) fn receive_raft_message(&mut self, message: Message) {
         // Raft rejects messages from removed members and from past terms. The sender needs no
         // response.
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "Raft rejected a message from another member");
         }
-        self.derandomize_timeout();
+        self.set_election_timeout_from_seed();
     }
 
     /// Fails if a leader's heartbeat shows that this member has lost log entries.
@@ -249,7 +249,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Makes the election timeout deterministic, so that a simulation can be repeated. Raft picks a
     /// random timeout whenever its role or term changes. This function replaces that timeout with a
     /// hash of the seed, the member's id and the term.
-    fn derandomize_timeout(&mut self) {
+    fn set_election_timeout_from_seed(&mut self) {
         let raft = &mut self.raw.raft;
         let mut hash = self.seed;
         for part in [raft.id, raft.term] {
@@ -270,7 +270,7 @@ impl<L: LogStore> RaftNode<L> {
     /// in progress.
     pub(crate) fn propose_change(
         &mut self,
-        proposal: &Proposal,
+        proposal: &MembershipProposal,
         change: &ConfChangeV2,
     ) -> Result<(), ProposalDropped> {
         if self.raw.raft.has_pending_conf() {
@@ -305,22 +305,22 @@ impl<L: LogStore> RaftNode<L> {
         self.raw.read_index(context);
     }
 
-    /// Whether [`RaftNode::handle_ready`] has work to do.
+    /// Whether [`RaftNode::send_messages_and_save_entries`] has work to do.
     pub(crate) fn has_ready(&self) -> bool {
         self.raw.has_ready()
     }
 
     /// Handles one `Ready`: the messages, entries and state changes that Raft has collected.
-    pub(crate) fn handle_ready(
+    pub(crate) fn send_messages_and_save_entries(
         &mut self,
-        handler: &mut impl ReadyHandler<L>,
-    ) -> Result<ReadyOutput, LogError> {
-        let mut output = ReadyOutput::default();
+        handler: &mut impl RaftIoCallbacks<L>,
+    ) -> Result<RaftOutputToApply, LogError> {
+        let mut output = RaftOutputToApply::default();
         let mut ready = self.raw.ready();
 
         // 1. Replicate. A leader can send new entries before it has saved them, because its
         //    messages promise nothing about its own disk.
-        self.persist_committed_removal(ready.committed_entries())?;
+        self.save_commit_of_voter_removal(ready.committed_entries())?;
         for message in ready.take_messages() {
             handler.send(message);
         }
@@ -330,7 +330,7 @@ impl<L: LogStore> RaftNode<L> {
         let hard_state = self.raw.raft.hard_state();
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
-            let position = Position { index: metadata.index, term: metadata.term };
+            let position = LogPosition { index: metadata.index, term: metadata.term };
             let store = self.raw.mut_store();
             store.members = handler.restore_snapshot(&mut store.log, position, &hard_state)?;
             output.restored = Some(position);
@@ -353,7 +353,7 @@ impl<L: LogStore> RaftNode<L> {
         //    write. If the member crashes before that, Raft determines the index again.
         output.committed = ready.take_committed_entries();
         let mut light_ready = self.raw.advance_append(ready);
-        self.persist_committed_removal(light_ready.committed_entries())?;
+        self.save_commit_of_voter_removal(light_ready.committed_entries())?;
         for message in light_ready.take_messages() {
             handler.send(message);
         }
@@ -363,7 +363,7 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Saves the commit index immediately if one of the `committed` entries removes one of two
     /// voters. After a crash, the remaining voter could not commit that entry again on its own.
-    fn persist_committed_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
+    fn save_commit_of_voter_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
         let RaftStorage { log, members, .. } = self.raw.mut_store();
         let removal = committed.iter().find(|entry| removes_one_of_two_voters(entry, members));
         let Some(removal) = removal else { return Ok(()) };
@@ -378,7 +378,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Tells Raft that all log entries up to `index` have been applied.
-    pub(crate) fn advance_apply(&mut self, index: u64) {
+    pub(crate) fn report_applied_index(&mut self, index: u64) {
         self.raw.mut_store().applied = index;
         self.raw.advance_apply_to(index);
 
@@ -412,7 +412,7 @@ impl<L: LogStore> RaftNode<L> {
         let proposal = if entry.context.is_empty() {
             None
         } else {
-            Some(Proposal::decode(&entry.context).map_err(|error| damaged(&error))?)
+            Some(MembershipProposal::decode(&entry.context).map_err(|error| damaged(&error))?)
         };
 
         // Plan Raft's change again from the proposal, instead of parsing the entry's data, which
@@ -435,7 +435,7 @@ impl<L: LogStore> RaftNode<L> {
         let change = proposal.as_ref().map(|proposal| &proposal.change);
         let members = members.after_conf_change(&conf_state, change);
         self.raw.mut_store().members = members.clone();
-        self.derandomize_timeout();
+        self.set_election_timeout_from_seed();
         Ok(MembershipChangeOutcome { members, proposal, refused: None })
     }
 
@@ -504,16 +504,16 @@ impl<L: LogStore> RaftNode<L> {
     /// Starts to transfer the leadership to the member `id`.
     pub(crate) fn transfer_leadership_to(&mut self, id: u64) {
         self.raw.transfer_leader(id);
-        self.derandomize_timeout();
+        self.set_election_timeout_from_seed();
     }
 
     /// Removes the log entries up to `to`. A snapshot on disk must already cover them.
-    pub(crate) fn truncate_log(&mut self, to: Position) -> Result<(), LogError> {
+    pub(crate) fn truncate_log(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.raw.mut_store().log.truncate(to)
     }
 
     /// Removes the log entries up to `to`, and leaves no copy of them in any file.
-    pub(crate) fn erase_log(&mut self, to: Position) -> Result<(), LogError> {
+    pub(crate) fn erase_log(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.raw.mut_store().log.erase(to)
     }
 
@@ -534,7 +534,7 @@ fn removes_one_of_two_voters(entry: &Entry, members: &Members) -> bool {
     if entry.context.is_empty() {
         return false;
     }
-    let Ok(proposal) = Proposal::decode(&entry.context) else { return false };
+    let Ok(proposal) = MembershipProposal::decode(&entry.context) else { return false };
     let Change::Remove { id } = proposal.change else { return false };
     members.voters.len() == 2 && members.voters.contains(&id)
 }

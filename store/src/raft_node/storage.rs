@@ -34,7 +34,7 @@ impl<L: LogStore> Storage for RaftStorage<L> {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.log.truncated_position().index {
+        if low <= self.log.last_truncated_entry().index {
             return Err(StorageError::Compacted.into());
         }
         if low == high {
@@ -44,7 +44,7 @@ impl<L: LogStore> Storage for RaftStorage<L> {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.log.truncated_position().index {
+        if index < self.log.last_truncated_entry().index {
             return Err(StorageError::Compacted.into());
         }
         if index > self.log.last_index() {
@@ -54,7 +54,7 @@ impl<L: LogStore> Storage for RaftStorage<L> {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.log.truncated_position().index + 1)
+        Ok(self.log.last_truncated_entry().index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -83,13 +83,13 @@ fn to_raft_error(error: LogError) -> raft::Error {
 
 /// Returns a `slog` logger that turns the messages of the crate `raft` into `tracing` events.
 pub(super) fn tracing_logger() -> slog::Logger {
-    slog::Logger::root(TracingDrain, slog::o!())
+    slog::Logger::root(SlogToTracingAdapter, slog::o!())
 }
 
 /// Passes each `slog` record to `tracing`. Raft's `Info` messages become debug events.
-struct TracingDrain;
+struct SlogToTracingAdapter;
 
-impl slog::Drain for TracingDrain {
+impl slog::Drain for SlogToTracingAdapter {
     type Ok = ();
     type Err = slog::Never;
 

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 
 use crate::checker::{Change, History, Operation, Outcome};
 use crate::types::{Compare, Draft, Key, KeyRange, Leadership, Revision, StoreError, Txn, Write};
-use crate::view::Shared;
+use crate::view::SharedStoreState;
 use crate::view::watch::Watch;
 
 const KEYS: [&str; 6] = ["a/1", "a/2", "a/3", "b/1", "b/2", "c"];
@@ -108,18 +108,18 @@ impl Caller {
 }
 
 /// A simulated client that watches all keys with one prefix, through any running member.
-pub(super) struct Watcher {
+pub(super) struct SimulatedWatchClient {
     prefix: &'static str,
     /// The watch that is currently open, with the id and the shared state of the member that serves
     /// the watch.
-    open_watch: Option<(u64, Arc<Shared>, Watch)>,
+    open_watch: Option<(u64, Arc<SharedStoreState>, Watch)>,
     /// The revision up to which this watcher has received all events.
     seen_revision: u64,
     /// The number of events that this watcher has received.
     pub(super) received: usize,
 }
 
-impl Watcher {
+impl SimulatedWatchClient {
     pub(super) fn new(prefix: &'static str) -> Self {
         Self { prefix, open_watch: None, seen_revision: 0, received: 0 }
     }
@@ -130,10 +130,10 @@ impl Watcher {
     pub(super) fn receive_and_check_events(
         &mut self,
         fallback_member: u64,
-        shared_state_of: impl Fn(u64) -> Option<Arc<Shared>>,
+        shared_state_of: impl Fn(u64) -> Option<Arc<SharedStoreState>>,
         history: &History,
     ) -> Result<(), String> {
-        let is_same_process = |(id, opened, _): &(u64, Arc<Shared>, Watch)| {
+        let is_same_process = |(id, opened, _): &(u64, Arc<SharedStoreState>, Watch)| {
             shared_state_of(*id).is_some_and(|current| Arc::ptr_eq(opened, &current))
         };
         if !self.open_watch.as_ref().is_some_and(is_same_process) {
@@ -172,7 +172,7 @@ impl Watcher {
     }
 
     /// Simulates a new list of all keys, by advancing the watcher to the member's current revision.
-    fn relist(&mut self, shared: &Shared) {
+    fn relist(&mut self, shared: &SharedStoreState) {
         // The member may be behind the watcher, and the watcher's revision must never decrease.
         self.seen_revision = self.seen_revision.max(shared.view.read().snapshot.revision().0);
     }

@@ -20,18 +20,18 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::plan::SimulationPlan;
-use super::planted::{PlantedBug, is_planted};
+use super::planted::{PlantedBug, is_bug_injected};
 use crate::checkpointer::Checkpointer;
 use crate::disk::force::replay_into_new_group;
 use crate::encryption::Cipher;
 use crate::log::memory::MemoryLog;
-use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogPosition, LogStore};
 use crate::members::Members;
-use crate::state::Meta;
+use crate::state::SavedDataSummary;
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Revision, StoreError};
-use crate::view::history::History;
-use crate::view::{Applied, Shared, Snapshot, View};
+use crate::view::history::WatchEventHistory;
+use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState, Snapshot};
 
 /// The number of calls to the simulated checkpointer that pass before a save finishes. The delay
 /// imitates the real checkpointer, which saves on another thread.
@@ -75,7 +75,7 @@ struct DiskContent {
 struct SavedState {
     entries: Entries,
     revision: Revision,
-    applied: Applied,
+    applied: AppliedLogState,
 }
 
 /// The parts of a disk that the simulation can damage.
@@ -180,7 +180,7 @@ impl Disk {
     }
 
     /// Makes space available again on a full or almost full disk.
-    pub(super) fn free_space(&self) {
+    pub(super) fn make_space_available(&self) {
         let mut content = self.lock_content();
         content.is_full = false;
         content.is_almost_full = false;
@@ -189,7 +189,7 @@ impl Disk {
     /// Disables the random faults of the disk. However, if all syncs of this disk are slow, they
     /// remain slow.
     pub(super) fn disable_faults(&self) {
-        self.free_space();
+        self.make_space_available();
         let mut content = self.lock_content();
         content.crash_probability = 0.0;
         // Rounding down keeps a probability of 1, and turns every smaller probability into 0.
@@ -204,19 +204,19 @@ impl Disk {
     }
 
     /// Returns whether a slow sync has begun during the current call of `Core::turn`.
-    pub(super) fn is_in_slow_sync(&self) -> bool {
+    pub(super) fn has_slow_fsync_started(&self) -> bool {
         self.lock_content().is_in_slow_sync
     }
 
     /// Returns whether a slow sync began during the last call of `Core::turn`, and resets this flag
     /// for the next call.
-    pub(super) fn take_slow_sync_flag(&self) -> bool {
+    pub(super) fn take_slow_fsync_started(&self) -> bool {
         std::mem::take(&mut self.lock_content().is_in_slow_sync)
     }
 
     /// Forces a new group whose only member is `member`, with the data on this disk. Returns the
     /// log index at which the new group begins.
-    pub(super) fn force_new_group(
+    pub(super) fn recover_from_lost_quorum(
         &self,
         member: u64,
         cipher: &Cipher,
@@ -240,7 +240,7 @@ impl Disk {
     /// Returns whether the member could still start if `part` of its disk were damaged.
     pub(super) fn can_start_without(&self, part: DiskPart) -> bool {
         let content = self.lock_content();
-        let has_complete_log = content.log.truncated_position().index <= FIRST_POSITION.index;
+        let has_complete_log = content.log.last_truncated_entry().index <= FIRST_POSITION.index;
         match part {
             DiskPart::Tree => content.snapshot.is_some() || has_complete_log,
             DiskPart::Snapshot => content.tree.is_some() || has_complete_log,
@@ -273,8 +273,8 @@ impl Disk {
         if let Some(received) = content.received.take() {
             let position = received.applied.position;
             content.tree = None;
-            if content.log.truncated_position().index < position.index
-                && !is_planted(PlantedBug::HalfSnapshot)
+            if content.log.last_truncated_entry().index < position.index
+                && !is_bug_injected(PlantedBug::HalfSnapshot)
             {
                 let mut hard_state = content.log.hard_state();
                 hard_state.term = hard_state.term.max(position.term);
@@ -285,7 +285,7 @@ impl Disk {
         }
         // Sync all pending writes first, so that the member starts only from durable data.
         content.sync(0);
-        let truncated = content.log.truncated_position();
+        let truncated = content.log.last_truncated_entry();
         let covers_truncated_log =
             |saved: &&SavedState| saved.applied.position.index >= truncated.index;
         let tree = content.tree.as_ref().filter(covers_truncated_log);
@@ -294,11 +294,11 @@ impl Disk {
             None if truncated.index <= FIRST_POSITION.index => SavedState {
                 entries: Entries::new(),
                 revision: Revision(0),
-                applied: Applied {
+                applied: AppliedLogState {
                     position: if content.log.initial_members().is_some() {
                         FIRST_POSITION
                     } else {
-                        Position::default()
+                        LogPosition::default()
                     },
                     members: Arc::new(content.log.initial_members().unwrap_or_default()),
                 },
@@ -318,12 +318,16 @@ impl Disk {
             ));
         }
         let machine = StateMachine::restore(saved.entries, saved.revision);
-        let shared = Arc::new(Shared::new(View {
+        let shared = Arc::new(SharedStoreState::new(ReadableStoreState {
             snapshot: Snapshot::new(machine.entries().clone(), machine.revision()),
             digest: machine.digest(),
             bytes: machine.bytes(),
             applied: saved.applied.clone(),
-            history: History::new(saved.revision, Duration::from_secs(300), history_bytes),
+            history: WatchEventHistory::new(
+                saved.revision,
+                Duration::from_secs(300),
+                history_bytes,
+            ),
         }));
         let log = SimLog { in_memory: content.log.clone(), disk: self.clone() };
         Ok(OpenedDisk { log, machine, applied: saved.applied, shared })
@@ -334,8 +338,8 @@ impl Disk {
 pub(super) struct OpenedDisk {
     pub(super) log: SimLog,
     pub(super) machine: StateMachine,
-    pub(super) applied: Applied,
-    pub(super) shared: Arc<Shared>,
+    pub(super) applied: AppliedLogState,
+    pub(super) shared: Arc<SharedStoreState>,
 }
 
 /// A Raft log that is stored on a simulated [`Disk`].
@@ -359,8 +363,8 @@ impl LogStore for SimLog {
         self.in_memory.hard_state()
     }
 
-    fn truncated_position(&self) -> Position {
-        self.in_memory.truncated_position()
+    fn last_truncated_entry(&self) -> LogPosition {
+        self.in_memory.last_truncated_entry()
     }
 
     fn last_index(&self) -> u64 {
@@ -370,7 +374,7 @@ impl LogStore for SimLog {
     fn append(&mut self, entries: &[Entry], hard_state: &HardState) -> Result<(), LogError> {
         self.in_memory.append(entries, hard_state)?;
         let mut hard_state = hard_state.clone();
-        if is_planted(PlantedBug::ForgetVote) {
+        if is_bug_injected(PlantedBug::ForgetVote) {
             hard_state.vote = 0;
         }
         let mut content = self.disk.lock_content();
@@ -384,7 +388,7 @@ impl LogStore for SimLog {
             }
             crash_point => {
                 content.unsynced.push(written);
-                content.sync(usize::from(is_planted(PlantedBug::AcknowledgeBeforeSync)));
+                content.sync(usize::from(is_bug_injected(PlantedBug::AcknowledgeBeforeSync)));
                 let slow_syncs = content.slow_sync_probability;
                 content.is_in_slow_sync |= content.rng.random_bool(slow_syncs);
                 if matches!(crash_point, CrashPoint::After) {
@@ -404,14 +408,14 @@ impl LogStore for SimLog {
         self.in_memory.term(index)
     }
 
-    fn truncate(&mut self, to: Position) -> Result<(), LogError> {
+    fn truncate(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.in_memory.truncate(to)?;
         self.disk.lock_content().run_with_possible_crash(|content| {
             content.log.truncate(to).expect("an in-memory log cannot fail")
         })
     }
 
-    fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {
+    fn reset(&mut self, to: LogPosition, hard_state: &HardState) -> Result<(), LogError> {
         self.in_memory.reset(to, hard_state)?;
         self.disk.lock_content().run_with_possible_crash(|content| {
             content.unsynced.clear();
@@ -430,9 +434,9 @@ impl LogStore for SimLog {
 
 /// A checkpointer that saves the state to a simulated [`Disk`]. A save does not finish at once, but
 /// only after several more calls from the core.
-pub(super) struct SimCheckpointer {
+pub(super) struct SimulatedSnapshotWriter {
     disk: Disk,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     /// The number of applied log entries after which a save is due.
     entries_per_save: u64,
     entries_since_save: u64,
@@ -440,8 +444,8 @@ pub(super) struct SimCheckpointer {
     saving: Option<(SavedState, u32)>,
 }
 
-impl SimCheckpointer {
-    pub(super) fn new(disk: Disk, shared: Arc<Shared>, entries_per_save: u64) -> Self {
+impl SimulatedSnapshotWriter {
+    pub(super) fn new(disk: Disk, shared: Arc<SharedStoreState>, entries_per_save: u64) -> Self {
         Self { disk, shared, entries_per_save, entries_since_save: 0, saving: None }
     }
 
@@ -455,8 +459,8 @@ impl SimCheckpointer {
     }
 }
 
-impl Checkpointer for SimCheckpointer {
-    fn record_applied_bytes(&mut self, _: u64) {
+impl Checkpointer for SimulatedSnapshotWriter {
+    fn record_log_growth(&mut self, _: u64) {
         self.entries_since_save += 1;
     }
 
@@ -464,8 +468,8 @@ impl Checkpointer for SimCheckpointer {
         &mut self,
         _: u64,
         _: u64,
-        _: Position,
-    ) -> Result<Option<Position>, StoreError> {
+        _: LogPosition,
+    ) -> Result<Option<LogPosition>, StoreError> {
         let Some((mut saved, calls_left)) = self.saving.take() else {
             if self.entries_since_save >= self.entries_per_save {
                 self.entries_since_save = 0;
@@ -477,7 +481,7 @@ impl Checkpointer for SimCheckpointer {
             self.saving = Some((saved, calls_left - 1));
             return Ok(None);
         }
-        if is_planted(PlantedBug::ApplyTwice) {
+        if is_bug_injected(PlantedBug::ApplyTwice) {
             let view = self.shared.view.read();
             saved.entries = view.snapshot.entries().clone();
             saved.revision = view.snapshot.revision();
@@ -485,7 +489,7 @@ impl Checkpointer for SimCheckpointer {
         let position = saved.applied.position;
         // The snapshot and the state tree are separate files, and the process may crash between the
         // two writes. The tree is written later, so it gets the state that is applied by then.
-        let tree = if is_planted(PlantedBug::ApplyTwice) {
+        let tree = if is_bug_injected(PlantedBug::ApplyTwice) {
             saved.clone()
         } else {
             self.copy_published_state()
@@ -503,7 +507,11 @@ impl Checkpointer for SimCheckpointer {
         Ok(Some(position))
     }
 
-    fn save_received_snapshot(&mut self, meta: &Meta, entries: &Entries) -> Result<(), StoreError> {
+    fn save_received_snapshot(
+        &mut self,
+        meta: &SavedDataSummary,
+        entries: &Entries,
+    ) -> Result<(), StoreError> {
         self.saving = None;
         let entries = entries.clone();
         let applied = meta.applied.clone();

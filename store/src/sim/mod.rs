@@ -38,9 +38,9 @@ mod world;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use plan::SimulationPlan;
-use planted::{PlantedBug, set_planted_bug};
+use planted::{PlantedBug, set_injected_bug};
 use skiff_test_needs::search_size;
-use world::{RunSummary, SimulatedWorld};
+use world::{SimulatedWorld, SimulationStatistics};
 
 /// The number of seeds that an ordinary test run simulates. `make test-all` and `make sim` simulate
 /// more seeds.
@@ -48,13 +48,16 @@ const DEFAULT_SEED_COUNT: u64 = 50;
 
 /// Simulates the run of one seed, optionally with a deliberate bug. The error describes the check
 /// that failed.
-fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, String> {
-    set_planted_bug(planted);
+fn run_simulation_with_seed(
+    seed: u64,
+    planted: Option<PlantedBug>,
+) -> Result<SimulationStatistics, String> {
+    set_injected_bug(planted);
     // A panic means that an assertion inside a member has failed. Report the panic as a failure of
     // this seed.
     let result =
         std::panic::catch_unwind(|| SimulatedWorld::new(SimulationPlan::from_seed(seed)).run());
-    set_planted_bug(None);
+    set_injected_bug(None);
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
@@ -67,7 +70,7 @@ fn simulate_seed(seed: u64, planted: Option<PlantedBug>) -> Result<RunSummary, S
 fn find_first_failing_seed(
     seeds: std::ops::Range<u64>,
     planted: Option<PlantedBug>,
-    on_success: &(dyn Fn(&RunSummary) + Sync),
+    on_success: &(dyn Fn(&SimulationStatistics) + Sync),
 ) -> Option<(u64, String)> {
     let next_seed = AtomicU64::new(seeds.start);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -80,7 +83,7 @@ fn find_first_failing_seed(
                         if seed >= seeds.end {
                             return None;
                         }
-                        match simulate_seed(seed, planted) {
+                        match run_simulation_with_seed(seed, planted) {
                             Ok(summary) => on_success(&summary),
                             Err(why) => {
                                 next_seed.store(seeds.end, Ordering::Relaxed);
@@ -109,7 +112,7 @@ fn all_seeds_pass_the_checks() {
     let from = number_from_env("SKIFF_SIM_FROM", 0);
     let count = number_from_env("SKIFF_SIM_SEEDS", search_size(DEFAULT_SEED_COUNT, 500));
     let [writes, watched, events] = [const { AtomicU64::new(0) }; 3];
-    let add_to_totals = |summary: &RunSummary| {
+    let add_to_totals = |summary: &SimulationStatistics| {
         writes.fetch_add(summary.acknowledged as u64, Ordering::Relaxed);
         watched.fetch_add(summary.watched as u64, Ordering::Relaxed);
         events.fetch_add(summary.events, Ordering::Relaxed);
@@ -148,6 +151,10 @@ fn planted_bugs_are_found() {
 #[test]
 fn runs_are_deterministic() {
     for seed in 0..20 {
-        assert_eq!(simulate_seed(seed, None), simulate_seed(seed, None), "seed {seed}");
+        assert_eq!(
+            run_simulation_with_seed(seed, None),
+            run_simulation_with_seed(seed, None),
+            "seed {seed}"
+        );
     }
 }

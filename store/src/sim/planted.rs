@@ -61,11 +61,11 @@ thread_local! {
 }
 
 /// Returns whether `bug` is enabled for the current thread.
-pub(crate) fn is_planted(bug: PlantedBug) -> bool {
+pub(crate) fn is_bug_injected(bug: PlantedBug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
 /// Enables one deliberate bug for the current thread. `None` disables the current bug.
-pub(crate) fn set_planted_bug(bug: Option<PlantedBug>) {
+pub(crate) fn set_injected_bug(bug: Option<PlantedBug>) {
     PLANTED.set(bug);
 }

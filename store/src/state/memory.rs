@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Meta, StateError, StateStore, StateUpdate, UnverifiedState};
+use super::{SavedDataSummary, StateError, StateStore, StateUpdate, UnverifiedStoreData};
 use crate::types::{Entry, Event, Key};
 
 /// A state that exists in memory only.
 #[derive(Default)]
 pub(crate) struct MemoryState {
-    meta: Option<Meta>,
+    meta: Option<SavedDataSummary>,
     entries: BTreeMap<Key, Arc<Entry>>,
     events: Vec<(Event, u32, u32)>,
 }
 
 impl StateStore for MemoryState {
-    fn load(&mut self) -> Result<UnverifiedState, StateError> {
+    fn load(&mut self) -> Result<UnverifiedStoreData, StateError> {
         let entries =
             self.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-        Ok(UnverifiedState { meta: self.meta.clone(), entries, events: self.events.clone() })
+        Ok(UnverifiedStoreData { meta: self.meta.clone(), entries, events: self.events.clone() })
     }
 
     fn save(&mut self, save: &StateUpdate) -> Result<(), StateError> {
@@ -30,7 +30,7 @@ impl StateStore for MemoryState {
                 self.entries.insert(new.key.clone(), new.clone());
             }
         }
-        for (event, index, count) in super::tree::number_within_revisions(&save.events) {
+        for (event, index, count) in super::tree::enumerate_events_per_revision(&save.events) {
             self.events.push((event.as_ref().clone(), index, count));
         }
         self.events.retain(|(event, _, _)| event.revision > save.meta.floor);

@@ -17,11 +17,11 @@ pub(crate) mod tree;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::members::Members;
 use crate::state_machine::{Entries, StateMachine};
 use crate::types::{Entry, Event, Key, Revision};
-use crate::view::Applied;
+use crate::view::AppliedLogState;
 use crate::wire::{self, Kind, WireError, put_u64, put_u128};
 
 /// The reason why the saved state cannot be loaded or written.
@@ -37,8 +37,8 @@ pub(crate) enum StateError {
 
 /// A summary of a saved state. It is saved in the same atomic step as the state's entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Meta {
-    pub(crate) applied: Applied,
+pub(crate) struct SavedDataSummary {
+    pub(crate) applied: AppliedLogState,
     pub(crate) revision: Revision,
     /// The revision after which the saved watch history begins.
     pub(crate) floor: Revision,
@@ -46,12 +46,12 @@ pub(crate) struct Meta {
     pub(crate) digest: u128,
 }
 
-impl Meta {
+impl SavedDataSummary {
     /// Returns the summary of the state in `machine`, with `revision` as its current revision and
     /// an empty watch history.
     pub(crate) fn from_machine(
         machine: &StateMachine,
-        applied: Applied,
+        applied: AppliedLogState,
         revision: Revision,
     ) -> Self {
         let count = machine.entries().len() as u64;
@@ -73,13 +73,13 @@ pub(crate) struct StateUpdate {
     pub(crate) changes: Vec<EntryChange>,
     /// Events since the last save.
     pub(crate) events: Vec<Arc<Event>>,
-    pub(crate) meta: Meta,
+    pub(crate) meta: SavedDataSummary,
 }
 
 /// A state that was read from disk, but has not been verified yet.
 #[derive(Debug, Default)]
-pub(crate) struct UnverifiedState {
-    pub(crate) meta: Option<Meta>,
+pub(crate) struct UnverifiedStoreData {
+    pub(crate) meta: Option<SavedDataSummary>,
     pub(crate) entries: Entries,
     /// The saved events. Each event comes with its index among the events of its revision, and with
     /// the number of events in that revision.
@@ -88,9 +88,9 @@ pub(crate) struct UnverifiedState {
 
 /// A state that was read from disk and has been verified.
 #[derive(Debug)]
-pub(crate) struct LoadedState {
+pub(crate) struct LoadedStoreData {
     pub(crate) machine: StateMachine,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedLogState,
     pub(crate) floor: Revision,
     pub(crate) events: Vec<Arc<Event>>,
 }
@@ -98,7 +98,7 @@ pub(crate) struct LoadedState {
 /// A durable copy of the applied state.
 pub(crate) trait StateStore: Send {
     /// Reads the whole saved state, without verifying it.
-    fn load(&mut self) -> Result<UnverifiedState, StateError>;
+    fn load(&mut self) -> Result<UnverifiedStoreData, StateError>;
 
     /// Saves the changes durably and atomically. A later load returns either all of the changes, or
     /// no state at all.
@@ -114,8 +114,8 @@ pub(crate) trait StateStore: Send {
 /// Checks that a state from disk is complete and matches its saved summary. Returns `None` if no
 /// state was ever saved.
 pub(crate) fn verify_loaded_state(
-    unverified: UnverifiedState,
-) -> Result<Option<LoadedState>, StateError> {
+    unverified: UnverifiedStoreData,
+) -> Result<Option<LoadedStoreData>, StateError> {
     let Some(meta) = unverified.meta else {
         if unverified.entries.is_empty() && unverified.events.is_empty() {
             return Ok(None);
@@ -136,14 +136,14 @@ pub(crate) fn verify_loaded_state(
             "an entry has a newer revision than the saved state itself".into(),
         ));
     }
-    check_events(&unverified.events, meta.floor, meta.revision)?;
+    check_watch_history_has_no_gaps(&unverified.events, meta.floor, meta.revision)?;
     let events = deduplicate_event_entries(unverified.events, machine.entries());
-    Ok(Some(LoadedState { machine, applied: meta.applied, floor: meta.floor, events }))
+    Ok(Some(LoadedStoreData { machine, applied: meta.applied, floor: meta.floor, events }))
 }
 
 /// Checks that `events` contains all events of every revision after `floor` up to `newest`, in
 /// order.
-fn check_events(
+fn check_watch_history_has_no_gaps(
     events: &[(Event, u32, u32)],
     floor: Revision,
     newest: Revision,
@@ -196,7 +196,7 @@ fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) 
 
 /// Encodes a state's summary as a record. The state tree writes this record last, to complete a
 /// save.
-pub(crate) fn encode_meta(meta: &Meta) -> Vec<u8> {
+pub(crate) fn encode_meta(meta: &SavedDataSummary) -> Vec<u8> {
     wire::frame(Kind::Applied, |out| {
         put_u64(out, meta.applied.position.index);
         put_u64(out, meta.applied.position.term);
@@ -209,12 +209,12 @@ pub(crate) fn encode_meta(meta: &Meta) -> Vec<u8> {
 }
 
 /// Reads what [`encode_meta`] wrote.
-pub(crate) fn decode_meta(bytes: &[u8]) -> Result<Meta, WireError> {
-    let mut reader = wire::open_frame(Kind::Applied, bytes)?;
-    let position = Position { index: reader.u64()?, term: reader.u64()? };
+pub(crate) fn decode_meta(bytes: &[u8]) -> Result<SavedDataSummary, WireError> {
+    let mut reader = wire::verify_frame_and_read_body(Kind::Applied, bytes)?;
+    let position = LogPosition { index: reader.u64()?, term: reader.u64()? };
     let members = Arc::new(Members::decode(&mut reader)?);
-    let meta = Meta {
-        applied: Applied { position, members },
+    let meta = SavedDataSummary {
+        applied: AppliedLogState { position, members },
         revision: Revision(reader.u64()?),
         floor: Revision(reader.u64()?),
         count: reader.u64()?,
@@ -232,19 +232,20 @@ mod tests {
     use crate::encryption::Cipher;
     use crate::log::FIRST_POSITION;
     use crate::types::{Draft, Txn, Write};
-    use crate::view::history::History;
+    use crate::view::history::WatchEventHistory;
 
     /// A state machine with its watch history, and the entries and revision of its last save.
     struct TestState {
         machine: StateMachine,
-        history: History,
+        history: WatchEventHistory,
         saved: Entries,
         saved_revision: Revision,
     }
 
     impl TestState {
         fn new() -> Self {
-            let history = History::new(Revision(0), std::time::Duration::from_secs(300), 4_000);
+            let history =
+                WatchEventHistory::new(Revision(0), std::time::Duration::from_secs(300), 4_000);
             Self {
                 machine: StateMachine::default(),
                 history,
@@ -265,13 +266,13 @@ mod tests {
 
         fn take_update(&mut self) -> StateUpdate {
             let entries = self.machine.entries().clone();
-            let meta = Meta {
-                applied: Applied {
+            let meta = SavedDataSummary {
+                applied: AppliedLogState {
                     position: FIRST_POSITION,
                     members: Arc::new(Members::with_single_voter(1)),
                 },
                 revision: self.machine.revision(),
-                floor: self.history.floor(),
+                floor: self.history.oldest_resumable_revision(),
                 count: entries.len() as u64,
                 digest: self.machine.digest(),
             };
@@ -288,7 +289,7 @@ mod tests {
         test("memory", &mut memory::MemoryState::default());
         let dir = tempfile::tempdir().unwrap();
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
-        test("tree", &mut tree::TreeState::new(&dir.path().join("state"), cipher));
+        test("tree", &mut tree::SledStateDatabase::new(&dir.path().join("state"), cipher));
     }
 
     #[test]
@@ -311,12 +312,18 @@ mod tests {
                 let loaded = verify_loaded_state(state.load().unwrap()).unwrap().unwrap();
                 assert!(loaded.machine.entries() == source.machine.entries(), "{kind}");
                 assert_eq!(loaded.machine.digest(), source.machine.digest(), "{kind}");
-                assert_eq!(loaded.floor, source.history.floor(), "{kind}");
-                let events: Vec<_> =
-                    source.history.events_after(source.history.floor()).cloned().collect();
+                assert_eq!(loaded.floor, source.history.oldest_resumable_revision(), "{kind}");
+                let events: Vec<_> = source
+                    .history
+                    .events_after(source.history.oldest_resumable_revision())
+                    .cloned()
+                    .collect();
                 assert_eq!(loaded.events, events, "{kind}");
             }
-            assert!(source.history.floor() > Revision(0), "the window has moved");
+            assert!(
+                source.history.oldest_resumable_revision() > Revision(0),
+                "the window has moved"
+            );
             state.delete_all().unwrap();
             assert!(verify_loaded_state(state.load().unwrap()).unwrap().is_none(), "{kind}: wiped");
         });
@@ -341,7 +348,7 @@ mod tests {
         (0..10).for_each(|n| source.put(&format!("k{n}"), n, false));
         let mut state = memory::MemoryState::default();
         state.save(&source.take_update()).unwrap();
-        type Spoil = fn(&mut UnverifiedState);
+        type Spoil = fn(&mut UnverifiedStoreData);
         let cases: [(&str, Spoil); 7] = [
             ("an entry is missing", |raw| drop(raw.entries.remove("k3"))),
             ("an entry is older", |raw| {
@@ -371,7 +378,7 @@ mod tests {
         state.save(&source.take_update()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
-        let mut tree = tree::TreeState::new(&dir.path().join("state"), cipher);
+        let mut tree = tree::SledStateDatabase::new(&dir.path().join("state"), cipher);
         source.saved = Entries::new();
         source.saved_revision = Revision(0);
         tree.save(&source.take_update()).unwrap();

@@ -15,9 +15,9 @@ use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{Meta, decode_meta, encode_meta};
+use super::{SavedDataSummary, decode_meta, encode_meta};
 use crate::encryption::Cipher;
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::state_machine::{Entries, StateMachine};
 use crate::wire::{self, Kind, WireError};
 
@@ -55,7 +55,7 @@ impl SnapshotError {
 /// file in bytes.
 pub(crate) fn write(
     dir: &Path,
-    meta: &Meta,
+    meta: &SavedDataSummary,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
@@ -73,7 +73,7 @@ pub(crate) fn write(
 /// file is removed, because it would take disk space that the log needs.
 fn write_atomically(
     path: &Path,
-    meta: &Meta,
+    meta: &SavedDataSummary,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
@@ -93,7 +93,7 @@ fn write_atomically(
 
 fn write_temporary_file(
     temporary_path: &Path,
-    meta: &Meta,
+    meta: &SavedDataSummary,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<u64, SnapshotError> {
@@ -111,7 +111,7 @@ fn write_temporary_file(
 }
 
 /// Removes the temporary files that remain if a process exited while it was writing a snapshot.
-pub(crate) fn remove_unfinished(dir: &Path) -> std::io::Result<()> {
+pub(crate) fn remove_unfinished_snapshots(dir: &Path) -> std::io::Result<()> {
     let is_unfinished =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == "tmp");
     list_snapshot_files(dir)?.into_iter().filter(is_unfinished).try_for_each(std::fs::remove_file)
@@ -121,8 +121,8 @@ pub(crate) fn remove_unfinished(dir: &Path) -> std::io::Result<()> {
 pub(crate) fn read_newest(
     dir: &Path,
     cipher: &Cipher,
-) -> Result<Option<(StateMachine, Meta)>, SnapshotError> {
-    let Some(path) = newest_path(dir)? else { return Ok(None) };
+) -> Result<Option<(StateMachine, SavedDataSummary)>, SnapshotError> {
+    let Some(path) = newest_snapshot_path(dir)? else { return Ok(None) };
     let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
     let meta = decode_meta(&read_record(&mut file)?)?;
     let mut entries = Entries::new();
@@ -130,7 +130,7 @@ pub(crate) fn read_newest(
         let entry = Arc::new(wire::decode_entry(&read_record(&mut file)?, cipher)?);
         entries.insert(entry.key.clone(), entry);
     }
-    wire::open_frame(Kind::SnapshotTail, &read_record(&mut file)?)?.expect_end()?;
+    wire::verify_frame_and_read_body(Kind::SnapshotTail, &read_record(&mut file)?)?.expect_end()?;
     let machine = StateMachine::restore(entries, meta.revision);
     if (machine.entries().len() as u64, machine.digest()) != (meta.count, meta.digest) {
         return Err(SnapshotError::Damaged("its entries do not match its header"));
@@ -139,8 +139,10 @@ pub(crate) fn read_newest(
 }
 
 /// Returns the position of the newest snapshot, without reading its entries.
-pub(crate) fn newest_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
-    let Some(path) = newest_path(dir)? else { return Ok(None) };
+pub(crate) fn newest_snapshot_log_position(
+    dir: &Path,
+) -> Result<Option<LogPosition>, SnapshotError> {
+    let Some(path) = newest_snapshot_path(dir)? else { return Ok(None) };
     let mut file = BufReader::new(File::open(path)?);
     // A snapshot with a damaged header is treated as missing here. The error is reported only if
     // the snapshot has to be loaded.
@@ -148,7 +150,7 @@ pub(crate) fn newest_position(dir: &Path) -> Result<Option<Position>, SnapshotEr
     Ok(meta.ok().map(|meta| meta.applied.position))
 }
 
-fn newest_path(dir: &Path) -> std::io::Result<Option<PathBuf>> {
+fn newest_snapshot_path(dir: &Path) -> std::io::Result<Option<PathBuf>> {
     let is_complete =
         |path: &PathBuf| path.extension().is_some_and(|extension| extension == SNAPSHOT_EXTENSION);
     Ok(list_snapshot_files(dir)?.into_iter().filter(is_complete).max())
@@ -156,9 +158,9 @@ fn newest_path(dir: &Path) -> std::io::Result<Option<PathBuf>> {
 
 /// Durably writes a snapshot that was received from the leader. The current snapshot stays in use
 /// until the new snapshot is adopted.
-pub(crate) fn write_received(
+pub(crate) fn write_received_snapshot(
     dir: &Path,
-    meta: &Meta,
+    meta: &SavedDataSummary,
     entries: &Entries,
     cipher: &Cipher,
 ) -> Result<(), SnapshotError> {
@@ -169,7 +171,9 @@ pub(crate) fn write_received(
 
 /// Returns the log position of a received snapshot that has not been adopted, for example because
 /// of a crash. Returns `None` if there is no such snapshot.
-pub(crate) fn received_position(dir: &Path) -> Result<Option<Position>, SnapshotError> {
+pub(crate) fn received_snapshot_log_position(
+    dir: &Path,
+) -> Result<Option<LogPosition>, SnapshotError> {
     let mut newest = None;
     for file in std::fs::read_dir(dir)? {
         let path = file?.path();
@@ -184,7 +188,10 @@ pub(crate) fn received_position(dir: &Path) -> Result<Option<Position>, Snapshot
 
 /// Makes the received snapshot at `position` the current snapshot. The caller must have reset the
 /// log first.
-pub(crate) fn adopt_received(dir: &Path, position: Position) -> Result<(), SnapshotError> {
+pub(crate) fn make_received_snapshot_current(
+    dir: &Path,
+    position: LogPosition,
+) -> Result<(), SnapshotError> {
     let path = snapshot_path(dir, position);
     std::fs::rename(path.with_extension(RECEIVED_EXTENSION), &path)?;
     File::open(dir)?.sync_all()?;
@@ -198,7 +205,7 @@ pub(crate) fn total_bytes(dir: &Path) -> std::io::Result<u64> {
 
 /// Returns the path of the snapshot at `position`. The file names sort in the order of their log
 /// positions.
-fn snapshot_path(dir: &Path, position: Position) -> PathBuf {
+fn snapshot_path(dir: &Path, position: LogPosition) -> PathBuf {
     dir.join(format!("{:016x}-{:016x}.{SNAPSHOT_EXTENSION}", position.index, position.term))
 }
 

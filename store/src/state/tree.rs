@@ -40,7 +40,7 @@ use std::time::Duration;
 use sled::Db;
 
 use super::{
-    StateError, StateStore, StateUpdate, UnverifiedState, checksums, decode_meta, encode_meta,
+    StateError, StateStore, StateUpdate, UnverifiedStoreData, checksums, decode_meta, encode_meta,
 };
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
@@ -69,20 +69,20 @@ const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 
 /// The saved state in a `sled` database in one directory. The database is open only during a load
 /// or a save.
-pub(crate) struct TreeState {
+pub(crate) struct SledStateDatabase {
     dir: PathBuf,
     cipher: Arc<Cipher>,
     is_abandoned: Cell<bool>,
 }
 
-impl TreeState {
+impl SledStateDatabase {
     /// Uses the tree in `dir`, which may not exist yet.
     pub(crate) fn new(dir: &Path, cipher: Arc<Cipher>) -> Self {
         Self { dir: dir.to_path_buf(), cipher, is_abandoned: false.into() }
     }
 
     /// Returns the path of the marker file that exists while the tree is in use.
-    fn busy_marker_path(&self) -> PathBuf {
+    fn in_use_marker_file_path(&self) -> PathBuf {
         self.dir.with_extension("busy")
     }
 
@@ -94,7 +94,7 @@ impl TreeState {
 
     fn open(&self) -> Result<Db, StateError> {
         if self.is_abandoned.get() {
-            return Err(tree_io_error(
+            return Err(database_io_error(
                 "opened",
                 &"the tree was disabled after an earlier disk error; a restart enables it again",
             ));
@@ -106,19 +106,19 @@ impl TreeState {
             .flush_every_ms(None)
             .mode(sled::Mode::LowSpace)
             .open()
-            .map_err(|error| tree_io_error("opened", &error))
+            .map_err(|error| database_io_error("opened", &error))
     }
 
     /// Opens the tree, runs `work` on it, and closes it again. After a success, no thread writes to
     /// the tree's files any more, and their checksums are durable.
-    fn with_open_tree<T>(
+    fn with_open_database<T>(
         &self,
         work: impl FnOnce(&Db) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
         let db = self.open()?;
         let result = work(&db);
         if let Err(StateError::Io { .. }) = result {
-            self.abandon_without_closing(db);
+            self.leak_database_without_closing(db);
             return result;
         }
         drop(db);
@@ -126,11 +126,11 @@ impl TreeState {
         skiff_malloc::trim();
         let result = result?;
         checksums::record_checksums(&self.dir, &self.checksums_path())
-            .map_err(|error| tree_io_error("synced", &error))?;
+            .map_err(|error| database_io_error("synced", &error))?;
         Ok(result)
     }
 
-    fn abandon_without_closing(&self, db: Db) {
+    fn leak_database_without_closing(&self, db: Db) {
         std::mem::forget(db);
         self.is_abandoned.set(true);
         // Truncate the database file to free its space. Deleting the file would not free the space,
@@ -142,25 +142,27 @@ impl TreeState {
     /// of its threads may write to the file, so this method waits for that lock.
     fn wait_until_closed(&self) -> Result<(), StateError> {
         let file =
-            File::open(self.dir.join("db")).map_err(|error| tree_io_error("closed", &error))?;
+            File::open(self.dir.join("db")).map_err(|error| database_io_error("closed", &error))?;
         for _ in 0..CLOSE_TRIES {
             match file.try_lock() {
                 // Unlock explicitly. A child process that is just starting has a copy of the file
                 // descriptor, and would keep the lock if the file were only closed.
-                Ok(()) => return file.unlock().map_err(|error| tree_io_error("closed", &error)),
+                Ok(()) => {
+                    return file.unlock().map_err(|error| database_io_error("closed", &error));
+                }
                 Err(TryLockError::WouldBlock) => std::thread::sleep(CLOSE_PAUSE),
-                Err(TryLockError::Error(error)) => return Err(tree_io_error("closed", &error)),
+                Err(TryLockError::Error(error)) => return Err(database_io_error("closed", &error)),
             }
         }
-        Err(tree_io_error("closed", &"its database file is still locked"))
+        Err(database_io_error("closed", &"its database file is still locked"))
     }
 
-    fn read_state(&self, db: &Db) -> Result<UnverifiedState, StateError> {
-        let mut state = UnverifiedState::default();
-        if let Some(bytes) = db.get(META_KEY).map_err(|error| tree_io_error("read", &error))? {
+    fn read_state(&self, db: &Db) -> Result<UnverifiedStoreData, StateError> {
+        let mut state = UnverifiedStoreData::default();
+        if let Some(bytes) = db.get(META_KEY).map_err(|error| database_io_error("read", &error))? {
             state.meta = Some(decode_meta(&bytes).map_err(|error| tree_damaged_error(&error))?);
         }
-        read_records(db, ENTRY_PREFIX, |name, bytes| {
+        read_database_records_of_kind(db, ENTRY_PREFIX, |name, bytes| {
             let entry = Arc::new(
                 wire::decode_entry(bytes, &self.cipher)
                     .map_err(|error| tree_damaged_error(&error))?,
@@ -174,7 +176,7 @@ impl TreeState {
             state.entries.insert(entry.key.clone(), entry);
             Ok(())
         })?;
-        read_records(db, EVENT_PREFIX, |_, bytes| {
+        read_database_records_of_kind(db, EVENT_PREFIX, |_, bytes| {
             state.events.push(
                 wire::decode_event(bytes, &self.cipher)
                     .map_err(|error| tree_damaged_error(&error))?,
@@ -192,7 +194,7 @@ impl TreeState {
             match (&change.new, &change.old) {
                 (Some(new), _) => {
                     let frame = wire::encode_entry(new, &self.cipher)
-                        .map_err(|error| tree_io_error("encrypted", &error))?;
+                        .map_err(|error| database_io_error("encrypted", &error))?;
                     writer.put_record(ENTRY_PREFIX, new.key.as_bytes(), &frame, old_rows)?;
                 }
                 (None, Some(old)) => {
@@ -201,10 +203,10 @@ impl TreeState {
                 (None, None) => {}
             }
         }
-        for (event, index, count) in number_within_revisions(&save.events) {
+        for (event, index, count) in enumerate_events_per_revision(&save.events) {
             if event.revision > save.meta.floor {
                 let frame = wire::encode_event(event, index, count, &self.cipher)
-                    .map_err(|error| tree_io_error("encrypted", &error))?;
+                    .map_err(|error| database_io_error("encrypted", &error))?;
                 writer.put_record(EVENT_PREFIX, &event_name(event.revision, index), &frame, 0)?;
             }
         }
@@ -212,48 +214,49 @@ impl TreeState {
         let first_kept_key =
             row_key(EVENT_PREFIX, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
         for key in db.range(vec![EVENT_PREFIX]..first_kept_key).keys() {
-            writer.set_row(&key.map_err(|error| tree_io_error("read", &error))?, None)?;
+            writer.set_row(&key.map_err(|error| database_io_error("read", &error))?, None)?;
         }
         writer.set_row(META_KEY, Some(&encode_meta(&save.meta)))?;
         writer.flush()
     }
 }
 
-impl StateStore for TreeState {
-    fn load(&mut self) -> Result<UnverifiedState, StateError> {
-        let marker = self.busy_marker_path();
+impl StateStore for SledStateDatabase {
+    fn load(&mut self) -> Result<UnverifiedStoreData, StateError> {
+        let marker = self.in_use_marker_file_path();
         if marker.exists() {
             return Err(StateError::Damaged(
                 "the tree was in use when the previous process exited".into(),
             ));
         }
         if !self.dir.exists() {
-            return Ok(UnverifiedState::default());
+            return Ok(UnverifiedStoreData::default());
         }
         if !checksums::verify_checksums(&self.dir, &self.checksums_path())
-            .map_err(|error| tree_io_error("read", &error))?
+            .map_err(|error| database_io_error("read", &error))?
         {
             return Err(StateError::Damaged("its files do not match their checksums".into()));
         }
         // This marker does not need a sync. If the process crashes, the marker remains. If the
         // power fails, modified files no longer match their checksums.
-        std::fs::write(&marker, b"").map_err(|error| tree_io_error("opened", &error))?;
-        let state = self.with_open_tree(|db| self.read_state(db))?;
+        std::fs::write(&marker, b"").map_err(|error| database_io_error("opened", &error))?;
+        let state = self.with_open_database(|db| self.read_state(db))?;
         remove_file_if_exists(&marker)?;
         Ok(state)
     }
 
     fn save(&mut self, save: &StateUpdate) -> Result<(), StateError> {
-        let marker = self.busy_marker_path();
-        write_durably(&marker, b"").map_err(|error| tree_io_error("opened", &error))?;
-        self.with_open_tree(|db| self.write_update(db, save))?;
+        let marker = self.in_use_marker_file_path();
+        write_durably(&marker, b"").map_err(|error| database_io_error("opened", &error))?;
+        self.with_open_database(|db| self.write_update(db, save))?;
         remove_file_if_exists(&marker)
     }
 
     fn delete_all(&mut self) -> Result<(), StateError> {
-        skiff_files::remove_tree(&self.dir).map_err(|error| tree_io_error("removed", &error))?;
+        skiff_files::remove_tree(&self.dir)
+            .map_err(|error| database_io_error("removed", &error))?;
         remove_file_if_exists(&self.checksums_path())?;
-        remove_file_if_exists(&self.busy_marker_path())
+        remove_file_if_exists(&self.in_use_marker_file_path())
     }
 
     fn size_bytes(&self) -> u64 {
@@ -296,7 +299,8 @@ impl RowWriter<'_> {
             Some(value) => self.db.insert(key, value),
             None => self.db.remove(key),
         };
-        let old = replaced.map_err(|error| tree_io_error("written", &error))?.unwrap_or_default();
+        let old =
+            replaced.map_err(|error| database_io_error("written", &error))?.unwrap_or_default();
         self.rows += 1;
         self.bytes += value.unwrap_or_default().len().max(old.len());
         if self.rows < FLUSH_ROWS && self.bytes < FLUSH_BYTES { Ok(()) } else { self.flush() }
@@ -305,13 +309,13 @@ impl RowWriter<'_> {
     fn flush(&mut self) -> Result<(), StateError> {
         self.rows = 0;
         self.bytes = 0;
-        self.db.flush().map(drop).map_err(|error| tree_io_error("flushed", &error))
+        self.db.flush().map(drop).map_err(|error| database_io_error("flushed", &error))
     }
 }
 
 /// Reads all records of one kind by joining their rows, and calls `on_record` with the name and the
 /// bytes of each record.
-fn read_records(
+fn read_database_records_of_kind(
     db: &Db,
     kind: u8,
     mut on_record: impl FnMut(&[u8], &[u8]) -> Result<(), StateError>,
@@ -319,7 +323,7 @@ fn read_records(
     let mut name = Vec::new();
     let mut record = Vec::new();
     for pair in db.scan_prefix([kind]) {
-        let (key, chunk) = pair.map_err(|error| tree_io_error("read", &error))?;
+        let (key, chunk) = pair.map_err(|error| database_io_error("read", &error))?;
         let (body, number) = key[1..]
             .split_last_chunk::<4>()
             .ok_or_else(|| tree_damaged_error(&WireError::Length))?;
@@ -366,7 +370,7 @@ fn event_name(revision: Revision, index: u32) -> [u8; 12] {
 
 /// Yields each event together with its index among the events of its revision, and with the number
 /// of events in that revision.
-pub(super) fn number_within_revisions(
+pub(super) fn enumerate_events_per_revision(
     events: &[Arc<Event>],
 ) -> impl Iterator<Item = (&Arc<Event>, u32, u32)> {
     events.chunk_by(|a, b| a.revision == b.revision).flat_map(|same_revision| {
@@ -377,12 +381,14 @@ pub(super) fn number_within_revisions(
 
 fn remove_file_if_exists(path: &Path) -> Result<(), StateError> {
     match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(tree_io_error("removed", &error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(database_io_error("removed", &error))
+        }
         _ => Ok(()),
     }
 }
 
-fn tree_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
+fn database_io_error(doing: &'static str, error: &dyn std::fmt::Display) -> StateError {
     StateError::Io { doing, reason: error.to_string() }
 }
 
@@ -400,7 +406,7 @@ mod tests {
     fn a_failed_write_returns_and_blocks_no_other_tree() {
         let dir = tempfile::tempdir().unwrap();
         let cipher = Arc::new(Cipher::new(&[1; 32]).unwrap());
-        let state = |name| TreeState::new(&dir.path().join(name), cipher.clone());
+        let state = |name| SledStateDatabase::new(&dir.path().join(name), cipher.clone());
         let fill = |db: &Db| {
             let mut writer = RowWriter { db, rows: 0, bytes: 0 };
             writer.put_record(ENTRY_PREFIX, b"large", &vec![1; 4 * SEGMENT_BYTES], 0)?;
@@ -410,14 +416,14 @@ mod tests {
         let other = state("other");
         let (done_tx, done_rx) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            let failed = failing.with_open_tree(|db| {
+            let failed = failing.with_open_database(|db| {
                 // Remove the directory for large pages, so that `sled` cannot create a file there.
                 // A full disk has the same effect.
                 std::fs::remove_dir(failing.dir.join("blobs")).unwrap();
                 fill(db)
             });
             done_tx
-                .send((failed, failing.with_open_tree(fill), other.with_open_tree(fill)))
+                .send((failed, failing.with_open_database(fill), other.with_open_database(fill)))
                 .unwrap();
         });
         let (failed, again, other) = done_rx.recv_timeout(scaled(Duration::from_secs(60))).unwrap();

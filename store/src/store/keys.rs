@@ -60,7 +60,8 @@ impl Store {
 
         // Record in the file `FORMAT` that the directory now uses the current key.
         let cipher = self.inner.cipher.clone();
-        let write_task = tokio::task::spawn_blocking(move || disk::write_format(&dir, &cipher));
+        let write_task =
+            tokio::task::spawn_blocking(move || disk::write_format_version_file(&dir, &cipher));
         let written = write_task.await.map_err(|_| StoreError::Closed)?;
         written.map_err(|error| StoreError::Disk(format!("cannot write the file FORMAT: {error}")))
     }

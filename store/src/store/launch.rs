@@ -22,36 +22,36 @@ use super::validate::TxnLimits;
 use super::{Store, StoreInner};
 use crate::checkpointer::{self, MemoryCheckpointer};
 use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
-use crate::core::{Core, CoreParts, TICK};
+use crate::core::{RaftMemberCore, RaftMemberSetup, TICK};
 use crate::disk::{self, StoreConfig};
-use crate::driver::{Driver, DriverExit, DriverParts};
+use crate::driver::{DriverExit, LoadedStoreParts, RaftDriver};
 use crate::encryption::Cipher;
 use crate::log::engine::write_durably;
 use crate::log::memory::MemoryLog;
 use crate::log::{FIRST_POSITION, LogStore};
 use crate::members::{Contact, Members};
 use crate::messages::request::{QUEUE_CAPACITY, Request};
-use crate::peers::stream::Streams;
+use crate::peers::stream::TlsPeerTransport;
 use crate::peers::{NoPeersTransport, Transport};
 use crate::state_machine::StateMachine;
 use crate::types::{Revision, StoreError};
-use crate::view::history::History;
-use crate::view::{Applied, Shared, View};
+use crate::view::history::WatchEventHistory;
+use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState};
 
 /// Creates an empty log and an empty state for a store that has no disk.
-fn empty_parts_in_memory(
+fn create_empty_log_and_data(
     member: u64,
     members: Members,
     config: &StoreConfig,
-) -> Result<DriverParts<MemoryLog>, StoreError> {
+) -> Result<LoadedStoreParts<MemoryLog>, StoreError> {
     let mut log = MemoryLog::default();
     log.initialize(&members).map_err(|error| StoreError::Disk(error.to_string()))?;
-    Ok(DriverParts {
+    Ok(LoadedStoreParts {
         member,
         log,
         machine: StateMachine::default(),
-        applied: Applied { position: FIRST_POSITION, members: Arc::new(members) },
-        history: History::new(Revision(0), config.history_window, config.history_bytes),
+        applied: AppliedLogState { position: FIRST_POSITION, members: Arc::new(members) },
+        history: WatchEventHistory::new(Revision(0), config.history_window, config.history_bytes),
         checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
         kept_log_bytes: checkpointer::MEMORY_KEPT_BYTES,
         lock: None,
@@ -59,7 +59,7 @@ fn empty_parts_in_memory(
 }
 
 /// The settings of a store that do not depend on its files.
-pub(super) struct LaunchSettings {
+pub(super) struct StoreStartSettings {
     pub(super) cipher: Arc<Cipher>,
     pub(super) backend: StorageBackend,
     pub(super) limits: TxnLimits,
@@ -70,10 +70,10 @@ pub(super) struct LaunchSettings {
     /// Sends messages to the other members.
     pub(super) transport: Arc<dyn Transport>,
     /// The same object as `transport`, if the transport accepts connections from other members.
-    pub(super) streams: Option<Arc<Streams>>,
+    pub(super) streams: Option<Arc<TlsPeerTransport>>,
 }
 
-impl LaunchSettings {
+impl StoreStartSettings {
     pub(super) fn new(
         encryption_key: &[u8; 32],
         max_txn_bytes: usize,
@@ -104,7 +104,7 @@ impl LaunchSettings {
     /// etcd, where a task serves the requests until `requests_tx` is dropped.
     pub(super) fn into_store(
         self,
-        shared: Arc<Shared>,
+        shared: Arc<SharedStoreState>,
         requests_tx: mpsc::Sender<Request>,
         thread: Option<JoinHandle<()>>,
     ) -> Store {
@@ -132,26 +132,31 @@ impl LaunchSettings {
 type StartFuture = Pin<Box<dyn Future<Output = Result<Store, StoreError>> + Send>>;
 
 /// Starts a store in `config.dir`.
-pub(super) fn start_on_disk(settings: LaunchSettings, config: StoreConfig) -> StartFuture {
+pub(super) fn start_store_on_disk(
+    settings: StoreStartSettings,
+    config: StoreConfig,
+) -> StartFuture {
     let cipher = settings.cipher.clone();
-    Box::pin(spawn_driver(settings, move || disk::open(&config, cipher)))
+    Box::pin(spawn_store_writer_thread(settings, move || disk::open(&config, cipher)))
 }
 
 /// Starts a store that has no disk, as the member with the id `member`.
-pub(super) fn start_in_memory(
-    settings: LaunchSettings,
+pub(super) fn start_store_in_memory(
+    settings: StoreStartSettings,
     member: u64,
     members: Members,
     config: StoreConfig,
 ) -> StartFuture {
-    Box::pin(spawn_driver(settings, move || empty_parts_in_memory(member, members, &config)))
+    Box::pin(spawn_store_writer_thread(settings, move || {
+        create_empty_log_and_data(member, members, &config)
+    }))
 }
 
 /// Starts the driver's thread, and waits until the store is ready. The new thread calls `open`,
 /// because opening the files waits for the disk.
-pub(super) async fn spawn_driver<L: LogStore>(
-    settings: LaunchSettings,
-    open: impl FnOnce() -> Result<DriverParts<L>, StoreError> + Send + 'static,
+pub(super) async fn spawn_store_writer_thread<L: LogStore>(
+    settings: StoreStartSettings,
+    open: impl FnOnce() -> Result<LoadedStoreParts<L>, StoreError> + Send + 'static,
 ) -> Result<Store, StoreError> {
     // Copy the settings that the thread needs.
     let (requests_tx, requests_rx) = mpsc::channel(QUEUE_CAPACITY);
@@ -165,10 +170,10 @@ pub(super) async fn spawn_driver<L: LogStore>(
         requests_tx: requests_tx.downgrade(),
     };
     let runtime = Handle::current();
-    let marker = ReplacedMarker::for_store(&settings);
+    let marker = OutdatedStoreMarker::for_store(&settings);
 
     // Start the thread. It opens the store, and then serves requests until the store stops.
-    let thread_main = move || match start_driver(open, driver_settings) {
+    let thread_main = move || match open_store_and_apply_log(open, driver_settings) {
         Ok(started) => run_until_stopped(started, ready_tx, requests_rx, &runtime, marker),
         Err(error) => {
             let _ = ready_tx.send(Err(error));
@@ -189,16 +194,16 @@ pub(super) async fn spawn_driver<L: LogStore>(
 
 /// Reports that the store is ready, serves requests until the driver stops, and then cleans up.
 fn run_until_stopped<L: LogStore>(
-    started: StartedDriver<L>,
-    ready_tx: oneshot::Sender<Result<Arc<Shared>, StoreError>>,
+    started: StartedStoreWriter<L>,
+    ready_tx: oneshot::Sender<Result<Arc<SharedStoreState>, StoreError>>,
     mut requests_rx: mpsc::Receiver<Request>,
     runtime: &Handle,
-    marker: Option<ReplacedMarker>,
+    marker: Option<OutdatedStoreMarker>,
 ) {
     // The reporter is declared after the driver, so a panic drops the reporter first. The panic
     // is then published before the driver drops the reply channels of its clients.
-    let StartedDriver { mut driver, shared, lock } = started;
-    let stop_reporter = StopReporter(shared.clone());
+    let StartedStoreWriter { mut driver, shared, lock } = started;
+    let stop_reporter = StoreExitReporter(shared.clone());
 
     // Serve requests. If the caller has stopped waiting for the store, it closes immediately.
     let _ = ready_tx.send(Ok(shared));
@@ -206,11 +211,11 @@ fn run_until_stopped<L: LogStore>(
 
     // Record why the driver has stopped.
     if let Some(marker) = marker
-        && let Some(peer) = driver.outdated_by()
+        && let Some(peer) = driver.peer_that_proved_data_outdated()
     {
         marker.write_peer_address(peer);
     }
-    stop_reporter.report_result(&result);
+    stop_reporter.publish_exit_reason(&result);
 
     // Close the files before the directory is unlocked, and answer the close request last.
     drop(driver);
@@ -224,14 +229,14 @@ fn run_until_stopped<L: LogStore>(
 
 /// Writes the file `REPLACED`, which marks a store as an outdated copy. A master refuses to start
 /// while this file exists, because it would serve the old state until a peer contacts it.
-struct ReplacedMarker {
+struct OutdatedStoreMarker {
     dir: PathBuf,
-    streams: Arc<Streams>,
+    streams: Arc<TlsPeerTransport>,
 }
 
-impl ReplacedMarker {
+impl OutdatedStoreMarker {
     /// Returns `None` unless the store is on disk and has peers.
-    fn for_store(settings: &LaunchSettings) -> Option<Self> {
+    fn for_store(settings: &StoreStartSettings) -> Option<Self> {
         let StorageBackend::Disk(dir) = &settings.backend else { return None };
         let streams = settings.streams.clone()?;
         Some(Self { dir: dir.clone(), streams })
@@ -264,28 +269,40 @@ struct DriverSettings {
 }
 
 /// A driver that has applied its log and is ready to serve requests.
-struct StartedDriver<L: LogStore> {
-    driver: Driver<L>,
-    shared: Arc<Shared>,
+struct StartedStoreWriter<L: LogStore> {
+    driver: RaftDriver<L>,
+    shared: Arc<SharedStoreState>,
     /// The lock on the store's directory.
     lock: Option<File>,
 }
 
 /// Opens the store's files, creates the core and the driver, and applies the log. When this
 /// returns, a group with one member has a leader.
-fn start_driver<L: LogStore>(
-    open: impl FnOnce() -> Result<DriverParts<L>, StoreError>,
+fn open_store_and_apply_log<L: LogStore>(
+    open: impl FnOnce() -> Result<LoadedStoreParts<L>, StoreError>,
     settings: DriverSettings,
-) -> Result<StartedDriver<L>, StoreError> {
+) -> Result<StartedStoreWriter<L>, StoreError> {
     // Load the saved state, and publish it to readers.
-    let DriverParts { member, log, machine, applied, history, checkpointer, kept_log_bytes, lock } =
-        open()?;
-    let shared = Arc::new(Shared::new(View::new(&machine, applied.clone(), history)));
+    let LoadedStoreParts {
+        member,
+        log,
+        machine,
+        applied,
+        history,
+        checkpointer,
+        kept_log_bytes,
+        lock,
+    } = open()?;
+    let shared = Arc::new(SharedStoreState::new(ReadableStoreState::new(
+        &machine,
+        applied.clone(),
+        history,
+    )));
     shared.counters.member.store(member, Ordering::Relaxed);
     shared.counters.loaded_index.store(applied.position.index, Ordering::Relaxed);
 
     // Create the core, which makes all decisions.
-    let core = Core::new(CoreParts {
+    let core = RaftMemberCore::new(RaftMemberSetup {
         member,
         run: rand::random(),
         seed: rand::random(),
@@ -303,17 +320,17 @@ fn start_driver<L: LogStore>(
 
     // Connect to the other members, and apply the part of the log that was not saved as state.
     settings.transport.start(member, settings.requests_tx);
-    let mut driver = Driver::new(core, shared.clone(), settings.transport);
+    let mut driver = RaftDriver::new(core, shared.clone(), settings.transport);
     driver.start()?;
-    Ok(StartedDriver { driver, shared, lock })
+    Ok(StartedStoreWriter { driver, shared, lock })
 }
 
 /// Publishes the reason why the driver has stopped. If the driver panics, dropping this value
 /// reports the panic.
-struct StopReporter(Arc<Shared>);
+struct StoreExitReporter(Arc<SharedStoreState>);
 
-impl StopReporter {
-    fn report_result(&self, result: &Result<(), StoreError>) {
+impl StoreExitReporter {
+    fn publish_exit_reason(&self, result: &Result<(), StoreError>) {
         let reason = match result {
             Ok(()) => StoreError::Closed,
             Err(error) => {
@@ -325,10 +342,10 @@ impl StopReporter {
     }
 }
 
-impl Drop for StopReporter {
+impl Drop for StoreExitReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.report_result(&Err(StoreError::Disk("the store's driver panicked".into())));
+            self.publish_exit_reason(&Err(StoreError::Disk("the store's driver panicked".into())));
         }
     }
 }

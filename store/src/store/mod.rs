@@ -35,15 +35,15 @@ use crate::etcd::{self, EtcdConfig};
 use crate::members::{Change, Members};
 use crate::messages::request::{QUEUE_CAPACITY, Reply, Request};
 use crate::peers::memory::MemoryNetwork;
-use crate::peers::stream::{PeerError, Streams};
+use crate::peers::stream::{PeerError, TlsPeerTransport};
 use crate::stats::{MemberStatus, SlowSync, Stats};
 use crate::types::{Committed, KeyRange, Leadership, Revision, StoreError, Txn, Write};
 use crate::view::ages::Ages;
 use crate::view::watch::Watch;
-use crate::view::{Shared, Snapshot, drop_pins_as_they_expire};
+use crate::view::{SharedStoreState, Snapshot, drop_list_snapshots_as_they_expire};
 use crate::wire;
 use keys::{StorageBackend, encryption_to_store_error};
-use launch::{LaunchSettings, start_in_memory, start_on_disk};
+use launch::{StoreStartSettings, start_store_in_memory, start_store_on_disk};
 use validate::{TxnLimits, validate_txn};
 
 /// A handle to the key-value store. All clones share one store. The store closes when
@@ -56,7 +56,7 @@ pub struct Store {
 /// The state that all clones of a [`Store`] share.
 struct StoreInner {
     /// The state that the driver publishes for reads and watches.
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     /// Encrypts the values that a transaction marks as encrypted.
     cipher: Arc<Cipher>,
     /// Each commit with encrypted values holds this lock for reading. A change of the encryption
@@ -71,7 +71,7 @@ struct StoreInner {
     limits: TxnLimits,
     request_timeout: Duration,
     /// The connections to the other members, if the store has peers.
-    streams: Option<Arc<Streams>>,
+    streams: Option<Arc<TlsPeerTransport>>,
     /// The driver's thread. It is `None` on etcd, and after `close` has joined the thread.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -107,11 +107,11 @@ impl Store {
         // A store with peers talks to them over network streams.
         if let Some(peers) = config.peers.clone() {
             settings.contact = Some(peers.contact.clone());
-            let streams = Arc::new(Streams::new(peers, settings.election_timeout));
+            let streams = Arc::new(TlsPeerTransport::new(peers, settings.election_timeout));
             settings.streams = Some(streams.clone());
             settings.transport = streams;
         }
-        start_on_disk(settings, config).await
+        start_store_on_disk(settings, config).await
     }
 
     /// Opens a store on an external etcd cluster. When this returns, all data in etcd is readable.
@@ -134,7 +134,7 @@ impl Store {
         other_keys: &[[u8; 32]],
         reserve: bool,
     ) -> Result<Self, StoreError> {
-        let mut settings = LaunchSettings::new(
+        let mut settings = StoreStartSettings::new(
             &config.encryption_key,
             config.max_txn_bytes,
             config.request_timeout,
@@ -151,7 +151,8 @@ impl Store {
     /// disk.
     pub async fn memory() -> Result<Self, StoreError> {
         let config = StoreConfig::new("", [0; 32]);
-        start_in_memory(launch_settings(&config)?, 1, Members::with_single_voter(1), config).await
+        start_store_in_memory(launch_settings(&config)?, 1, Members::with_single_voter(1), config)
+            .await
     }
 
     /// Creates a Raft group of `size` stores in memory, for tests. The stores communicate over
@@ -164,7 +165,7 @@ impl Store {
             settings.transport = network.transport_for(id);
             let members =
                 Members { voters: (1..=size).collect(), last_id: size, ..Members::default() };
-            stores.push(start_in_memory(settings, id, members, config).await?);
+            stores.push(start_store_in_memory(settings, id, members, config).await?);
         }
         Ok(stores)
     }
@@ -280,7 +281,7 @@ impl Store {
     /// before the call.
     pub async fn snapshot_latest(&self) -> Result<Snapshot, StoreError> {
         // A leader that is the only voter already has all writes, so it need not ask the group.
-        if let Some(snapshot) = self.inner.shared.sole_leader_snapshot()? {
+        if let Some(snapshot) = self.inner.shared.snapshot_if_only_voter()? {
             return Ok(snapshot);
         }
         self.snapshot_confirmed().await
@@ -303,11 +304,11 @@ impl Store {
     /// the same revision. At most 64 snapshots are kept, each for ten minutes.
     pub fn pin(&self, snapshot: &Snapshot) {
         let shared = &self.inner.shared;
-        let is_first_pin = shared.pin_snapshot(snapshot);
+        let is_first_pin = shared.keep_snapshot_for_list(snapshot);
 
         // The first pin starts the task that drops the pins when they expire.
         if is_first_pin && let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(drop_pins_as_they_expire(Arc::downgrade(shared)));
+            runtime.spawn(drop_list_snapshots_as_they_expire(Arc::downgrade(shared)));
         }
     }
 
@@ -403,7 +404,7 @@ impl Store {
         stats.members = view.applied.members.ids().len() as u64;
         stats.applied_index = view.applied.position.index;
         stats.revision = view.snapshot.revision();
-        stats.compacted = view.history.floor();
+        stats.compacted = view.history.oldest_resumable_revision();
         stats.digest = view.digest;
         stats.keys = view.snapshot.len() as u64;
         stats.key_value_bytes = view.bytes;
@@ -515,8 +516,8 @@ impl Store {
     }
 }
 
-fn launch_settings(config: &StoreConfig) -> Result<LaunchSettings, StoreError> {
-    LaunchSettings::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)
+fn launch_settings(config: &StoreConfig) -> Result<StoreStartSettings, StoreError> {
+    StoreStartSettings::new(&config.encryption_key, config.max_txn_bytes, config.request_timeout)
 }
 
 impl std::fmt::Debug for Store {

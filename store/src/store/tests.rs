@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
-use super::launch::spawn_driver;
+use super::launch::spawn_store_writer_thread;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
-use crate::driver::DriverParts;
+use crate::driver::LoadedStoreParts;
 use crate::log::memory::MemoryLog;
-use crate::log::{FIRST_POSITION, LogError, LogStore, Position};
+use crate::log::{FIRST_POSITION, LogError, LogPosition, LogStore};
 use crate::state_machine::StateMachine;
 use crate::types::{Draft, Key, Write};
-use crate::view::Applied;
-use crate::view::history::History;
+use crate::view::AppliedLogState;
+use crate::view::history::WatchEventHistory;
 
 /// A disk delay that is longer than the request timeout in these tests.
 const STUCK_DISK_DELAY: Duration = Duration::from_secs(1);
@@ -37,8 +37,8 @@ impl LogStore for FaultyLog {
         self.log.hard_state()
     }
 
-    fn truncated_position(&self) -> Position {
-        self.log.truncated_position()
+    fn last_truncated_entry(&self) -> LogPosition {
+        self.log.last_truncated_entry()
     }
 
     fn last_index(&self) -> u64 {
@@ -60,11 +60,11 @@ impl LogStore for FaultyLog {
         self.log.term(index)
     }
 
-    fn truncate(&mut self, to: Position) -> Result<(), LogError> {
+    fn truncate(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.log.truncate(to)
     }
 
-    fn reset(&mut self, to: Position, hard_state: &HardState) -> Result<(), LogError> {
+    fn reset(&mut self, to: LogPosition, hard_state: &HardState) -> Result<(), LogError> {
         self.log.reset(to, hard_state)
     }
 
@@ -82,16 +82,16 @@ async fn store_with_faulty_log(appends_left: u32, delay: Duration) -> Result<Sto
     if delay == STUCK_DISK_DELAY {
         config.request_timeout = Duration::from_millis(200);
     }
-    spawn_driver(launch_settings(&config).unwrap(), move || {
+    spawn_store_writer_thread(launch_settings(&config).unwrap(), move || {
         let members = Members::with_single_voter(1);
         let mut log = FaultyLog { log: MemoryLog::default(), appends_left, delay };
         log.initialize(&members).unwrap();
-        Ok(DriverParts {
+        Ok(LoadedStoreParts {
             member: 1,
             log,
             machine: StateMachine::default(),
-            applied: Applied { position: FIRST_POSITION, members: Arc::new(members) },
-            history: History::new(Revision(0), Duration::from_secs(1), 1000),
+            applied: AppliedLogState { position: FIRST_POSITION, members: Arc::new(members) },
+            history: WatchEventHistory::new(Revision(0), Duration::from_secs(1), 1000),
             checkpointer: Box::new(|_, _| Ok(Box::new(MemoryCheckpointer))),
             kept_log_bytes: 0,
             lock: None,

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::tails::Tails;
+use super::tails::OlderEventsByResource;
 use crate::types::{Event, KeyRange, Revision, StoreError};
 
 /// The approximate memory that an event and its entry need without their values. It counts towards
@@ -32,11 +32,11 @@ const WINDOW_TO_TAILS_RATIO: usize = 32;
 /// The history window. It contains all events after the revision `floor` up to the revision
 /// `newest`, in order.
 #[derive(Debug)]
-pub(crate) struct History {
+pub(crate) struct WatchEventHistory {
     /// The events in the window, oldest first.
     ring: VecDeque<TimedEvent>,
     /// A few events of each collection that have already left the window.
-    tails: Tails,
+    tails: OlderEventsByResource,
     /// The oldest revision from which a watch can resume. The window has all later events.
     floor: Revision,
     /// The revision up to which the window is complete.
@@ -62,12 +62,12 @@ pub(crate) struct EventPage {
     pub(crate) examined_through: Revision,
 }
 
-impl History {
+impl WatchEventHistory {
     /// Creates an empty window that starts after `revision`.
     pub(crate) fn new(revision: Revision, max_age: Duration, max_bytes: usize) -> Self {
         Self {
             ring: VecDeque::new(),
-            tails: Tails::new(revision),
+            tails: OlderEventsByResource::new(revision),
             floor: revision,
             newest: revision,
             bytes: 0,
@@ -104,18 +104,18 @@ impl History {
             }
 
             // Drop all events of the revision, so that no watch sees only a part of a transaction.
-            self.move_to_tails_through(revision);
+            self.archive_events_up_to(revision);
         }
     }
 
     /// Drops all events up to and including `revision`, and also clears the tails.
     pub(crate) fn drop_through(&mut self, revision: Revision) {
-        self.move_to_tails_through(revision);
-        self.tails = Tails::new(self.floor);
+        self.archive_events_up_to(revision);
+        self.tails = OlderEventsByResource::new(self.floor);
     }
 
     /// Moves all events up to and including `revision` from the window to the tails.
-    fn move_to_tails_through(&mut self, revision: Revision) {
+    fn archive_events_up_to(&mut self, revision: Revision) {
         let max_tail_bytes = self.max_bytes / WINDOW_TO_TAILS_RATIO;
         while let Some(oldest) = self.ring.pop_front_if(|oldest| oldest.event.revision <= revision)
         {
@@ -134,7 +134,7 @@ impl History {
     /// Drops the oldest event without raising the floor. This is a deliberate bug, which the
     /// simulation must detect.
     #[cfg(test)]
-    pub(crate) fn lose_oldest(&mut self) {
+    pub(crate) fn silently_drop_oldest_event(&mut self) {
         if let Some(oldest) = self.ring.pop_front() {
             self.bytes -= event_bytes(&oldest.event);
         }
@@ -146,13 +146,13 @@ impl History {
     }
 
     /// Returns the oldest revision from which a watch can resume.
-    pub(crate) fn floor(&self) -> Revision {
+    pub(crate) fn oldest_resumable_revision(&self) -> Revision {
         self.floor
     }
 
     /// Returns the oldest revision from which a watch could resume if the window were limited to
     /// `max_bytes`.
-    pub(crate) fn floor_for_size_limit(&self, max_bytes: usize) -> Revision {
+    pub(crate) fn oldest_revision_within_size(&self, max_bytes: usize) -> Revision {
         let mut bytes = 0;
         for TimedEvent { event, .. } in self.ring.iter().rev() {
             bytes += event_bytes(event);
@@ -176,7 +176,7 @@ impl History {
 
     /// Checks that the window contains all events after `revision`. Fails if the revision is too
     /// old, or if the store has not reached it yet.
-    pub(crate) fn check_in_window(&self, revision: Revision) -> Result<(), StoreError> {
+    pub(crate) fn check_can_resume_from(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.floor {
             return Err(StoreError::Compacted { wanted: revision, oldest: self.floor });
         }
@@ -201,7 +201,7 @@ impl History {
         {
             return Ok(EventPage { events, examined_through: self.floor });
         }
-        self.check_in_window(after)?;
+        self.check_can_resume_from(after)?;
 
         let mut page = EventPage { events: Vec::new(), examined_through: after };
         for (examined_count, event) in self.events_after(after).enumerate() {
@@ -228,7 +228,7 @@ impl History {
         oldest: Revision,
         max_events: usize,
     ) -> Result<Vec<Arc<Event>>, StoreError> {
-        self.check_in_window(oldest)?;
+        self.check_can_resume_from(oldest)?;
         let end = self.ring.partition_point(|timed| timed.event.revision <= newest);
 
         let mut events: Vec<Arc<Event>> = Vec::new();
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn pages_are_whole_revisions_in_order() {
-        let mut history = History::new(Revision(10), SECOND, 1 << 20);
+        let mut history = WatchEventHistory::new(Revision(10), SECOND, 1 << 20);
         for revision in 11..=20 {
             // Each revision has three events. One of them is outside the watched range.
             let events = vec![
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn paging_through_sees_each_event_once() {
-        let mut history = History::new(Revision(0), SECOND, 1 << 20);
+        let mut history = WatchEventHistory::new(Revision(0), SECOND, 1 << 20);
         for revision in 1..=50 {
             history.push(
                 (0..revision % 4 + 1).map(|n| event(revision, &format!("k{n}"), 0)).collect(),
@@ -356,21 +356,29 @@ mod tests {
 
     #[test]
     fn age_shortens_the_window_but_keeps_the_newest_thousand() {
-        let mut history = History::new(Revision(0), 10 * SECOND, 1 << 30);
+        let mut history = WatchEventHistory::new(Revision(0), 10 * SECOND, 1 << 30);
         for revision in 1..=1500 {
             history.push(vec![event(revision, "a", 0)], Duration::ZERO);
         }
-        assert_eq!((history.len(), history.floor()), (1500, Revision(0)), "young");
+        assert_eq!(
+            (history.len(), history.oldest_resumable_revision()),
+            (1500, Revision(0)),
+            "young"
+        );
         history.push(vec![event(1501, "a", 0)], 10 * SECOND);
         assert_eq!(history.len(), 1501, "just in time");
         history.push(vec![event(1502, "a", 0)], 11 * SECOND);
-        assert_eq!((history.len(), history.floor()), (1000, Revision(502)), "old");
+        assert_eq!(
+            (history.len(), history.oldest_resumable_revision()),
+            (1000, Revision(502)),
+            "old"
+        );
     }
 
     #[test]
     fn bytes_shorten_the_window_by_whole_revisions() {
-        let mut history = History::new(Revision(0), SECOND, 10_000);
-        assert_eq!(history.floor_for_size_limit(0), Revision(0), "empty");
+        let mut history = WatchEventHistory::new(Revision(0), SECOND, 10_000);
+        assert_eq!(history.oldest_revision_within_size(0), Revision(0), "empty");
         for revision in 1..=100 {
             history
                 .push(vec![event(revision, "a", 500), event(revision, "b", 500)], Duration::ZERO);
@@ -378,25 +386,29 @@ mod tests {
         }
         assert_eq!(history.len() % 2, 0);
         assert_eq!(
-            history.events_after(history.floor()).next().unwrap().revision,
-            Revision(history.floor().0 + 1)
+            history.events_after(history.oldest_resumable_revision()).next().unwrap().revision,
+            Revision(history.oldest_resumable_revision().0 + 1)
         );
         let newest = 2 * (500 + EVENT_OVERHEAD_BYTES);
-        assert_eq!(history.floor_for_size_limit(newest), Revision(99), "one revision fits");
+        assert_eq!(history.oldest_revision_within_size(newest), Revision(99), "one revision fits");
         assert_eq!(
-            history.floor_for_size_limit(newest - 1),
+            history.oldest_revision_within_size(newest - 1),
             Revision(100),
             "a part of one does not"
         );
-        assert_eq!(history.floor_for_size_limit(1 << 20), history.floor(), "everything fits");
+        assert_eq!(
+            history.oldest_revision_within_size(1 << 20),
+            history.oldest_resumable_revision(),
+            "everything fits"
+        );
         // A single change larger than the window is kept.
         history.push(vec![event(101, "a", 50_000)], Duration::ZERO);
-        assert_eq!((history.len(), history.floor()), (1, Revision(100)));
+        assert_eq!((history.len(), history.oldest_resumable_revision()), (1, Revision(100)));
     }
 
     #[test]
     fn a_quiet_collection_outlasts_the_window() {
-        let mut history = History::new(Revision(1), SECOND, 8 << 20);
+        let mut history = WatchEventHistory::new(Revision(1), SECOND, 8 << 20);
         for revision in 2..=3000 {
             let (key, replaced_bytes) = match revision {
                 2 | 3 => ("/g/quiet/a/x", 0),
@@ -406,7 +418,7 @@ mod tests {
             };
             history.push(vec![event(revision, key, replaced_bytes)], Duration::from_secs(revision));
         }
-        let resume = |history: &History, prefix, after| {
+        let resume = |history: &WatchEventHistory, prefix, after| {
             let page = history.read_page(&[KeyRange::prefix(prefix)], Revision(after), 1).ok()?;
             assert_eq!(page.examined_through, Revision(2000));
             Some(event_revisions(&page))
@@ -434,7 +446,7 @@ mod tests {
 
     #[test]
     fn walking_back_gives_whole_revisions_newest_first() {
-        let mut history = History::new(Revision(0), SECOND, 1 << 20);
+        let mut history = WatchEventHistory::new(Revision(0), SECOND, 1 << 20);
         for revision in 1..=5 {
             history.push(vec![event(revision, "a", 0), event(revision, "b", 0)], SECOND);
         }

@@ -30,14 +30,14 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch::Sender;
 use tokio::time::Instant;
 
-use crate::log::Position;
+use crate::log::LogPosition;
 use crate::members::Members;
 use crate::state_machine::{self, Entries, StateMachine};
 use crate::stats::{Counters, Follower};
 use crate::types::{Entry, KeyRange, Leadership, Revision, StoreError};
 use ages::Ages;
-use history::History;
-use waiters::Waiters;
+use history::WatchEventHistory;
+use waiters::WaitingWatches;
 
 /// The maximum number of pinned snapshots.
 const MAX_PINS: usize = 64;
@@ -93,26 +93,30 @@ impl Snapshot {
 
 /// The position of the last applied log entry, and the group's members at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
-    pub(crate) position: Position,
+pub(crate) struct AppliedLogState {
+    pub(crate) position: LogPosition,
     pub(crate) members: Arc<Members>,
 }
 
 /// The newest applied state, in the form that readers and watches use.
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct ReadableStoreState {
     pub(crate) snapshot: Snapshot,
     /// The checksum of all entries in the snapshot.
     pub(crate) digest: u128,
     /// The total size of all keys and values in the snapshot.
     pub(crate) bytes: u64,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedLogState,
     /// The newest events, up to the snapshot's revision.
-    pub(crate) history: History,
+    pub(crate) history: WatchEventHistory,
 }
 
-impl View {
-    pub(crate) fn new(machine: &StateMachine, applied: Applied, history: History) -> Self {
+impl ReadableStoreState {
+    pub(crate) fn new(
+        machine: &StateMachine,
+        applied: AppliedLogState,
+        history: WatchEventHistory,
+    ) -> Self {
         let snapshot = Snapshot::new(machine.entries().clone(), machine.revision());
         Self { snapshot, digest: machine.digest(), bytes: machine.bytes(), applied, history }
     }
@@ -135,13 +139,13 @@ impl PinnedSnapshot {
 /// A panic cannot leave this state half changed in a process that keeps running. A panic in the
 /// driver or in `compact_history` stops the process. Readers change nothing, and any subset of the
 /// pinned snapshots is valid.
-pub(crate) struct Shared {
-    pub(crate) view: RwLock<View>,
+pub(crate) struct SharedStoreState {
+    pub(crate) view: RwLock<ReadableStoreState>,
     /// The pinned snapshots, oldest first.
     pins: Mutex<VecDeque<PinnedSnapshot>>,
     /// The watches that wait for new events. Code that needs both locks must take this lock before
     /// `view`.
-    pub(crate) waiters: Mutex<Waiters>,
+    pub(crate) waiters: Mutex<WaitingWatches>,
     /// The newest published revision.
     pub(crate) newest_tx: Sender<Revision>,
     /// The current Raft term and leader.
@@ -159,23 +163,25 @@ pub(crate) struct Shared {
 
 // The public type `Watch` contains `Shared`, and must remain unwind safe for compatibility. The
 // locks of `parking_lot` do not implement this trait, so it is implemented by hand.
-impl std::panic::RefUnwindSafe for Shared {}
+impl std::panic::RefUnwindSafe for SharedStoreState {}
 
 /// Drops each pinned snapshot when it expires, and returns when no snapshot is pinned. This frees
 /// memory, because an old snapshot keeps entries that have since been deleted.
-pub(crate) async fn drop_pins_as_they_expire(shared: Weak<Shared>) {
+pub(crate) async fn drop_list_snapshots_as_they_expire(shared: Weak<SharedStoreState>) {
     // The reference is weak, so this task does not keep the store alive while it sleeps.
-    while let Some(next_expiry) = shared.upgrade().and_then(|shared| shared.drop_expired_pins()) {
+    while let Some(next_expiry) =
+        shared.upgrade().and_then(|shared| shared.drop_expired_list_snapshots())
+    {
         tokio::time::sleep_until(next_expiry).await;
     }
     skiff_malloc::trim();
 }
 
-impl Shared {
-    pub(crate) fn new(view: View) -> Self {
+impl SharedStoreState {
+    pub(crate) fn new(view: ReadableStoreState) -> Self {
         Self {
             newest_tx: Sender::new(view.snapshot.revision),
-            waiters: Mutex::new(Waiters::new(&view.history)),
+            waiters: Mutex::new(WaitingWatches::new(&view.history)),
             view: RwLock::new(view),
             pins: Mutex::default(),
             leadership_tx: Sender::new(Leadership::default()),
@@ -201,7 +207,7 @@ impl Shared {
     /// Returns the newest state if this member is the leader and the only voter, because such a
     /// member has published every acknowledged write. Returns `None` if a read must ask the other
     /// members.
-    pub(crate) fn sole_leader_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
+    pub(crate) fn snapshot_if_only_voter(&self) -> Result<Option<Snapshot>, StoreError> {
         if let Some(error) = self.stop_reason_tx.borrow().clone() {
             return Err(error);
         }
@@ -210,7 +216,7 @@ impl Shared {
         // in the view before it can end this member's leadership.
         let view = self.view.read();
         let is_sole_leader =
-            view.applied.members.is_single() && self.leadership_tx.borrow().is_leader;
+            view.applied.members.has_single_voter() && self.leadership_tx.borrow().is_leader;
         if !is_sole_leader {
             return Ok(None);
         }
@@ -237,14 +243,14 @@ impl Shared {
     /// Drops the events up to and including `revision` from the history.
     pub(crate) fn compact_history(&self, revision: Revision) -> Result<(), StoreError> {
         let mut view = self.view.write();
-        view.history.check_in_window(revision)?;
+        view.history.check_can_resume_from(revision)?;
         skiff_panics::fatal(|| view.history.drop_through(revision));
         Ok(())
     }
 
     /// Keeps `snapshot` available for a limited time. Returns `true` if no snapshot was pinned
-    /// before. The caller must then spawn [`drop_pins_as_they_expire`].
-    pub(crate) fn pin_snapshot(&self, snapshot: &Snapshot) -> bool {
+    /// before. The caller must then spawn [`drop_list_snapshots_as_they_expire`].
+    pub(crate) fn keep_snapshot_for_list(&self, snapshot: &Snapshot) -> bool {
         let now = Instant::now();
         let mut pins = self.pins.lock();
         let is_first_pin = pins.is_empty();
@@ -262,7 +268,7 @@ impl Shared {
 
     /// Drops the pinned snapshots that have expired. Returns the time at which the next snapshot
     /// expires, or `None` if no snapshot is left.
-    fn drop_expired_pins(&self) -> Option<Instant> {
+    fn drop_expired_list_snapshots(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut pins = self.pins.lock();
         pins.retain(|pin| !pin.is_expired(now));
@@ -278,14 +284,14 @@ impl Shared {
         if revision == newest.revision {
             return Ok(newest);
         }
-        if let Some(pinned) = self.find_pinned_snapshot(revision) {
+        if let Some(pinned) = self.find_list_snapshot(revision) {
             return Ok(pinned);
         }
-        self.rewind_snapshot(newest, revision)
+        self.rebuild_earlier_snapshot(newest, revision)
     }
 
     /// Returns the pinned snapshot of `revision`, unless there is none or it has expired.
-    fn find_pinned_snapshot(&self, revision: Revision) -> Option<Snapshot> {
+    fn find_list_snapshot(&self, revision: Revision) -> Option<Snapshot> {
         let now = Instant::now();
         let pins = self.pins.lock();
         let pin =
@@ -294,7 +300,7 @@ impl Shared {
     }
 
     /// Takes `snapshot` back to the earlier revision `target`, by undoing the events in between.
-    fn rewind_snapshot(
+    fn rebuild_earlier_snapshot(
         &self,
         mut snapshot: Snapshot,
         target: Revision,
@@ -327,23 +333,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pinned_snapshots_expire_without_further_pins() {
         let members = Arc::new(Members::with_single_voter(1));
-        let shared = Arc::new(Shared::new(View {
+        let shared = Arc::new(SharedStoreState::new(ReadableStoreState {
             snapshot: Snapshot::new(Entries::new(), Revision(0)),
             digest: 0,
             bytes: 0,
-            applied: Applied { position: Position::default(), members },
-            history: History::new(Revision(0), Duration::ZERO, 0),
+            applied: AppliedLogState { position: LogPosition::default(), members },
+            history: WatchEventHistory::new(Revision(0), Duration::ZERO, 0),
         }));
-        assert!(shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(1))));
-        let expiry_task = tokio::spawn(drop_pins_as_they_expire(Arc::downgrade(&shared)));
+        assert!(shared.keep_snapshot_for_list(&Snapshot::new(Entries::new(), Revision(1))));
+        let expiry_task = tokio::spawn(drop_list_snapshots_as_they_expire(Arc::downgrade(&shared)));
         tokio::time::sleep(MAX_PIN_AGE / 2).await;
-        assert!(!shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(2))));
+        assert!(!shared.keep_snapshot_for_list(&Snapshot::new(Entries::new(), Revision(2))));
         tokio::time::sleep(MAX_PIN_AGE * 3 / 4).await;
         assert_eq!(shared.pins.lock().len(), 1, "the second one has time left");
         expiry_task.await.unwrap();
         assert!(shared.pins.lock().is_empty());
         assert!(
-            shared.pin_snapshot(&Snapshot::new(Entries::new(), Revision(3))),
+            shared.keep_snapshot_for_list(&Snapshot::new(Entries::new(), Revision(3))),
             "the next pin starts another task"
         );
     }

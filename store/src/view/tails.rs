@@ -18,8 +18,8 @@ const MAX_EVENTS_PER_TAIL: usize = 100;
 
 /// The events that have most recently left the history window, for each collection.
 #[derive(Debug)]
-pub(super) struct Tails {
-    collections: BTreeMap<String, CollectionTail>,
+pub(super) struct OlderEventsByResource {
+    collections: BTreeMap<String, OlderEventsOfOneResource>,
     /// The revision at which the tails begin. The events up to and including it are unknown.
     floor: Revision,
     /// The memory that the events of all tails use.
@@ -28,13 +28,13 @@ pub(super) struct Tails {
 
 /// All events of one collection after the revision `floor` that have left the history window.
 #[derive(Debug)]
-struct CollectionTail {
+struct OlderEventsOfOneResource {
     events: VecDeque<Arc<Event>>,
     floor: Revision,
     bytes: usize,
 }
 
-impl Tails {
+impl OlderEventsByResource {
     pub(super) fn new(floor: Revision) -> Self {
         Self { collections: BTreeMap::new(), floor, bytes: 0 }
     }
@@ -48,7 +48,11 @@ impl Tails {
         let tail = match self.collections.get_mut(name) {
             Some(tail) => tail,
             None => {
-                let empty = CollectionTail { events: VecDeque::new(), floor: self.floor, bytes: 0 };
+                let empty = OlderEventsOfOneResource {
+                    events: VecDeque::new(),
+                    floor: self.floor,
+                    bytes: 0,
+                };
                 self.collections.entry(name.to_owned()).or_insert(empty)
             }
         };
@@ -103,7 +107,7 @@ impl Tails {
     }
 }
 
-impl CollectionTail {
+impl OlderEventsOfOneResource {
     /// Drops the oldest event of this tail, and returns the number of bytes that this frees.
     fn drop_oldest_event(&mut self) -> usize {
         let Some(event) = self.events.pop_front() else { return 0 };

@@ -16,7 +16,7 @@ use std::iter::once;
 
 use tokio::sync::watch;
 
-use super::history::History;
+use super::history::WatchEventHistory;
 use super::tag::{self, Tag};
 use crate::types::{Event, Key, KeyRange, Revision};
 
@@ -30,25 +30,25 @@ type WakeSender = watch::Sender<Option<Revision>>;
 const MIN_CHANNELS_BETWEEN_CLEANUPS: usize = 256;
 
 /// The watches that have seen all events up to `revision`, and wait for new events.
-pub(crate) struct Waiters {
+pub(crate) struct WaitingWatches {
     revision: Revision,
     /// The channels of the waiting watches, by the key or directory that they watch.
-    channels_by_path: HashMap<Key, PathChannels>,
+    channels_by_path: HashMap<Key, WatchWakeChannels>,
     /// The number of channels that may still be created before the unused channels are removed.
     channels_until_cleanup: usize,
 }
 
 /// The channels of the watches that wait for changes of one key or directory.
 #[derive(Default)]
-struct PathChannels {
+struct WatchWakeChannels {
     /// The channel for the watches that have no tag.
     untagged: Option<WakeSender>,
     /// The channels for the watches that have a tag, by the tag's prefix and then by its value.
     tagged: HashMap<String, HashMap<Vec<u8>, WakeSender>>,
 }
 
-impl Waiters {
-    pub(crate) fn new(history: &History) -> Self {
+impl WaitingWatches {
+    pub(crate) fn new(history: &WatchEventHistory) -> Self {
         Self {
             revision: history.newest_revision(),
             channels_by_path: HashMap::new(),
@@ -91,24 +91,25 @@ impl Waiters {
             for channels_by_value in channels.tagged.values_mut() {
                 channels_by_value.retain(|_, wake_tx| !wake_tx.is_closed());
             }
-            channels.all_senders().next().is_some()
+            channels.all_wake_up_senders().next().is_some()
         });
 
         // The more channels remain, the longer a clean-up takes, so do it less often.
-        let remaining = self.channels_by_path.values().flat_map(PathChannels::all_senders).count();
+        let remaining =
+            self.channels_by_path.values().flat_map(WatchWakeChannels::all_wake_up_senders).count();
         self.channels_until_cleanup = MIN_CHANNELS_BETWEEN_CLEANUPS + remaining;
     }
 
     /// Wakes the watches that the new events in `history` affect. All other waiting watches advance
     /// to the newest revision without being woken.
-    pub(crate) fn wake_affected_watches(&mut self, history: &History) {
+    pub(crate) fn wake_affected_watches(&mut self, history: &WatchEventHistory) {
         let previous_revision = self.revision;
         self.revision = history.newest_revision();
 
         // If some new events have already left the history, they may affect any watch.
-        if history.check_in_window(previous_revision).is_err() {
+        if history.check_can_resume_from(previous_revision).is_err() {
             let all_channels = std::mem::take(&mut self.channels_by_path);
-            for wake_tx in all_channels.values().flat_map(PathChannels::all_senders) {
+            for wake_tx in all_channels.values().flat_map(WatchWakeChannels::all_wake_up_senders) {
                 wake_tx.send_replace(Some(previous_revision));
             }
             return;
@@ -118,21 +119,21 @@ impl Waiters {
         for event in history.events_after(previous_revision) {
             for path in paths_containing(event.key()) {
                 if let Some(channels) = self.channels_by_path.get_mut(path) {
-                    channels.wake_and_remove(event, previous_revision);
+                    channels.wake_watches_matching_event(event, previous_revision);
                 }
             }
         }
     }
 }
 
-impl PathChannels {
-    fn all_senders(&self) -> impl Iterator<Item = &WakeSender> {
+impl WatchWakeChannels {
+    fn all_wake_up_senders(&self) -> impl Iterator<Item = &WakeSender> {
         self.untagged.iter().chain(self.tagged.values().flat_map(HashMap::values))
     }
 
     /// Wakes the watches without a tag, and the watches whose tag is in `event`. Removes their
     /// channels, because each channel is used only once.
-    fn wake_and_remove(&mut self, event: &Event, resume_after: Revision) {
+    fn wake_watches_matching_event(&mut self, event: &Event, resume_after: Revision) {
         if let Some(wake_tx) = self.untagged.take() {
             wake_tx.send_replace(Some(resume_after));
         }
@@ -182,8 +183,8 @@ mod tests {
     /// Commits one change of `key`, and wakes the affected watches. `values` contains the old and
     /// the new value.
     fn commit_change(
-        waiters: &mut Waiters,
-        history: &mut History,
+        waiters: &mut WaitingWatches,
+        history: &mut WatchEventHistory,
         key: &str,
         values: [Option<&str>; 2],
     ) {
@@ -222,8 +223,8 @@ mod tests {
 
     #[test]
     fn a_watch_sleeps_until_its_own_event_or_a_gap() {
-        let mut history = History::new(Revision(0), Duration::MAX, usize::MAX);
-        let mut waiters = Waiters::new(&history);
+        let mut history = WatchEventHistory::new(Revision(0), Duration::MAX, usize::MAX);
+        let mut waiters = WaitingWatches::new(&history);
         let watches = [
             ("/nodes/", None, Some(0)),
             ("/nodes/a", None, Some(1)),
@@ -255,14 +256,19 @@ mod tests {
 
     #[test]
     fn ended_watches_are_forgotten_without_a_write() {
-        let mut waiters = Waiters::new(&History::new(Revision(0), Duration::MAX, usize::MAX));
+        let mut waiters =
+            WaitingWatches::new(&WatchEventHistory::new(Revision(0), Duration::MAX, usize::MAX));
         let alive = waiters.register_watch(&"/alive".into(), None);
         for number in 0..10 * MIN_CHANNELS_BETWEEN_CLEANUPS {
             waiters.register_watch(&format!("/{number}").into(), None);
             waiters.register_watch(&"/".into(), Tag::new("n", &number.to_string()).as_ref());
         }
         assert!(
-            waiters.channels_by_path.values().flat_map(PathChannels::all_senders).count()
+            waiters
+                .channels_by_path
+                .values()
+                .flat_map(WatchWakeChannels::all_wake_up_senders)
+                .count()
                 < 2 * MIN_CHANNELS_BETWEEN_CLEANUPS
         );
         assert!(

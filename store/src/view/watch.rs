@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures::future::select_all;
 use tokio::sync::watch;
 
-use super::Shared;
+use super::SharedStoreState;
 use super::tag::Tag;
 use super::waiters::{WakeReceiver, watch_path_for_range};
 use crate::types::{Event, Key, KeyRange, Revision, StoreError};
@@ -25,7 +25,7 @@ const EVENTS_PER_PAGE: usize = 512;
 /// A watch has no queue of events, so it needs only a few bytes even if nobody polls it. If its
 /// position leaves the history window, the watch fails with [`StoreError::Compacted`].
 pub struct Watch {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStoreState>,
     ranges: Vec<KeyRange>,
     /// If a tag is set, the watch reports only the changes whose old or new value contains it.
     tag: Option<Tag>,
@@ -50,7 +50,7 @@ impl std::fmt::Debug for Watch {
 
 impl Watch {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedStoreState>,
         ranges: Vec<KeyRange>,
         after: Revision,
     ) -> Result<Self, StoreError> {
@@ -93,7 +93,7 @@ impl Watch {
             }
 
             // Register to be woken. If a write came in between, read its events first.
-            let is_registered = self.register_if_up_to_date();
+            let is_registered = self.register_for_wake_up_if_idle();
             if !is_registered {
                 continue;
             }
@@ -109,7 +109,7 @@ impl Watch {
 
     /// Registers the watch to be woken by the next write that affects it. Returns `false` without
     /// registering if there are newer events that the watch must read first.
-    fn register_if_up_to_date(&mut self) -> bool {
+    fn register_for_wake_up_if_idle(&mut self) -> bool {
         let mut waiters = self.shared.waiters.lock();
         if self.seen < waiters.revision() {
             return false;

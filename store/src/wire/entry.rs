@@ -4,14 +4,15 @@
 use std::sync::Arc;
 
 use super::frame::{
-    Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_value,
+    Kind, Reader, WireError, append_entry_value, frame, put_bytes, put_u32, put_u64,
+    verify_frame_and_read_body,
 };
 use crate::encryption::{Cipher, ENCRYPTION_OVERHEAD_BYTES, EncryptionError};
 use crate::types::{Draft, Entry, Event, Revision};
 
 /// Encodes a value for etcd. The result contains no revisions, because etcd stores the revisions of
 /// each key itself.
-pub(crate) fn encode_draft(
+pub(crate) fn encode_etcd_value(
     key: &str,
     draft: &Draft,
     cipher: &Cipher,
@@ -20,17 +21,21 @@ pub(crate) fn encode_draft(
     let frame = frame(Kind::Draft, |out| {
         out.push(u8::from(draft.encrypted));
         put_u32(out, draft.revision_at.unwrap_or(u32::MAX));
-        result = put_value(out, key, &draft.bytes, draft.encrypted, cipher);
+        result = append_entry_value(out, key, &draft.bytes, draft.encrypted, cipher);
     });
     result.map(|()| frame)
 }
 
-/// Decodes the result of [`encode_draft`].
-pub(crate) fn decode_draft(key: &str, bytes: &[u8], cipher: &Cipher) -> Result<Draft, WireError> {
-    let mut reader = open_frame(Kind::Draft, bytes)?;
+/// Decodes the result of [`encode_etcd_value`].
+pub(crate) fn decode_etcd_value(
+    key: &str,
+    bytes: &[u8],
+    cipher: &Cipher,
+) -> Result<Draft, WireError> {
+    let mut reader = verify_frame_and_read_body(Kind::Draft, bytes)?;
     let encrypted = reader.flag()?;
     let revision_at = Some(reader.u32()?).filter(|offset| *offset != u32::MAX);
-    let bytes = reader.value(key, encrypted, cipher)?;
+    let bytes = reader.read_entry_value(key, encrypted, cipher)?;
     reader.expect_end()?;
     if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
         return Err(WireError::Invalid("the offset for the revision is outside the value"));
@@ -56,7 +61,7 @@ pub(crate) fn entry_frame_len(entry: &Entry) -> usize {
 
 /// Decodes an entry that [`encode_entry`] has encoded.
 pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireError> {
-    let mut reader = open_frame(Kind::Entry, bytes)?;
+    let mut reader = verify_frame_and_read_body(Kind::Entry, bytes)?;
     let entry = read_entry(&mut reader, cipher)?;
     reader.expect_end()?;
     Ok(entry)
@@ -65,7 +70,7 @@ pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireE
 /// Decodes an entry without using an encryption key. Returns `None` if the entry's value is
 /// encrypted.
 pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireError> {
-    let mut reader = open_frame(Kind::Entry, bytes)?;
+    let mut reader = verify_frame_and_read_body(Kind::Entry, bytes)?;
     let key = reader.key()?;
     let created = Revision(reader.u64()?);
     let modified = Revision(reader.u64()?);
@@ -103,7 +108,7 @@ pub(crate) fn encode_event(
 /// Decodes one event. Returns the event, its index among the events of its revision, and the number
 /// of events in that revision.
 pub(crate) fn decode_event(bytes: &[u8], cipher: &Cipher) -> Result<(Event, u32, u32), WireError> {
-    let mut reader = open_frame(Kind::Event, bytes)?;
+    let mut reader = verify_frame_and_read_body(Kind::Event, bytes)?;
     let revision = Revision(reader.u64()?);
     let index = reader.u32()?;
     let count = reader.u32()?;
@@ -124,7 +129,7 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry, cipher: &Cipher) -> Result<(), En
     put_u64(out, entry.created.0);
     put_u64(out, entry.modified.0);
     out.push(u8::from(entry.encrypted));
-    put_value(out, &entry.key, &entry.value, entry.encrypted, cipher)
+    append_entry_value(out, &entry.key, &entry.value, entry.encrypted, cipher)
 }
 
 fn read_entry(reader: &mut Reader<'_>, cipher: &Cipher) -> Result<Entry, WireError> {
@@ -132,7 +137,7 @@ fn read_entry(reader: &mut Reader<'_>, cipher: &Cipher) -> Result<Entry, WireErr
     let created = Revision(reader.u64()?);
     let modified = Revision(reader.u64()?);
     let encrypted = reader.flag()?;
-    let value = reader.value(&key, encrypted, cipher)?;
+    let value = reader.read_entry_value(&key, encrypted, cipher)?;
     Ok(Entry { key, value, created, modified, encrypted })
 }
 

@@ -63,7 +63,10 @@ pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 }
 
 /// Checks a frame's checksum, version and kind, and returns a reader for the frame's body.
-pub(crate) fn open_frame(kind: Kind, bytes: &[u8]) -> Result<Reader<'_>, WireError> {
+pub(crate) fn verify_frame_and_read_body(
+    kind: Kind,
+    bytes: &[u8],
+) -> Result<Reader<'_>, WireError> {
     let (content, checksum) = bytes.split_last_chunk::<4>().ok_or(WireError::Length)?;
     if crc32fast::hash(content) != u32::from_le_bytes(*checksum) {
         return Err(WireError::Checksum);
@@ -100,7 +103,7 @@ pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Appends the value of the entry `key`, prefixed with its length. The value is encrypted first if
 /// `encrypted` is true.
-pub(super) fn put_value(
+pub(super) fn append_entry_value(
     out: &mut Vec<u8>,
     key: &str,
     value: &[u8],
@@ -194,7 +197,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the value of the entry `key`, and decrypts the value if `encrypted` is true.
-    pub(super) fn value(
+    pub(super) fn read_entry_value(
         &mut self,
         key: &str,
         encrypted: bool,
@@ -218,7 +221,7 @@ mod tests {
 
     #[test]
     fn frames_of_another_version_or_kind_are_refused() {
-        let open = |bytes: &[u8]| open_frame(Kind::Entry, bytes).map(drop);
+        let open = |bytes: &[u8]| verify_frame_and_read_body(Kind::Entry, bytes).map(drop);
         assert_eq!(open(&frame(Kind::Entry, |_| {})), Ok(()));
         let mut newer = vec![VERSION + 1, Kind::Entry as u8];
         newer.extend_from_slice(&crc32fast::hash(&newer).to_le_bytes());

@@ -20,10 +20,11 @@ mod entry;
 mod txn;
 
 pub(crate) use entry::{
-    decode_draft, decode_entry, decode_event, decode_plain_entry, encode_draft, encode_entry,
-    encode_event, entry_frame_len,
+    decode_entry, decode_etcd_value, decode_event, decode_plain_entry, encode_entry,
+    encode_etcd_value, encode_event, entry_frame_len,
 };
 pub(crate) use frame::{
-    Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_u128,
+    Kind, Reader, WireError, frame, put_bytes, put_u32, put_u64, put_u128,
+    verify_frame_and_read_body,
 };
 pub(crate) use txn::{decode_batch, decode_txn, encode_batch, encode_txn};

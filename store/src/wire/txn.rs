@@ -1,14 +1,15 @@
 //! Encodes and decodes transactions, and the batches of transactions that log entries contain.
 
 use super::frame::{
-    Kind, Reader, WireError, frame, open_frame, put_bytes, put_u32, put_u64, put_value,
+    Kind, Reader, WireError, append_entry_value, frame, put_bytes, put_u32, put_u64,
+    verify_frame_and_read_body,
 };
 use crate::encryption::{Cipher, EncryptionError};
 use crate::types::{Compare, Draft, Revision, Txn, Write};
 
 /// The transactions of one log entry.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Batch {
+pub(crate) struct TransactionBatch {
     /// Identifies the process that proposed the batch. Each process chooses a random number when it
     /// starts.
     pub(crate) origin: u64,
@@ -54,7 +55,7 @@ pub(crate) fn encode_txn(txn: &Txn, cipher: &Cipher) -> Result<Vec<u8>, Encrypti
                 // `u32::MAX` encodes `None`. It cannot be a real offset, because no value is that
                 // long.
                 put_u32(&mut out, draft.revision_at.unwrap_or(u32::MAX));
-                put_value(&mut out, key, &draft.bytes, draft.encrypted, cipher)?;
+                append_entry_value(&mut out, key, &draft.bytes, draft.encrypted, cipher)?;
             }
             Write::Delete(key) => {
                 out.push(2);
@@ -82,8 +83,8 @@ pub(crate) fn encode_batch<'a>(
 }
 
 /// Decodes the batch of transactions in one log entry.
-pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<Batch, WireError> {
-    let mut reader = open_frame(Kind::Batch, bytes)?;
+pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<TransactionBatch, WireError> {
+    let mut reader = verify_frame_and_read_body(Kind::Batch, bytes)?;
     let origin = reader.u64()?;
     let seq = reader.u64()?;
     let count = reader.count()?;
@@ -92,7 +93,7 @@ pub(crate) fn decode_batch(bytes: &[u8], cipher: &Cipher) -> Result<Batch, WireE
         txns.push(decode_txn(reader.bytes()?, cipher)?);
     }
     reader.expect_end()?;
-    Ok(Batch { origin, seq, txns })
+    Ok(TransactionBatch { origin, seq, txns })
 }
 
 /// Decodes the result of [`encode_txn`].
@@ -115,7 +116,7 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
             1 => {
                 let encrypted = reader.flag()?;
                 let revision_at = Some(reader.u32()?).filter(|offset| *offset != u32::MAX);
-                let bytes = reader.value(&key, encrypted, cipher)?;
+                let bytes = reader.read_entry_value(&key, encrypted, cipher)?;
                 if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
                     return Err(WireError::Invalid(
                         "the offset for the revision is outside the value",
@@ -159,7 +160,7 @@ mod tests {
         fn batches_survive_encoding(txns in arbitrary_txns()) {
             let cipher = cipher();
             let bytes = encode_as_batch(&txns, &cipher);
-            prop_assert_eq!(decode_batch(&bytes, &cipher), Ok(Batch { origin: 7, seq: 8, txns }));
+            prop_assert_eq!(decode_batch(&bytes, &cipher), Ok(TransactionBatch { origin: 7, seq: 8, txns }));
         }
 
         #[test]

@@ -12,8 +12,8 @@ use crate::log::FIRST_POSITION;
 use crate::log::memory::MemoryLog;
 use crate::members::Change;
 use crate::types::{Draft, Key, Revision, Write};
-use crate::view::View;
-use crate::view::history::History;
+use crate::view::ReadableStoreState;
+use crate::view::history::WatchEventHistory;
 
 /// Collects the messages that a core sends to other members, and its answers to clients.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Outbox {
     pub(super) answers: BTreeMap<Ticket, Result<RequestOutcome, StoreError>>,
 }
 
-impl Effects for Outbox {
+impl RaftMemberEffects for Outbox {
     fn now(&self) -> Duration {
         Duration::ZERO
     }
@@ -31,7 +31,11 @@ impl Effects for Outbox {
         self.messages.push_back((to, message));
     }
 
-    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
+    fn answer_client_request(
+        &mut self,
+        ticket: Ticket,
+        result: Result<RequestOutcome, StoreError>,
+    ) {
         assert!(
             self.answers.insert(ticket, result).is_none(),
             "each request must get only one answer"
@@ -46,8 +50,8 @@ pub(super) const KEPT_LOG_BYTES: u64 = 100 << 10;
 pub(super) const SECOND: usize = 10;
 
 pub(super) struct Member {
-    pub(super) core: Core<MemoryLog>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) core: RaftMemberCore<MemoryLog>,
+    pub(super) shared: Arc<SharedStoreState>,
     pub(super) outbox: Outbox,
 }
 
@@ -73,7 +77,8 @@ pub(super) fn contact_of_member(id: u64) -> Contact {
 /// group. Otherwise, the member belongs to a new group of these members.
 pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
     let mut log = MemoryLog::default();
-    let mut applied = Applied { position: Position::default(), members: Arc::new(members.clone()) };
+    let mut applied =
+        AppliedLogState { position: LogPosition::default(), members: Arc::new(members.clone()) };
     if !members.voters.is_empty() {
         log.initialize(members).unwrap();
         applied.position = FIRST_POSITION;
@@ -82,16 +87,20 @@ pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
 }
 
 /// Returns the arguments for `Core::new`, for a member with this log and this applied position.
-pub(super) fn core_parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts<MemoryLog> {
+pub(super) fn core_parts(
+    id: u64,
+    log: MemoryLog,
+    applied: AppliedLogState,
+) -> RaftMemberSetup<MemoryLog> {
     let machine = StateMachine::default();
-    let shared = Arc::new(Shared::new(View {
+    let shared = Arc::new(SharedStoreState::new(ReadableStoreState {
         snapshot: Snapshot::new(machine.entries().clone(), machine.revision()),
         digest: 0,
         bytes: 0,
         applied: applied.clone(),
-        history: History::new(Revision(0), Duration::from_secs(300), 1 << 20),
+        history: WatchEventHistory::new(Revision(0), Duration::from_secs(300), 1 << 20),
     }));
-    CoreParts {
+    RaftMemberSetup {
         member: id,
         run: id * 100,
         seed: 7,
@@ -109,10 +118,11 @@ pub(super) fn core_parts(id: u64, log: MemoryLog, applied: Applied) -> CoreParts
 }
 
 /// Starts a member with this log and applied position.
-pub(super) fn start_member_from_log(id: u64, log: MemoryLog, applied: Applied) -> Member {
+pub(super) fn start_member_from_log(id: u64, log: MemoryLog, applied: AppliedLogState) -> Member {
     let parts = core_parts(id, log, applied);
     let shared = parts.shared.clone();
-    let mut member = Member { core: Core::new(parts).unwrap(), shared, outbox: Outbox::default() };
+    let mut member =
+        Member { core: RaftMemberCore::new(parts).unwrap(), shared, outbox: Outbox::default() };
     member.core.start(&mut member.outbox).unwrap();
     member
 }
@@ -133,7 +143,7 @@ impl Cluster {
             let ids: Vec<u64> = self.members.keys().copied().collect();
             for id in ids {
                 let member = self.members.get_mut(&id).unwrap();
-                let turn_result = member.core.turn(&mut member.outbox);
+                let turn_result = member.core.process_pending_work(&mut member.outbox);
                 let messages = std::mem::take(&mut member.outbox.messages);
                 if turn_result == Err(StoreError::Removed) {
                     self.members.remove(&id);
@@ -150,7 +160,7 @@ impl Cluster {
                         continue;
                     }
                     if let Some(peer) = self.members.get_mut(&to) {
-                        peer.core.step(id, message);
+                        peer.core.receive_peer_message(id, message);
                     }
                 }
             }
@@ -188,7 +198,7 @@ impl Cluster {
         panic!("no leader was elected within six simulated seconds");
     }
 
-    pub(super) fn core(&self, id: u64) -> &Core<MemoryLog> {
+    pub(super) fn core(&self, id: u64) -> &RaftMemberCore<MemoryLog> {
         &self.members[&id].core
     }
 
@@ -204,7 +214,7 @@ impl Cluster {
 
     pub(super) fn request_read(&mut self, id: u64) -> Ticket {
         self.next_ticket += 1;
-        self.members.get_mut(&id).unwrap().core.request_reads(vec![self.next_ticket]);
+        self.members.get_mut(&id).unwrap().core.queue_client_reads(vec![self.next_ticket]);
         self.next_ticket
     }
 

@@ -4,7 +4,7 @@
 use super::*;
 use crate::log::memory::MemoryLog;
 use crate::members::Change;
-use crate::sim::planted::{PlantedBug, set_planted_bug};
+use crate::sim::planted::{PlantedBug, set_injected_bug};
 
 fn copy_first_member_log(cluster: &Cluster) -> MemoryLog {
     cluster.core(1).node.log().clone()
@@ -12,8 +12,10 @@ fn copy_first_member_log(cluster: &Cluster) -> MemoryLog {
 
 /// Starts the first member from `log`, without a saved state, as after a crash.
 fn start_first_member(cluster: &mut Cluster, log: MemoryLog) {
-    let applied =
-        Applied { position: FIRST_POSITION, members: Arc::new(log.initial_members().unwrap()) };
+    let applied = AppliedLogState {
+        position: FIRST_POSITION,
+        members: Arc::new(log.initial_members().unwrap()),
+    };
     cluster.members.insert(1, start_member_from_log(1, log, applied));
 }
 
@@ -52,11 +54,11 @@ fn cluster_with_earlier_disk_copy(size: u64, starts: usize) -> Cluster {
 
 #[test]
 fn raft_alone_lets_an_earlier_copy_diverge() {
-    set_planted_bug(Some(PlantedBug::FollowUnknownVoters));
+    set_injected_bug(Some(PlantedBug::FollowUnknownVoters));
     let mut cluster = cluster_with_earlier_disk_copy(3, 1);
     cluster.cut_off.clear();
     cluster.run_ticks(3 * SECOND);
-    set_planted_bug(None);
+    set_injected_bug(None);
     let copy = cluster.core(1);
     let real = cluster.core(2);
     assert_eq!(copy.applied.position, real.applied.position);
@@ -75,11 +77,14 @@ fn an_earlier_copy_stops_without_a_word() {
         let other = cluster.members.get_mut(&sender).unwrap();
         while other.outbox.messages.is_empty() {
             other.core.tick();
-            other.core.turn(&mut other.outbox).unwrap();
+            other.core.process_pending_work(&mut other.outbox).unwrap();
         }
         let (_, first_message) = other.outbox.messages.drain(..).find(|(to, _)| *to == 1).unwrap();
-        core.step(sender, first_message);
-        assert!(matches!(core.turn(&mut outbox), Err(StoreError::Damaged(_))), "{size} {starts}");
+        core.receive_peer_message(sender, first_message);
+        assert!(
+            matches!(core.process_pending_work(&mut outbox), Err(StoreError::Damaged(_))),
+            "{size} {starts}"
+        );
         assert_eq!(core.damage.outdated_by, Some(sender));
         assert!(outbox.messages.is_empty());
         assert_eq!((core.node.log().last_index(), core.node.log().hard_state()), before);
@@ -116,7 +121,12 @@ fn the_survivor_of_two_goes_on_after_a_crash() {
     // A late message from the removed member must not be mistaken for a sign of a damaged store.
     let mut late = Message { from: 2, to: 1, term: 1, ..Message::default() };
     late.set_msg_type(MessageType::MsgHeartbeat);
-    cluster.members.get_mut(&1).unwrap().core.step(2, PeerMessage::Raft(Box::new(late)));
+    cluster
+        .members
+        .get_mut(&1)
+        .unwrap()
+        .core
+        .receive_peer_message(2, PeerMessage::Raft(Box::new(late)));
     let write = cluster.propose_put(1, "a", vec![]);
     cluster.deliver_all_messages();
     assert!(cluster.committed_revision(1, write).is_some());
@@ -138,7 +148,7 @@ fn a_learner_gets_its_vote_on_request_and_a_sixth_waits_for_a_place() {
         cluster.run_ticks(2 * SECOND);
     }
     assert_eq!(cluster.core(1).members().learners, [6]);
-    assert!(!cluster.core(1).has_automatic_change());
+    assert!(!cluster.core(1).needs_address_update_or_promotion());
     cluster.request_membership_change(1, Change::Remove { id: 2 });
     cluster.run_ticks(2 * SECOND);
     assert!(cluster.core(1).members().voters.contains(&6));

@@ -20,7 +20,7 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     }
     cluster.deliver_all_messages();
     assert!(
-        cluster.core(1).node.log().truncated_position().index > 1,
+        cluster.core(1).node.log().last_truncated_entry().index > 1,
         "the log must be truncated, so that the new member needs a snapshot"
     );
     let add =
@@ -28,7 +28,7 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     let ticket = cluster.request_membership_change(1, add);
     cluster.deliver_all_messages();
     assert_eq!(cluster.answer_to_request(1, ticket), Some(&Ok(RequestOutcome::Changed(2))));
-    assert!(cluster.core(1).needs_ticks());
+    assert!(cluster.core(1).needs_periodic_timer());
 
     cluster.members.insert(2, start_new_member(2, &Members::default()));
     let mut ticks = 0;
@@ -52,7 +52,9 @@ fn a_member_joins_by_snapshot_and_becomes_a_voter() {
     cluster.run_ticks(3);
     assert!(cluster.committed_revision(2, write).is_some());
     // The new member's history of events begins only at the snapshot that the member received.
-    assert!(cluster.members[&2].shared.view.read().history.check_in_window(Revision(1)).is_err());
+    assert!(
+        cluster.members[&2].shared.view.read().history.check_can_resume_from(Revision(1)).is_err()
+    );
 }
 
 #[test]
@@ -78,7 +80,7 @@ fn slow_members_catch_up_from_the_log() {
             }
         };
         // Write until the leader has truncated its log for the first time.
-        while cluster.core(leader).node.log().truncated_position() == FIRST_POSITION {
+        while cluster.core(leader).node.log().last_truncated_entry() == FIRST_POSITION {
             write(&mut cluster, KEPT_LOG_BYTES / 4);
         }
         let log_bytes = cluster.core(leader).node.log().size_bytes();
@@ -92,7 +94,7 @@ fn slow_members_catch_up_from_the_log() {
         let leader_core = &mut cluster.members.get_mut(&leader).unwrap().core;
         leader_core.files.checkpointer = Box::new(InstantCheckpointer);
         write(&mut cluster, 1);
-        let truncated_index = cluster.core(leader).node.log().truncated_position().index;
+        let truncated_index = cluster.core(leader).node.log().last_truncated_entry().index;
         assert_eq!(
             truncated_index <= slow_index,
             expects_no_snapshot,
@@ -104,7 +106,7 @@ fn slow_members_catch_up_from_the_log() {
         // A snapshot would have replaced the slow member's log. So if its old entries still exist,
         // the member has caught up without a snapshot.
         let needed_no_snapshot =
-            cluster.core(slow).node.log().truncated_position().index <= slow_index;
+            cluster.core(slow).node.log().last_truncated_entry().index <= slow_index;
         assert_eq!(needed_no_snapshot, expects_no_snapshot, "{missed_bytes}");
     }
 }
@@ -113,20 +115,20 @@ fn slow_members_catch_up_from_the_log() {
 pub(super) struct InstantCheckpointer;
 
 impl Checkpointer for InstantCheckpointer {
-    fn record_applied_bytes(&mut self, _: u64) {}
+    fn record_log_growth(&mut self, _: u64) {}
 
     fn checkpoint_if_due(
         &mut self,
         _: u64,
         _: u64,
-        applied: Position,
-    ) -> Result<Option<Position>, StoreError> {
+        applied: LogPosition,
+    ) -> Result<Option<LogPosition>, StoreError> {
         Ok(Some(applied))
     }
 
     fn save_received_snapshot(
         &mut self,
-        _: &crate::state::Meta,
+        _: &crate::state::SavedDataSummary,
         _: &crate::state_machine::Entries,
     ) -> Result<(), StoreError> {
         Ok(())
@@ -158,7 +160,9 @@ fn a_dead_member_is_replaced_under_a_new_id() {
     cluster.run_ticks(10);
     assert_eq!(cluster.answer_to_request(leader, replace), Some(&Ok(RequestOutcome::Changed(4))));
     let members = cluster.core(4).members();
-    assert!(!members.contains(dead) && members.voters.contains(&4) && !members.is_joint());
+    assert!(
+        !members.contains(dead) && members.voters.contains(&4) && !members.is_changing_voters()
+    );
     cluster.assert_members_agree();
 }
 
@@ -203,7 +207,7 @@ fn a_removed_follower_stops() {
 
 /// Stops a member, and returns a function that starts the member again with the same log.
 fn stop_member(cluster: &mut Cluster, id: u64) -> impl FnOnce() -> Member + use<> {
-    let Core { node, applied, .. } = cluster.members.remove(&id).unwrap().core;
+    let RaftMemberCore { node, applied, .. } = cluster.members.remove(&id).unwrap().core;
     move || start_member_from_log(id, node.log().clone(), applied)
 }
 
@@ -252,8 +256,10 @@ fn a_removed_member_does_not_start_again() {
     cluster.run_ticks(2);
     // Start the member as if it had applied and saved its own removal before it stopped.
     let members = cluster.core(leader).members().clone();
-    let position = Position { index: log.last_index(), term: log.hard_state().term };
-    let mut core = Core::new(core_parts(removed_id, log, Applied { position, members })).unwrap();
+    let position = LogPosition { index: log.last_index(), term: log.hard_state().term };
+    let mut core =
+        RaftMemberCore::new(core_parts(removed_id, log, AppliedLogState { position, members }))
+            .unwrap();
     assert_eq!(core.start(&mut Outbox::default()), Err(StoreError::Removed));
 }
 
@@ -279,7 +285,12 @@ fn a_member_that_is_behind_removes_nobody() {
 
     // Member 4 ignores a notice of removal that is not newer than its own state.
     let position = cluster.core(4).applied.position;
-    cluster.members.get_mut(&4).unwrap().core.step(behind, PeerMessage::Removed { position });
+    cluster
+        .members
+        .get_mut(&4)
+        .unwrap()
+        .core
+        .receive_peer_message(behind, PeerMessage::Removed { position });
     assert!(!cluster.core(4).membership.is_removed);
 }
 
@@ -392,8 +403,8 @@ fn a_member_with_an_earlier_store_stops_with_the_cause() {
         heartbeat.to = id;
         heartbeat.term = core.node.term().saturating_add_signed(terms);
         heartbeat.commit = core.node.log().last_index() + entries;
-        core.step(heartbeat.from, PeerMessage::Raft(Box::new(heartbeat)));
-        let turn_result = core.turn(outbox);
+        core.receive_peer_message(heartbeat.from, PeerMessage::Raft(Box::new(heartbeat)));
+        let turn_result = core.process_pending_work(outbox);
         let reports_earlier_copy =
             matches!(&turn_result, Err(StoreError::Damaged(why)) if why.contains("earlier copy"));
         assert_eq!(reports_earlier_copy, stops, "{terms} {entries}: {turn_result:?}");

@@ -50,7 +50,7 @@ fn a_group_of_one_leads_at_once_after_a_crash() {
     );
     // The applied state was not saved before the crash, so the restarted member applies the change
     // of its address again.
-    let applied = Applied { position: FIRST_POSITION, members: Arc::new(initial_members) };
+    let applied = AppliedLogState { position: FIRST_POSITION, members: Arc::new(initial_members) };
     let restarted = start_member_from_log(1, cluster.core(1).node.log().clone(), applied);
     assert!(restarted.core.election.leadership.is_leader);
     assert_eq!(*restarted.core.members(), members_with_address);
@@ -184,12 +184,17 @@ fn a_slow_write_is_sent_again_and_takes_effect_once() {
             cluster.members.values_mut().for_each(|member| member.core.tick());
             for id in [other, third, leader] {
                 let member = cluster.members.get_mut(&id).unwrap();
-                member.core.turn(&mut member.outbox).unwrap();
+                member.core.process_pending_work(&mut member.outbox).unwrap();
                 for (to, message) in std::mem::take(&mut member.outbox.messages) {
                     let is_forward = matches!(message, PeerMessage::Forward(_));
                     forwards += usize::from(is_forward);
                     if id == leader || is_forward {
-                        cluster.members.get_mut(&to).unwrap().core.step(id, message);
+                        cluster
+                            .members
+                            .get_mut(&to)
+                            .unwrap()
+                            .core
+                            .receive_peer_message(id, message);
                     }
                 }
             }

@@ -34,8 +34,8 @@ use super::membership::InstantCheckpointer;
 use super::*;
 use crate::checkpointer::MemoryCheckpointer;
 use crate::log::memory::MemoryLog;
-use crate::members::{Change, Proposal};
-use crate::messages::peer::Payload;
+use crate::members::{Change, MembershipProposal};
+use crate::messages::peer::ProposalPayload;
 use crate::types::{Draft, Key, Write};
 
 #[test]
@@ -166,7 +166,7 @@ impl ScriptRunner {
             }
             "read" => {
                 let ticket = self.register_request("read");
-                self.core(id()).request_reads(vec![ticket]);
+                self.core(id()).queue_client_reads(vec![ticket]);
                 self.run_turn(id());
             }
             "partition" => self.partition = ids().into_iter().collect(),
@@ -179,7 +179,7 @@ impl ScriptRunner {
             "restart" => {
                 let log = self.crashed.remove(&id()).unwrap();
                 let members = Arc::new(log.initial_members().unwrap_or_default());
-                let applied = Applied { position: log.truncated_position(), members };
+                let applied = AppliedLogState { position: log.last_truncated_entry(), members };
                 self.members.insert(id(), start_member_from_log(id(), log, applied));
                 self.run_turn(id());
             }
@@ -213,7 +213,7 @@ impl ScriptRunner {
         }
     }
 
-    fn core(&mut self, id: u64) -> &mut Core<MemoryLog> {
+    fn core(&mut self, id: u64) -> &mut RaftMemberCore<MemoryLog> {
         &mut self.members.get_mut(&id).unwrap().core
     }
 
@@ -248,7 +248,7 @@ impl ScriptRunner {
                 self.output.push(format!("{from} → {to}  {text}{lost}"));
             }
             if !is_lost {
-                self.core(to).step(from, message);
+                self.core(to).receive_peer_message(from, message);
                 self.run_turn(to);
             }
         }
@@ -269,7 +269,7 @@ impl ScriptRunner {
     /// its answers to the transcript.
     fn run_turn(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
-        let turn_result = member.core.turn(&mut member.outbox);
+        let turn_result = member.core.process_pending_work(&mut member.outbox);
         let Outbox { mut messages, answers } = std::mem::take(&mut member.outbox);
         // Raft sends to the followers in the order of a hash map. Sort the messages, so that the
         // transcript is the same in every run.
@@ -318,7 +318,7 @@ impl ScriptRunner {
                 None => format!("{id} has lost its leader"),
             });
         }
-        let first_index = log.truncated_position().index + 1;
+        let first_index = log.last_truncated_entry().index + 1;
         if before.applied + 1 < first_index
             && last_reported.is_some()
             && now.applied + 1 >= first_index
@@ -352,7 +352,7 @@ impl ScriptRunner {
                 None => "without a leader".to_owned(),
             };
             let log = core.node.log();
-            let first = log.truncated_position().index + 1;
+            let first = log.last_truncated_entry().index + 1;
             let last = log.last_index();
             let entries = if first > last {
                 Vec::new()
@@ -390,8 +390,8 @@ fn describe_message(message: &PeerMessage) -> Option<String> {
         PeerMessage::Raft(message) => message,
         PeerMessage::Forward(forward) => {
             let content = match &forward.payload {
-                Payload::Batch(data) => describe_batch(data),
-                Payload::Change(data) => describe_change(data),
+                ProposalPayload::Batch(data) => describe_batch(data),
+                ProposalPayload::Change(data) => describe_change(data),
             };
             return Some(format!("forwards {content} to the leader of term {}", forward.term));
         }
@@ -432,7 +432,10 @@ fn describe_message(message: &PeerMessage) -> Option<String> {
         MessageType::MsgReadIndex => "asks which entry a read requires".into(),
         MessageType::MsgReadIndexResp => format!("answers: entry {}", message.index),
         MessageType::MsgSnapshot => {
-            format!("offers the snapshot of entry {}", snapshots::offered_position(message).index)
+            format!(
+                "offers the snapshot of entry {}",
+                snapshots::snapshot_log_position(message).index
+            )
         }
         MessageType::MsgTimeoutNow => "hands the leadership over".into(),
         other => format!("{other:?}"),
@@ -462,7 +465,7 @@ fn describe_batch(data: &[u8]) -> String {
 }
 
 fn describe_change(data: &[u8]) -> String {
-    match Proposal::decode(data).unwrap().change {
+    match MembershipProposal::decode(data).unwrap().change {
         Change::AddLearner { id: 0, .. } => "add a learner".to_owned(),
         Change::AddLearner { id, .. } => format!("add learner {id}"),
         Change::Promote { id, .. } => format!("make {id} a voter"),

@@ -32,9 +32,13 @@ fn a_snapshot_crosses_a_narrow_link_once() {
             );
             for member in [&mut leader, &mut learner] {
                 member.core.tick();
-                member.core.turn(&mut member.outbox).unwrap();
+                member.core.process_pending_work(&mut member.outbox).unwrap();
             }
-            learner.outbox.messages.drain(..).for_each(|(_, answer)| leader.core.step(2, answer));
+            learner
+                .outbox
+                .messages
+                .drain(..)
+                .for_each(|(_, answer)| leader.core.receive_peer_message(2, answer));
             let sent = leader.outbox.messages.drain(..);
             stream.extend(sent.map(|(_, message)| (message.encode().len(), message)));
             available_bytes = if stream.is_empty() { 0 } else { available_bytes + bytes_per_tick };
@@ -45,7 +49,7 @@ fn a_snapshot_crosses_a_narrow_link_once() {
                     assert!(!chunks.contains(after), "the chunk after {after:?} is sent twice");
                     chunks.push(after.clone());
                 }
-                learner.core.step(1, message);
+                learner.core.receive_peer_message(1, message);
             }
         }
         assert!(chunks.len() > 5);

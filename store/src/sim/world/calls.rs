@@ -1,10 +1,10 @@
 //! Passes the requests of simulated clients to the members, and passes the members' answers back to
 //! the clients.
 
-use super::{Member, SimEvent, SimulatedWorld};
+use super::{SimEvent, SimulatedRaftMember, SimulatedWorld};
 use crate::checker::Outcome;
 use crate::core::{RequestOutcome, Ticket};
-use crate::sim::planted::{PlantedBug, is_planted};
+use crate::sim::planted::{PlantedBug, is_bug_injected};
 use crate::types::{KeyRange, StoreError};
 
 /// A request that waits for a member's answer: a client's call, or a membership change.
@@ -50,20 +50,20 @@ impl SimulatedWorld {
                     .map_err(|error| error.to_string())?;
                 process.core.propose(vec![(ticket, txn)]);
             }
-            None if is_planted(PlantedBug::SkipReadIndex) => {
+            None if is_bug_injected(PlantedBug::SkipReadIndex) => {
                 process.outbox.output.answers.push((ticket, Ok(RequestOutcome::Readable)));
             }
             // A leader that is the only member reads its local state directly, as
             // `Store::snapshot_latest` does.
-            None => match process.shared.sole_leader_snapshot() {
+            None => match process.shared.snapshot_if_only_voter() {
                 Ok(Some(_)) => {
                     process.outbox.output.answers.push((ticket, Ok(RequestOutcome::Readable)))
                 }
-                Ok(None) => process.core.request_reads(vec![ticket]),
+                Ok(None) => process.core.queue_client_reads(vec![ticket]),
                 Err(error) => process.outbox.output.answers.push((ticket, Err(error))),
             },
         }
-        self.run_or_schedule_turn(id)
+        self.run_or_schedule_member_work(id)
     }
 
     /// Handles the answer that member `id` gave to a request. Records the outcome of a client's
@@ -82,9 +82,9 @@ impl SimulatedWorld {
             PendingRequest::Membership => {
                 if let Ok(RequestOutcome::Changed(new_id)) = answer
                     && !self.members.contains_key(&new_id)
-                    && !self.has_address_of_other_id(id, new_id)
+                    && !self.has_new_member_wrong_address(id, new_id)
                 {
-                    let member = Member::new(new_id, &mut self.rng, &self.plan, None);
+                    let member = SimulatedRaftMember::new(new_id, &mut self.rng, &self.plan, None);
                     self.members.insert(new_id, member);
                     self.start_member(new_id)?;
                 }
@@ -116,12 +116,12 @@ impl SimulatedWorld {
             Err(StoreError::Unavailable(_)) => Outcome::Unknown,
             other => return Err(format!("call {call} received an unexpected answer: {other:?}")),
         };
-        self.complete_call(caller, call, outcome);
+        self.finish_client_request(caller, call, outcome);
         Ok(())
     }
 
     /// Records the outcome of a call, and schedules the client's next request.
-    pub(super) fn complete_call(&mut self, caller: usize, call: usize, outcome: Outcome) {
+    pub(super) fn finish_client_request(&mut self, caller: usize, call: usize, outcome: Outcome) {
         self.callers[caller].update_known_revisions(&outcome);
         self.history.complete(call, outcome);
         self.schedule_within(250, SimEvent::SendRequest { caller });
@@ -133,7 +133,7 @@ impl SimulatedWorld {
     /// The simulation derives a new member's address from the id that it expects. If `through` was
     /// behind, the expected id is already used, so the address does not match. Nobody starts such a
     /// learner, just as if the answer to the join request had been lost.
-    fn has_address_of_other_id(&self, through: u64, new_id: u64) -> bool {
+    fn has_new_member_wrong_address(&self, through: u64, new_id: u64) -> bool {
         let process = self.members.get(&through).and_then(|member| member.process.as_ref());
         let recorded = process.and_then(|process| process.core.members().contacts.get(&new_id));
         recorded.is_some_and(|recorded| {

@@ -3,28 +3,31 @@
 
 use rand::Rng as _;
 
-use super::{Fault, Member, PendingRequest, SimEvent, SimulatedWorld, contact_of_member};
+use super::{
+    PendingRequest, SimEvent, SimulatedFaultKind, SimulatedRaftMember, SimulatedWorld,
+    contact_of_member,
+};
 use crate::members::{Change, Contact, Members};
 use crate::sim::disk::DiskPart;
 
 impl SimulatedWorld {
-    pub(super) fn inject_fault(&mut self, fault: Fault) -> Result<(), String> {
+    pub(super) fn inject_fault(&mut self, fault: SimulatedFaultKind) -> Result<(), String> {
         let active_ids = self.active_member_ids();
         let Some(id) = self.pick_random_id(&active_ids) else { return Ok(()) };
         match fault {
-            Fault::Crash => {
+            SimulatedFaultKind::Crash => {
                 self.crash_member(id);
                 self.maybe_damage_disk(id);
                 self.schedule_within(4_000, SimEvent::Restart { member: id });
             }
-            Fault::Pause => {
+            SimulatedFaultKind::Pause => {
                 // The pause can be very short, or longer than an election takes.
                 let until = self.now + self.rng.random_range(50..4_000);
                 if let Some(member) = self.members.get_mut(&id) {
                     member.paused_until = member.paused_until.max(until);
                 }
             }
-            Fault::Partition => {
+            SimulatedFaultKind::Partition => {
                 let ids: Vec<u64> = self.members.keys().copied().collect();
                 let inside: Vec<bool> = ids.iter().map(|_| self.rng.random_bool(0.5)).collect();
                 let both_ways = self.rng.random_bool(0.6);
@@ -42,17 +45,19 @@ impl SimulatedWorld {
                 self.cut_links.extend(&cut);
                 self.schedule_within(5_000, SimEvent::HealPartition { cut });
             }
-            Fault::FullDisk => {
+            SimulatedFaultKind::FullDisk => {
                 let completely = self.rng.random_bool(0.5);
                 if let Some(member) = self.members.get(&id) {
                     member.disk.use_up_space(completely);
                 }
                 self.schedule_within(3_000, SimEvent::FreeDiskSpace { member: id });
             }
-            Fault::MembershipChange => return self.request_random_membership_change(id),
-            Fault::AddressChange => self.change_address(),
-            Fault::NewGroup => return self.lose_majority(id),
-            Fault::VanishedStore => self.lose_first_member_store(),
+            SimulatedFaultKind::MembershipChange => {
+                return self.request_random_membership_change(id);
+            }
+            SimulatedFaultKind::AddressChange => self.change_address(),
+            SimulatedFaultKind::NewGroup => return self.simulate_quorum_loss(id),
+            SimulatedFaultKind::VanishedStore => self.erase_data_of_first_member(),
         }
         Ok(())
     }
@@ -73,7 +78,7 @@ impl SimulatedWorld {
     /// Simulates the loss of all members except `survivor`. An administrator then forces a new
     /// group, with `survivor` as its first member. Some of the lost members return later, and still
     /// belong to the old group.
-    fn lose_majority(&mut self, survivor: u64) -> Result<(), String> {
+    fn simulate_quorum_loss(&mut self, survivor: u64) -> Result<(), String> {
         // Writes that the survivor does not have would be lost, and the checks would report that
         // loss. So postpone this fault unless the survivor has applied every write.
         let Some(member) = self.members.get(&survivor) else { return Ok(()) };
@@ -82,7 +87,7 @@ impl SimulatedWorld {
             (view.applied.position.index, view.snapshot.revision().0)
         });
         if applied != Some((member.disk.last_index(), self.history.newest())) {
-            self.schedule_within(500, SimEvent::Fault(Fault::NewGroup));
+            self.schedule_within(500, SimEvent::Fault(SimulatedFaultKind::NewGroup));
             return Ok(());
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
@@ -99,24 +104,24 @@ impl SimulatedWorld {
         }
         let random = self.rng.random();
         if let Some(member) = self.members.get(&survivor) {
-            let index = member.disk.force_new_group(survivor, &self.cipher, random)?;
+            let index = member.disk.recover_from_lost_quorum(survivor, &self.cipher, random)?;
             self.oracle.reset_for_new_group(index);
         }
         for _ in 0..4 {
-            self.schedule_within(6_000, SimEvent::Fault(Fault::MembershipChange));
+            self.schedule_within(6_000, SimEvent::Fault(SimulatedFaultKind::MembershipChange));
         }
         self.start_member(survivor)
     }
 
     /// Replaces the first member's store by an empty store. When the member restarts, it bootstraps
     /// a separate group.
-    fn lose_first_member_store(&mut self) {
+    fn erase_data_of_first_member(&mut self) {
         let id = 1;
         self.crash_member(id);
         let contacts = [(id, contact_of_member(id))].into();
         let group = self.rng.random_range(2..u64::MAX);
         let members = Members { group, contacts, ..Members::with_single_voter(id) };
-        let mut member = Member::new(id, &mut self.rng, &self.plan, Some(&members));
+        let mut member = SimulatedRaftMember::new(id, &mut self.rng, &self.plan, Some(&members));
         member.is_in_other_group = true;
         // Continue the count of process starts, so that events that were scheduled for the old
         // process do not reach the new process.
@@ -134,8 +139,9 @@ impl SimulatedWorld {
         }
         let parts = [DiskPart::Tree, DiskPart::Snapshot, DiskPart::TreeAndSnapshot, DiskPart::Log];
         let part = parts[self.rng.random_range(0..parts.len())];
-        let is_lost =
-            |member: &&Member| member.is_permanently_stopped || member.disk.is_log_damaged();
+        let is_lost = |member: &&SimulatedRaftMember| {
+            member.is_permanently_stopped || member.disk.is_log_damaged()
+        };
         let lost = self.members.values().filter(is_lost).count();
         let can_lose = self.plan.membership_change_rate == 0.0
             && (lost as u64 + 1) * 2 < self.plan.member_count;
@@ -176,6 +182,6 @@ impl SimulatedWorld {
         {
             process.core.propose_membership_change(Some(ticket), change);
         }
-        self.run_turn(through)
+        self.run_member_work(through)
     }
 }

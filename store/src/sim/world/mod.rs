@@ -21,7 +21,7 @@ use raft::eraftpb::MessageType;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::callers::{Caller, Watcher};
+use super::callers::{Caller, SimulatedWatchClient};
 use super::oracle::InvariantChecker;
 use super::plan::SimulationPlan;
 use crate::checker::History;
@@ -29,9 +29,9 @@ use crate::core::{TICK, Ticket};
 use crate::encryption::Cipher;
 use crate::members::Members;
 use crate::messages::peer::PeerMessage;
-use crate::peers::stream::Greeting;
+use crate::peers::stream::PeerHandshake;
 use calls::PendingRequest;
-use process::{Member, MemberProcess, contact_of_member};
+use process::{MemberProcess, SimulatedRaftMember, contact_of_member};
 
 /// The number of ticks after which a request fails if it has no answer.
 const REQUEST_TIMEOUT_TICKS: u64 = 30;
@@ -60,7 +60,7 @@ enum SimEvent {
     /// message was sent.
     MessageArrives {
         address: String,
-        greeting: Greeting,
+        greeting: PeerHandshake,
         message: Vec<u8>,
     },
     /// A client sends its next request.
@@ -71,7 +71,7 @@ enum SimEvent {
     PollWatch {
         watcher: usize,
     },
-    Fault(Fault),
+    Fault(SimulatedFaultKind),
     Restart {
         member: u64,
     },
@@ -86,7 +86,7 @@ enum SimEvent {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+enum SimulatedFaultKind {
     Crash,
     Pause,
     Partition,
@@ -110,7 +110,7 @@ pub(super) struct SimulatedWorld {
     /// the same time.
     queue: BTreeMap<(u64, u64), SimEvent>,
     scheduled_count: u64,
-    members: BTreeMap<u64, Member>,
+    members: BTreeMap<u64, SimulatedRaftMember>,
     /// The network links that currently lose all messages, as (sender, receiver).
     cut_links: BTreeSet<(u64, u64)>,
     /// The time until which each slow network link is busy with earlier messages, by (sender,
@@ -124,14 +124,14 @@ pub(super) struct SimulatedWorld {
     pending_requests: BTreeMap<(u64, Ticket), PendingRequest>,
     next_ticket: Ticket,
     callers: Vec<Caller>,
-    watchers: Vec<Watcher>,
+    watchers: Vec<SimulatedWatchClient>,
     history: History,
     oracle: InvariantChecker,
 }
 
 /// The statistics of a simulation run that has passed all checks.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct RunSummary {
+pub(super) struct SimulationStatistics {
     pub(super) acknowledged: usize,
     pub(super) revision: u64,
     pub(super) watched: usize,
@@ -149,12 +149,13 @@ impl SimulatedWorld {
             group: 1,
             ..Members::default()
         };
-        let members =
-            ids.map(|id| (id, Member::new(id, &mut rng, &plan, Some(&members)))).collect();
+        let members = ids
+            .map(|id| (id, SimulatedRaftMember::new(id, &mut rng, &plan, Some(&members))))
+            .collect();
         let callers = (0..plan.clients).map(|_| Caller::default()).collect();
         let prefixes = ["", "a/", "b/"];
         let watchers = (0..plan.watchers)
-            .map(|index| Watcher::new(prefixes[index % prefixes.len()]))
+            .map(|index| SimulatedWatchClient::new(prefixes[index % prefixes.len()]))
             .collect();
         Self {
             plan,
@@ -179,7 +180,7 @@ impl SimulatedWorld {
 
     /// Runs the phase with faults, lets the group recover, and checks the history. The error
     /// describes the first check that failed.
-    pub(super) fn run(mut self) -> Result<RunSummary, String> {
+    pub(super) fn run(mut self) -> Result<SimulationStatistics, String> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start_member(id)?;
         }
@@ -190,12 +191,12 @@ impl SimulatedWorld {
             self.schedule_within(200, SimEvent::PollWatch { watcher });
         }
         let rates = [
-            (self.plan.crash_rate, Fault::Crash),
-            (self.plan.pause_rate, Fault::Pause),
-            (self.plan.partition_rate, Fault::Partition),
-            (self.plan.full_disk_rate, Fault::FullDisk),
-            (self.plan.membership_change_rate, Fault::MembershipChange),
-            (self.plan.address_change_rate, Fault::AddressChange),
+            (self.plan.crash_rate, SimulatedFaultKind::Crash),
+            (self.plan.pause_rate, SimulatedFaultKind::Pause),
+            (self.plan.partition_rate, SimulatedFaultKind::Partition),
+            (self.plan.full_disk_rate, SimulatedFaultKind::FullDisk),
+            (self.plan.membership_change_rate, SimulatedFaultKind::MembershipChange),
+            (self.plan.address_change_rate, SimulatedFaultKind::AddressChange),
         ];
         for (rate, fault) in rates {
             let count = rate * self.plan.fault_phase_millis as f64 / 1000.0;
@@ -205,8 +206,8 @@ impl SimulatedWorld {
             }
         }
         let single_faults = [
-            (self.plan.loses_majority, Fault::NewGroup),
-            (self.plan.loses_first_store, Fault::VanishedStore),
+            (self.plan.loses_majority, SimulatedFaultKind::NewGroup),
+            (self.plan.loses_first_store, SimulatedFaultKind::VanishedStore),
         ];
         for (_, fault) in single_faults.into_iter().filter(|(happens, _)| *happens) {
             let time = self.rng.random_range(1_000..self.plan.fault_phase_millis / 2);
@@ -216,7 +217,7 @@ impl SimulatedWorld {
         self.run_until(end)?;
         self.stop_faults_and_check_recovery()?;
         self.history.check()?;
-        Ok(RunSummary {
+        Ok(SimulationStatistics {
             acknowledged: self.history.acknowledged(),
             revision: self.history.newest(),
             watched: self.watchers.iter().map(|watcher| watcher.received).sum(),
@@ -263,11 +264,11 @@ impl SimulatedWorld {
                     self.schedule_at(paused_until, SimEvent::Tick { member: id, incarnation });
                     return Ok(());
                 }
-                if process.core.needs_ticks() {
+                if process.core.needs_periodic_timer() {
                     process.core.tick();
                 }
                 self.schedule_at(next, SimEvent::Tick { member: id, incarnation });
-                self.run_turn(id)
+                self.run_member_work(id)
             }
             SimEvent::Turn { member: id, incarnation } => {
                 let Some(member) = self.members.get(&id) else { return Ok(()) };
@@ -281,7 +282,7 @@ impl SimulatedWorld {
                     );
                     return Ok(());
                 }
-                self.run_turn(id)
+                self.run_member_work(id)
             }
             SimEvent::SyncFinished { member: id, incarnation } => {
                 let is_same_process =
@@ -312,7 +313,7 @@ impl SimulatedWorld {
             }
             SimEvent::FreeDiskSpace { member } => {
                 if let Some(member) = self.members.get(&member) {
-                    member.disk.free_space();
+                    member.disk.make_space_available();
                 }
                 Ok(())
             }
@@ -352,7 +353,7 @@ impl SimulatedWorld {
             } else {
                 1
             };
-        let transmitted_at = self.occupy_link(from, to, message);
+        let transmitted_at = self.queue_message_on_link(from, to, message);
         let message = message.encode();
         for _ in 0..copies {
             // Each copy of a message gets a random delay, so that messages are reordered. But a
@@ -374,7 +375,7 @@ impl SimulatedWorld {
     ///
     /// Only stored values take time to transmit. The simulation treats them as large, so a Raft
     /// message counts as at most three values.
-    fn occupy_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
+    fn queue_message_on_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
         let values = match message {
             PeerMessage::Raft(message) if message.msg_type == MessageType::MsgAppend => {
                 message.entries.iter().filter(|entry| !entry.data.is_empty()).take(3).count()
@@ -391,7 +392,7 @@ impl SimulatedWorld {
     fn deliver_message(
         &mut self,
         address: String,
-        greeting: Greeting,
+        greeting: PeerHandshake,
         message: Vec<u8>,
     ) -> Result<(), String> {
         let from = greeting.from;
@@ -406,11 +407,11 @@ impl SimulatedWorld {
             return Ok(());
         }
         let Some(process) = &mut member.process else { return Ok(()) };
-        if process.addresses.accept_greeting(&greeting).is_err() {
+        if process.addresses.accept_peer_handshake(&greeting).is_err() {
             return Ok(());
         }
         let message = PeerMessage::decode(&message).map_err(|error| error.to_string())?;
-        process.core.step(from, message);
-        self.run_or_schedule_turn(to)
+        process.core.receive_peer_message(from, message);
+        self.run_or_schedule_member_work(to)
     }
 }

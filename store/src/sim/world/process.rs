@@ -11,19 +11,19 @@ use super::calls::PendingRequest;
 use super::{REQUEST_TIMEOUT_TICKS, SimEvent, SimulatedWorld, TICK_MS};
 use crate::checker::Outcome;
 use crate::core::timing::DEFAULT_ELECTION_TIMEOUT;
-use crate::core::{Core, CoreParts, Effects, RequestOutcome, Ticket};
+use crate::core::{RaftMemberCore, RaftMemberEffects, RaftMemberSetup, RequestOutcome, Ticket};
 use crate::members::{Contact, Members};
 use crate::messages::peer::PeerMessage;
 use crate::peers::address_book::AddressBook;
-use crate::peers::stream::Greeting;
-use crate::sim::disk::{Disk, OpenedDisk, SimCheckpointer, SimLog};
+use crate::peers::stream::PeerHandshake;
+use crate::sim::disk::{Disk, OpenedDisk, SimLog, SimulatedSnapshotWriter};
 use crate::sim::plan::SimulationPlan;
-use crate::sim::planted::{PlantedBug, is_planted};
+use crate::sim::planted::{PlantedBug, is_bug_injected};
 use crate::types::StoreError;
-use crate::view::Shared;
+use crate::view::SharedStoreState;
 
 /// A simulated member, which consists of a disk and, while the member runs, a process.
-pub(super) struct Member {
+pub(super) struct SimulatedRaftMember {
     pub(super) disk: Disk,
     pub(super) process: Option<MemberProcess>,
     /// The number of times that the member's process has started. Events contain this number, so
@@ -44,14 +44,14 @@ pub(super) struct Member {
 
 /// The in-memory state of a running member, which is lost in a crash.
 pub(super) struct MemberProcess {
-    pub(super) core: Core<SimLog>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) core: RaftMemberCore<SimLog>,
+    pub(super) shared: Arc<SharedStoreState>,
     pub(super) outbox: Outbox,
     pub(super) addresses: AddressBook,
     /// The member list from which the address book was last updated.
     members: Arc<Members>,
     /// The messages and answers that are delayed until a slow sync has finished.
-    delayed_output: Option<CoreOutput>,
+    delayed_output: Option<MessagesAndAnswers>,
     /// The newest published revision of this process that the simulation has checked.
     checked_revision: u64,
     /// Whether a call of `Core::turn` is already scheduled. That call handles all messages and
@@ -68,34 +68,42 @@ pub(super) struct Outbox {
     disk: Disk,
     /// The number of messages that the core sent before a slow sync began.
     sent_before_sync: usize,
-    pub(super) output: CoreOutput,
+    pub(super) output: MessagesAndAnswers,
 }
 
 /// The messages that a core sends to other members, and the core's answers to clients.
 #[derive(Default)]
-pub(super) struct CoreOutput {
+pub(super) struct MessagesAndAnswers {
     messages: Vec<(u64, PeerMessage)>,
     pub(super) answers: Vec<(Ticket, Result<RequestOutcome, StoreError>)>,
 }
 
-impl Effects for Outbox {
+impl RaftMemberEffects for Outbox {
     fn now(&self) -> Duration {
-        if self.disk.is_in_slow_sync() { self.now + self.slow_sync_duration } else { self.now }
+        if self.disk.has_slow_fsync_started() {
+            self.now + self.slow_sync_duration
+        } else {
+            self.now
+        }
     }
 
     fn send(&mut self, to: u64, message: PeerMessage) {
         self.output.messages.push((to, message));
-        if !self.disk.is_in_slow_sync() {
+        if !self.disk.has_slow_fsync_started() {
             self.sent_before_sync = self.output.messages.len();
         }
     }
 
-    fn answer(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>) {
+    fn answer_client_request(
+        &mut self,
+        ticket: Ticket,
+        result: Result<RequestOutcome, StoreError>,
+    ) {
         self.output.answers.push((ticket, result));
     }
 }
 
-impl Member {
+impl SimulatedRaftMember {
     pub(super) fn new(
         id: u64,
         rng: &mut StdRng,
@@ -117,10 +125,14 @@ impl Member {
     /// Returns the address at which this member expects the peer `to`, and the greeting with which
     /// this member opens a connection to the peer. Returns `None` if this member is not running, or
     /// knows no address of the peer.
-    pub(super) fn peer_address_and_greeting(&self, id: u64, to: u64) -> Option<(String, Greeting)> {
+    pub(super) fn peer_address_and_greeting(
+        &self,
+        id: u64,
+        to: u64,
+    ) -> Option<(String, PeerHandshake)> {
         let addresses = &self.process.as_ref()?.addresses;
         let contact = Contact { address: self.address.clone(), ..contact_of_member(id) };
-        Some((addresses.address(to)?.to_owned(), addresses.greeting(to, contact)))
+        Some((addresses.address(to)?.to_owned(), addresses.build_peer_handshake(to, contact)))
     }
 }
 
@@ -145,10 +157,13 @@ impl SimulatedWorld {
         let opened = member.disk.open(self.plan.history_bytes);
         let OpenedDisk { log, machine, applied, shared } =
             opened.map_err(|why| format!("member {id} cannot load its own disk: {why}"))?;
-        let checkpointer =
-            SimCheckpointer::new(member.disk.clone(), shared.clone(), self.plan.entries_per_save);
+        let checkpointer = SimulatedSnapshotWriter::new(
+            member.disk.clone(),
+            shared.clone(),
+            self.plan.entries_per_save,
+        );
         let checked_revision = machine.revision().0;
-        let core = Core::new(CoreParts {
+        let core = RaftMemberCore::new(RaftMemberSetup {
             member: id,
             run: self.next_run,
             seed,
@@ -177,7 +192,7 @@ impl SimulatedWorld {
                 slow_sync_duration: Duration::from_millis(self.plan.sync_millis.max(100)),
                 disk: member.disk.clone(),
                 sent_before_sync: 0,
-                output: CoreOutput::default(),
+                output: MessagesAndAnswers::default(),
             },
             addresses,
             delayed_output: None,
@@ -191,14 +206,14 @@ impl SimulatedWorld {
             return Ok(());
         };
         let started = process.core.start(&mut process.outbox);
-        self.handle_turn_result(id, started)
+        self.handle_member_work_result(id, started)
     }
 
     /// Lets a member do its pending work, either now or after a short delay. The delay imitates a
     /// real member, which handles all waiting requests together.
-    pub(super) fn run_or_schedule_turn(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn run_or_schedule_member_work(&mut self, id: u64) -> Result<(), String> {
         if self.plan.max_batch_millis == 0 {
-            return self.run_turn(id);
+            return self.run_member_work(id);
         }
         let Some(member) = self.members.get_mut(&id) else { return Ok(()) };
         let incarnation = member.incarnation;
@@ -214,7 +229,7 @@ impl SimulatedWorld {
     }
 
     /// Lets a member do all its pending work now, by calling `Core::turn`, and handles the results.
-    pub(super) fn run_turn(&mut self, id: u64) -> Result<(), String> {
+    pub(super) fn run_member_work(&mut self, id: u64) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
         else {
@@ -226,8 +241,8 @@ impl SimulatedWorld {
                 Duration::from_millis(self.rng.random_range(100..3_000));
         }
         process.is_turn_scheduled = false;
-        let turn_result = process.core.turn(&mut process.outbox);
-        self.handle_turn_result(id, turn_result)
+        let turn_result = process.core.process_pending_work(&mut process.outbox);
+        self.handle_member_work_result(id, turn_result)
     }
 
     /// Handles the results of a call of `Core::turn`. Checks the state that the member has
@@ -235,27 +250,27 @@ impl SimulatedWorld {
     /// process.
     ///
     /// If the call included a slow sync, only the messages from before the sync are sent at once.
-    pub(super) fn handle_turn_result(
+    pub(super) fn handle_member_work_result(
         &mut self,
         id: u64,
         turn_result: Result<(), StoreError>,
     ) -> Result<(), String> {
-        self.check_published_state(id)?;
+        self.check_member_agrees_with_others(id)?;
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
         else {
             return Ok(());
         };
         let mut output = std::mem::take(&mut process.outbox.output);
         let sent_before_sync = std::mem::take(&mut process.outbox.sent_before_sync);
-        let had_slow_sync = process.outbox.disk.take_slow_sync_flag() && turn_result.is_ok();
+        let had_slow_sync = process.outbox.disk.take_slow_fsync_started() && turn_result.is_ok();
         if had_slow_sync {
             let late = output.messages.split_off(sent_before_sync);
             let answers = std::mem::take(&mut output.answers);
-            process.delayed_output = Some(CoreOutput { messages: late, answers });
+            process.delayed_output = Some(MessagesAndAnswers { messages: late, answers });
             let sync_duration = process.outbox.slow_sync_duration;
-            self.pause_for_sync(id, sync_duration);
+            self.pause_member_for_disk_sync(id, sync_duration);
         }
-        self.send_output(id, output)?;
+        self.send_messages_and_answers(id, output)?;
         if let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
             && !Arc::ptr_eq(&process.members, process.core.members())
         {
@@ -282,7 +297,7 @@ impl SimulatedWorld {
     }
 
     /// Pauses a member until its slow sync has finished.
-    fn pause_for_sync(&mut self, id: u64, sync_duration: Duration) {
+    fn pause_member_for_disk_sync(&mut self, id: u64, sync_duration: Duration) {
         let until = self.now + sync_duration.as_millis() as u64;
         let Some(member) = self.members.get_mut(&id) else { return };
         // Pause for one more millisecond, so that the member sends its delayed output before it
@@ -296,11 +311,15 @@ impl SimulatedWorld {
     pub(super) fn send_delayed_output(&mut self, id: u64) -> Result<(), String> {
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
         let delayed = process.and_then(|process| process.delayed_output.take());
-        self.send_output(id, delayed.unwrap_or_default())
+        self.send_messages_and_answers(id, delayed.unwrap_or_default())
     }
 
     /// Sends messages to other members and answers to clients.
-    fn send_output(&mut self, id: u64, output: CoreOutput) -> Result<(), String> {
+    fn send_messages_and_answers(
+        &mut self,
+        id: u64,
+        output: MessagesAndAnswers,
+    ) -> Result<(), String> {
         for (to, message) in output.messages {
             self.oracle.check_sent_message(id, &message)?;
             self.send_message(id, to, &message);
@@ -313,7 +332,7 @@ impl SimulatedWorld {
 
     /// Checks that the state that a member has published agrees with the other members, and records
     /// the member's new events in the history.
-    fn check_published_state(&mut self, id: u64) -> Result<(), String> {
+    fn check_member_agrees_with_others(&mut self, id: u64) -> Result<(), String> {
         let member_of_main_group =
             self.members.get_mut(&id).filter(|member| !member.is_in_other_group);
         let Some(process) = member_of_main_group.and_then(|member| member.process.as_mut()) else {
@@ -324,7 +343,7 @@ impl SimulatedWorld {
         let mut view = process.shared.view.write();
         self.oracle.check_applied_state(id, view.applied.position.index, view.digest)?;
         self.oracle.record_removed_members(&view.applied.members);
-        let from = process.checked_revision.max(view.history.floor().0);
+        let from = process.checked_revision.max(view.history.oldest_resumable_revision().0);
         let mut events = Vec::new();
         // Search the history only if there is a new revision, because usually the member has
         // published nothing.
@@ -333,8 +352,8 @@ impl SimulatedWorld {
             events.extend(new.map(|event| (**event).clone()));
         }
         process.checked_revision = view.snapshot.revision().0;
-        if is_planted(PlantedBug::LoseWatchEvent) && view.history.len() > 5 {
-            view.history.lose_oldest();
+        if is_bug_injected(PlantedBug::LoseWatchEvent) && view.history.len() > 5 {
+            view.history.silently_drop_oldest_event();
         }
         drop(view);
         self.history.publish(&events).map_err(|why| format!("member {id}: {why}"))
@@ -353,7 +372,7 @@ impl SimulatedWorld {
         for key in unanswered {
             if let Some(PendingRequest::Call { caller, call }) = self.pending_requests.remove(&key)
             {
-                self.complete_call(caller, call, Outcome::Unknown);
+                self.finish_client_request(caller, call, Outcome::Unknown);
             }
         }
     }

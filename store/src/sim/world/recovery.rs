@@ -1,6 +1,6 @@
 //! Checks that the group works again after the faults.
 
-use super::{Member, PendingRequest, SimEvent, SimulatedWorld, Ticket};
+use super::{PendingRequest, SimEvent, SimulatedRaftMember, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
 
 /// The time after the last fault within which the group must work again, in milliseconds.
@@ -32,7 +32,7 @@ impl SimulatedWorld {
         while self.now < deadline {
             self.run_until(self.now + 500)?;
             match self.check_all_follow_one_leader() {
-                Ok(()) => return self.check_writes_and_agreement(),
+                Ok(()) => return self.check_writes_reach_all_members(),
                 Err(reason) => why = reason,
             }
         }
@@ -44,7 +44,7 @@ impl SimulatedWorld {
 
     /// Describes each member and each pending request in one line, for failure messages.
     fn describe_members_and_requests(&self) -> String {
-        let describe_member = |(id, member): (&u64, &Member)| match &member.process {
+        let describe_member = |(id, member): (&u64, &SimulatedRaftMember)| match &member.process {
             None => format!(
                 "member {id}: not running, permanently stopped: {}\n",
                 member.is_permanently_stopped
@@ -97,7 +97,7 @@ impl SimulatedWorld {
 
     /// Checks that the recovered group accepts writes. Then allows only reads for a while, and
     /// finally checks that all members have reached the same state.
-    fn check_writes_and_agreement(&mut self) -> Result<(), String> {
+    fn check_writes_reach_all_members(&mut self) -> Result<(), String> {
         // First wait until all requests from the phase with faults are answered. A client sends no
         // new request while it waits, and a run may have only one client.
         let old_requests: Vec<_> = self.pending_requests.keys().copied().collect();
