@@ -45,26 +45,27 @@ use crate::state_machine::Entries;
 use crate::types::{Revision, StoreError};
 use crate::view::{ReadableStoreState, SharedStoreState};
 
-/// The driver waits for a running checkpoint if the log has grown by more than this multiple of the
-/// amount that makes a checkpoint due.
+/// The store saves its data to disk (a checkpoint) each time the Raft log has grown by a threshold.
+/// If the log grows by more than this factor times the threshold during a checkpoint, new writes
+/// wait until the checkpoint has finished.
 const MAX_LOG_BACKLOG_FACTOR: u64 = 4;
 
-/// The maximum bytes of watch history that are saved in the state tree, so that watches can resume
-/// after a restart. The store reads this history at every start.
+/// The maximum size, in bytes, of the watch history that is saved in the store's `sled` database,
+/// so that watches can resume after a restart. The store reads this history at every start.
 const SAVED_HISTORY_BYTES: usize = 4 << 20;
 
-/// The state tree's files may take this multiple of the state's size, plus `TREE_SLACK_BYTES`. A
-/// larger tree is deleted and rewritten.
+/// The files of the store's `sled` database may take this factor times the size of all keys and
+/// values, plus `TREE_SLACK_BYTES`. A larger database is deleted and rewritten.
 const MAX_TREE_SIZE_FACTOR: u64 = 4;
 const TREE_SLACK_BYTES: u64 = 32 << 20;
 
-/// The state is saved again when it has shrunk by this factor since the last save, unless the saved
-/// state was smaller than `SHRINK_CHECK_MIN_BYTES`.
+/// If the store's data has shrunk by this factor since it was last saved to disk, the data is saved
+/// again. This rule applies only if the saved data had at least `SHRINK_CHECK_MIN_BYTES`.
 const SHRINK_FACTOR: u64 = 4;
 const SHRINK_CHECK_MIN_BYTES: u64 = 4 << 20;
 
-/// Extra disk space in the size estimate. It allows for file sizes that are rounded up, and for the
-/// batch of requests that the driver is currently writing.
+/// A safety margin that is added to the estimate of the store's maximum disk space. It allows for
+/// file sizes that are rounded up, and for the batch of requests that is currently being written.
 const DISK_SLACK_BYTES: u64 = 32 << 20;
 
 /// Returns the maximum disk space that a store needs if its live keys and values take
@@ -74,15 +75,17 @@ pub(crate) fn max_disk_bytes(
     snapshot_log_bytes: u64,
     kept_log_bytes: u64,
 ) -> u64 {
-    // The log consists of four parts: the entries that make a checkpoint due, the entries that
-    // arrive during the checkpoint, the overhead of their encoding, and the entries that are kept
-    // for slow followers.
+    // Estimate the Raft log's maximum size, which has four parts. First, the entries that collect
+    // until the store starts to save its data. Second, the entries that arrive during that save.
+    // Third, the overhead of encoding the entries. Fourth, old entries that are kept for slow
+    // followers.
     let log =
         snapshot_log_bytes.max(state_bytes) * (1 + MAX_LOG_BACKLOG_FACTOR + 1) + kept_log_bytes;
     // Two snapshots can exist at once, because the old snapshot is deleted only after the new
     // snapshot is complete.
     let snapshots = 2 * state_bytes;
-    // The tree's size is checked only after a save, and a save can add the whole state once more.
+    // Estimate the maximum size of the `sled` database. Its size limit is checked only after a
+    // save, and one save can add a full copy of the store's data, so add 1 to the factor.
     let tree = TREE_SLACK_BYTES + (MAX_TREE_SIZE_FACTOR + 1) * state_bytes;
     log + snapshots + tree + DISK_SLACK_BYTES
 }
@@ -114,12 +117,13 @@ pub(crate) trait Checkpointer: Send {
     /// Makes the snapshot that was received from the leader this member's current snapshot.
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError>;
 
-    /// Requests a checkpoint that replaces the snapshot and all files of the state tree. This is
-    /// needed when the encryption key is rotated.
+    /// Requests that the saved copies of the store's data, which are the snapshot file and the
+    /// `sled` database, are written again from scratch. This is needed when the encryption key is
+    /// rotated.
     fn request_rewrite(&mut self) {}
 
-    /// Returns the result of the last [`Checkpointer::request_rewrite`], or `None` if the rewrite
-    /// has not finished yet.
+    /// Returns whether the store's data files were rewritten successfully after the last call of
+    /// [`Checkpointer::request_rewrite`]. Returns `None` while they are not yet rewritten.
     fn result_of_file_rewrite(&self) -> Option<Result<(), StoreError>> {
         Some(Ok(()))
     }
@@ -132,9 +136,9 @@ pub(crate) trait Checkpointer: Send {
 /// so the log is needed only for slow followers.
 pub(crate) struct MemoryCheckpointer;
 
-/// The log of an in-memory store is truncated when it exceeds this size. The next constant is the
-/// amount of log that is kept for slow followers.
+/// The Raft log of an in-memory store is truncated when it exceeds this size.
 const MEMORY_LOG_BYTES: u64 = 1 << 20;
+/// The size of the newest log entries that an in-memory store keeps for slow followers.
 pub(crate) const MEMORY_KEPT_BYTES: u64 = MEMORY_LOG_BYTES / 2;
 
 impl Checkpointer for MemoryCheckpointer {
@@ -166,8 +170,8 @@ impl Checkpointer for MemoryCheckpointer {
     }
 }
 
-/// The checkpointer of a store on disk. The driver uses it to send jobs to the background thread
-/// that writes the files.
+/// Saves the store's data to disk from time to time, so that old Raft log entries can be deleted.
+/// This type only sends jobs to a background thread, which writes the files.
 pub(crate) struct DiskCheckpointer {
     jobs_tx: SyncSender<CheckpointJob>,
     done_rx: Receiver<Result<JobOutcome, StoreError>>,
@@ -179,13 +183,14 @@ pub(crate) struct DiskCheckpointer {
     snapshot_log_bytes: u64,
     /// The bytes of log that have been applied since the last checkpoint started.
     log_bytes_since_checkpoint: u64,
-    /// The size of the state, in bytes, when the state was last saved.
+    /// The total size of the store's keys and values, in bytes, when they were last saved to disk.
     saved_bytes: u64,
     is_job_running: bool,
     rewrite_progress: DataFileRewriteProgress,
 }
 
-/// The progress of a rewrite that was requested with [`Checkpointer::request_rewrite`].
+/// The progress of writing the store's data files again from scratch, which is requested with
+/// [`Checkpointer::request_rewrite`].
 #[derive(PartialEq)]
 enum DataFileRewriteProgress {
     Due,
@@ -195,17 +200,17 @@ enum DataFileRewriteProgress {
 }
 
 enum CheckpointJob {
-    /// Writes a snapshot and updates the state tree.
+    /// Writes a snapshot file, and saves the latest changes to the store's `sled` database.
     Checkpoint,
-    /// Writes a snapshot, then deletes the state tree and writes a new tree.
+    /// Writes a snapshot file, then deletes the store's `sled` database and writes a new database.
     Rewrite,
-    /// Updates the state tree without writing a snapshot.
+    /// Saves the latest changes to the store's `sled` database, without writing a snapshot file.
     Save,
     /// Stops the background thread.
     Stop,
 }
 
-/// The result of a job that the checkpointer's thread has finished.
+/// The result of one job of the background thread that saves the store's data to disk.
 struct JobOutcome {
     /// The log position of the new snapshot, or `None` if the job wrote no snapshot.
     covered: Option<LogPosition>,
@@ -214,13 +219,14 @@ struct JobOutcome {
     saved_bytes: u64,
 }
 
-/// The data of the background thread that writes snapshots and the state tree.
+/// The data of the background thread that saves the store's keys and values, both to snapshot files
+/// and to a `sled` database.
 pub(crate) struct CheckpointWorker {
     pub(crate) shared: Arc<SharedStoreState>,
     pub(crate) state: Box<dyn StateStore>,
     pub(crate) snapshots: PathBuf,
     pub(crate) cipher: Arc<Cipher>,
-    /// The entries that the state tree on disk currently contains.
+    /// The key-value entries that the `sled` database on disk currently contains.
     pub(crate) saved: Entries,
     pub(crate) saved_revision: Revision,
 }
@@ -242,10 +248,12 @@ impl DiskCheckpointer {
         let cipher = worker.cipher.clone();
         let saved_bytes = worker.shared.view.read().bytes;
         if worker.is_database_oversized(saved_bytes) {
-            // Delete the oversized tree right away. It may have filled the disk, and the first
-            // write needs free space.
+            // Delete the oversized `sled` database right away. It may have filled the disk, and the
+            // store's first write needs free space.
             worker.delete_database()?;
-            // Pretend that the log has grown enough, so that a checkpoint rebuilds the tree.
+            // The deleted `sled` database must be rebuilt, but the store saves its data only after
+            // the log has grown by a threshold. Report that much growth, so that a save starts
+            // soon.
             uncovered_log_bytes = snapshot_log_bytes.max(saved_bytes);
         }
         worker.publish_disk_usage()?;
@@ -285,8 +293,8 @@ impl DiskCheckpointer {
         Ok(())
     }
 
-    /// Records that the running job has finished. Returns the log position of the job's snapshot,
-    /// or `None` if the job wrote no snapshot.
+    /// Records that the background thread has finished its job of saving the store's data. Returns
+    /// the log position of the snapshot that the job wrote, or `None` if it wrote no snapshot.
     fn record_job_result(
         &mut self,
         job_result: Result<JobOutcome, StoreError>,
@@ -318,8 +326,8 @@ impl Checkpointer for DiskCheckpointer {
     ) -> Result<Option<LogPosition>, StoreError> {
         let checkpoint_threshold = self.snapshot_log_bytes.max(state_bytes).max(1);
         let mut covered = None;
-        // Collect the result of the running job. Block until the job has finished only if the log
-        // has grown far beyond the threshold.
+        // If the background thread is saving the store's data, check whether it has finished. Wait
+        // for it only if the log has already grown far more than is needed to start the next save.
         if self.is_job_running {
             let job_result = if self.log_bytes_since_checkpoint
                 > checkpoint_threshold.saturating_mul(MAX_LOG_BACKLOG_FACTOR)
@@ -335,7 +343,8 @@ impl Checkpointer for DiskCheckpointer {
             covered = self.record_job_result(job_result)?;
         }
 
-        // Start the next job if one is due.
+        // Start saving the store's data if a rewrite of the files was requested, if the log has
+        // grown enough, or if the data has become much smaller.
         let has_shrunk = self.saved_bytes >= SHRINK_CHECK_MIN_BYTES
             && self.saved_bytes / SHRINK_FACTOR > state_bytes;
         if self.rewrite_progress == DataFileRewriteProgress::Due {
@@ -354,8 +363,9 @@ impl Checkpointer for DiskCheckpointer {
         meta: &SavedDataSummary,
         entries: &Entries,
     ) -> Result<(), StoreError> {
-        // A checkpoint deletes all other snapshot files as outdated. Wait for a running checkpoint,
-        // so that it cannot delete the received snapshot.
+        // When the background thread writes its own snapshot, it deletes all other snapshot files
+        // as outdated. Wait until the thread is idle, so that it cannot delete the leader's
+        // snapshot.
         self.wait_for_running_checkpoint()?;
         snapshot_file::write_received_snapshot(&self.snapshot_dir, meta, entries, &self.cipher)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
@@ -415,8 +425,8 @@ impl CheckpointWorker {
             if done_tx.send(job_result).is_err() {
                 return;
             }
-            // Wake the driver. If its queue is full, the driver is awake anyway, so the error is
-            // ignored.
+            // Wake the thread that runs Raft, so that it collects the result. If its queue is full,
+            // that thread is awake anyway, so the error is ignored.
             if let Some(driver_tx) = driver_tx.upgrade() {
                 let _ = driver_tx.try_send(Request::Wake);
             }
@@ -432,8 +442,9 @@ impl CheckpointWorker {
                         %error,
                         "the disk has no room for a snapshot; keeping the log instead"
                     );
-                    // A saved size of zero keeps a shrinking state from triggering another
-                    // checkpoint. Otherwise a full disk would cause endless retries.
+                    // Report a saved size of zero. The store saves its data again whenever the data
+                    // is much smaller than the reported size, so on a full disk it could otherwise
+                    // retry endlessly.
                     return Ok(JobOutcome { covered: None, saved_bytes: 0 });
                 }
                 Err(error) => return Err(StoreError::Disk(error.to_string())),
@@ -449,26 +460,29 @@ impl CheckpointWorker {
             save_result = self.save_changes_to_database();
         }
         if let Err(error) = &save_result {
-            // Deleting the tree is safe, because the snapshot and the log contain the same data.
+            // Log the failure, and delete the `sled` database. No data is lost, because the
+            // snapshot file and the Raft log contain the same data.
             tracing::warn!(
                 %error,
                 "cannot save the state tree; removing it until the next checkpoint rebuilds it"
             );
             self.delete_database()?;
         }
-        // Return free memory to the operating system, such as the memory of entries that only the
-        // previously saved state still referred to.
+        // Return free memory to the operating system. Saving may have freed a lot, because deleted
+        // entries stay in memory until the next save.
         skiff_malloc::trim();
         self.publish_disk_usage()?;
         Ok(JobOutcome { covered, saved_bytes: save_result.unwrap_or(0) })
     }
 
-    /// Returns whether the state tree's files are too large for a state of `state_bytes`.
+    /// Returns whether the files of the `sled` database are too large for keys and values whose
+    /// total size is `state_bytes`.
     fn is_database_oversized(&self, state_bytes: u64) -> bool {
         self.state.size_bytes() > TREE_SLACK_BYTES + MAX_TREE_SIZE_FACTOR * state_bytes
     }
 
-    /// Updates the metric for the disk space that the state tree and the snapshots take.
+    /// Updates the metric for the disk space that the store's `sled` database and snapshot files
+    /// take.
     fn publish_disk_usage(&self) -> Result<(), StoreError> {
         let snapshot_bytes = snapshot_file::total_bytes(&self.snapshots)
             .map_err(|error| StoreError::Disk(error.to_string()))?;
@@ -477,15 +491,15 @@ impl CheckpointWorker {
         Ok(())
     }
 
-    /// Deletes the state tree. The next save then writes all entries again.
+    /// Deletes the store's `sled` database from disk. The next save then writes all entries again.
     fn delete_database(&mut self) -> Result<(), StoreError> {
         self.saved = Entries::new();
         self.saved_revision = Revision(0);
         self.state.delete_all().map_err(|error| StoreError::Disk(error.to_string()))
     }
 
-    /// Writes the changes since the last save to the state tree. Returns the size of the whole
-    /// state in bytes.
+    /// Writes the changes since the last save to the store's `sled` database. Returns the total
+    /// size of all keys and values in bytes.
     fn save_changes_to_database(&mut self) -> Result<u64, StateError> {
         let (entries, events, meta, state_bytes) = {
             let view = self.shared.view.read();

@@ -84,7 +84,7 @@ impl Cipher {
             }
         };
         if is_current {
-            // Move the key to the front of the list.
+            // The first key in `keys` encrypts new values, so move the added key to the front.
             keys[..=index].rotate_right(1);
         }
         Ok(())

@@ -9,8 +9,8 @@ use crate::members::MembershipProposal;
 use crate::messages::peer::PeerMessage;
 use crate::wire::{self, Kind};
 
-/// Decodes `data` as one record, to check that no input causes a panic. The first byte selects the
-/// record's type, and the other bytes are its body.
+/// A fuzz target, which checks that no input makes the store's record decoders panic. The first
+/// byte of `data` selects the record's type, and the other bytes are the record's body.
 pub fn record(data: &[u8]) {
     let [kind, body @ ..] = data else { return };
     let Ok(cipher) = Cipher::new(&[7; 32]) else { return };

@@ -75,12 +75,12 @@ pub enum Change {
     },
     /// Removes a member from the group permanently.
     Remove {
-        /// Id of the member.
+        /// The id of the member that is removed from the Raft group.
         id: u64,
     },
     /// Changes the address or name of a member.
     Contact {
-        /// Id of the member.
+        /// The id of the member whose address or name changes.
         id: u64,
         /// The member's new address and name.
         contact: Contact,
@@ -90,16 +90,16 @@ pub enum Change {
 /// A proposed membership [`Change`], as it is stored in a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MembershipProposal {
-    /// The random number that identifies the process that proposed the change, as in a batch of
-    /// transactions.
+    /// A random number that identifies the process that proposed this membership change. Proposed
+    /// batches of transactions contain the same number.
     pub(crate) origin: u64,
     pub(crate) seq: u64,
     pub(crate) change: Change,
 }
 
 impl Change {
-    /// Returns the id of the member that the change affects. The id is zero for a new learner that
-    /// has not been assigned an id yet.
+    /// Returns the id of the Raft member that this change adds, promotes, removes or updates. The
+    /// id is zero for a new member that has not been assigned an id yet.
     pub(crate) fn member_id(&self) -> u64 {
         match self {
             Self::AddLearner { id, .. }
@@ -114,7 +114,8 @@ impl Change {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) why: String,
-    /// Whether the same change may succeed if it is retried a little later.
+    /// Whether the refusal is only temporary, so that the same membership change may succeed a
+    /// little later.
     pub(crate) is_transient: bool,
 }
 
@@ -233,8 +234,9 @@ impl Members {
                 }
                 (change, vec![(ConfChangeType::RemoveNode, id)])
             }
-            // Raft has no change type for a new address. So the member is added again in its
-            // current role, which leaves Raft's configuration as it is.
+            // A member's address or name changes, but Raft has no change type for that. So add the
+            // member again in its current role (voter or learner), which leaves Raft's
+            // configuration as it is.
             Change::Contact { id, .. } => {
                 require_member(id)?;
                 let add_in_same_role = if is_voter(id) {
@@ -259,7 +261,8 @@ impl Members {
     }
 
     /// Returns the members after Raft has switched to the configuration `conf`. `change` is the
-    /// change that caused the switch, or `None` if Raft only left a joint configuration.
+    /// change that caused the switch. Raft replaces a voter in two steps (joint consensus), and
+    /// `change` is `None` for the automatic second step.
     pub(crate) fn after_conf_change(&self, conf: &ConfState, change: Option<&Change>) -> Self {
         let mut members = Self {
             group: self.group,
@@ -310,7 +313,7 @@ impl Members {
         }
     }
 
-    /// Reads the members from a record.
+    /// Decodes the list of the Raft group's members from the bytes that [`Members::encode`] wrote.
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, WireError> {
         let mut read_ids = || -> Result<Vec<u64>, WireError> {
             (0..reader.count()?).map(|_| reader.u64()).collect()
@@ -344,18 +347,20 @@ impl Members {
     }
 }
 
-/// A bit in the encoded members. If it is set, the fields `group`, `last_id` and `contacts` follow.
+/// The binary form of [`Members`] contains a byte of flags. If this bit is set in that byte, the
+/// fields `group`, `last_id` and `contacts` follow.
 const EXTRA_FIELDS_FLAG: u8 = 2;
 
 impl Contact {
-    /// Appends the contact to a record.
+    /// Appends the member's address, name and `promote` flag to `out` in binary form.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(out, self.address.as_bytes());
         put_bytes(out, self.name.as_bytes());
         out.push(u8::from(self.promote));
     }
 
-    /// Reads a contact from a record.
+    /// Decodes a member's address, name and `promote` flag from the bytes that [`Contact::encode`]
+    /// wrote.
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, WireError> {
         let address = reader.text()?;
         let name = reader.text()?;
@@ -364,7 +369,7 @@ impl Contact {
 }
 
 impl MembershipProposal {
-    /// Encodes the proposal for the `context` field of a Raft log entry.
+    /// Encodes this proposed membership change for the `context` field of a Raft log entry.
     pub(crate) fn encode(&self) -> Vec<u8> {
         wire::frame(Kind::Change, |out| {
             put_u64(out, self.origin);

@@ -38,7 +38,7 @@ pub(crate) type Entries = OrdMap<Key, Arc<Entry>>;
 pub(crate) struct StateMachine {
     entries: Entries,
     revision: Revision,
-    /// The wrapping sum of the hashes of all entries.
+    /// A checksum of the store's data. It is the wrapping sum of one hash for each key-value entry.
     digest: u128,
     /// The total size of all keys and values.
     bytes: u64,
@@ -47,7 +47,8 @@ pub(crate) struct StateMachine {
 /// The result of applying one transaction.
 #[derive(Debug)]
 pub(crate) struct TxnOutcome {
-    /// The result for the client that sent the transaction.
+    /// The reply for the client: the transaction's revision, and the entries that it wrote and
+    /// deleted.
     pub(crate) committed: Committed,
     /// The events for watches, in the order of the writes. Empty if nothing changed.
     pub(crate) events: Vec<Arc<Event>>,
@@ -76,7 +77,9 @@ impl StateMachine {
     /// Applies a transaction from a log entry that has the Raft term `term`. Fails if the
     /// transaction requires another term, or if one of its other conditions is not met.
     pub(crate) fn apply_in_term(&mut self, txn: Txn, term: u64) -> Result<TxnOutcome, StoreError> {
-        // A log entry has the same term on every member, so all members make the same decision.
+        // Reject the transaction if it requires another Raft term than that of its log entry. The
+        // entry has the same term on every member, so either all members reject the transaction or
+        // none does.
         for compare in &txn.compares {
             if let Compare::Term(required) = *compare
                 && required != term
@@ -122,8 +125,9 @@ impl StateMachine {
         Ok(outcome)
     }
 
-    /// Checks one condition on a key. A condition on the term always passes here, because
-    /// `apply_in_term` has already compared it with the term of the log entry.
+    /// Checks one condition of a transaction against the current entries. `Compare::Term`, which
+    /// requires a certain Raft term, always passes here, because `apply_in_term` has already
+    /// checked it.
     fn check_condition(&self, compare: &Compare) -> Result<(), Conflict> {
         let (key, is_met) = match compare {
             Compare::Absent(key) => (key, !self.entries.contains_key(&**key)),
@@ -205,7 +209,8 @@ impl StateMachine {
 
         let entry = match new_entry {
             Some(mut entry) => {
-                // Reuse the map's copy of the key, so that its text is in memory only once.
+                // If the key is already in `self.entries`, share that copy of the key, so that its
+                // text is in memory only once.
                 if let Some(previous) = &previous {
                     entry.key = previous.key.clone();
                 }
@@ -239,7 +244,7 @@ impl StateMachine {
         self.revision
     }
 
-    /// Returns the digest, which is a checksum of all entries.
+    /// Returns the digest, which is a checksum of all keys and values in the store.
     pub(crate) fn digest(&self) -> u128 {
         self.digest
     }
@@ -274,11 +279,12 @@ pub(crate) fn entries_in_range<'a>(
     entries.range::<_, str>((start, end)).map(|(_, entry)| entry)
 }
 
-/// Returns the draft's bytes with the decimal `revision` inserted at `draft.revision_at`. If the
-/// draft has no such offset, the bytes are returned unchanged.
+/// Returns the final value to store. `draft` is the value as the client wrote it, before its
+/// revision was known. The decimal `revision` is inserted at the offset `draft.revision_at`.
+/// Without an offset, the bytes are returned unchanged.
 pub(crate) fn insert_revision_into_value(draft: Draft, revision: Revision) -> Bytes {
-    // Move the bytes instead of cloning them, because `Bytes` with only one owner needs no
-    // reference count.
+    // If no revision must be inserted, return the bytes without cloning them. A clone would make
+    // `Bytes` allocate a reference count.
     let Some(offset) = draft.revision_at else { return draft.bytes };
 
     let (before, after) = draft.bytes.split_at(offset as usize);
@@ -330,8 +336,8 @@ pub(crate) mod tests {
     }
 
     impl ReferenceStateMachine {
-        /// Applies a transaction to the model. Returns the revision after the transaction, or the
-        /// key whose condition failed.
+        /// Applies a transaction to this simplified copy of the state machine. Returns the revision
+        /// after the transaction, or the key whose condition failed.
         fn apply(&mut self, txn: &Txn) -> Result<u64, String> {
             for compare in &txn.compares {
                 let (key, is_met) = match compare {
@@ -445,12 +451,13 @@ pub(crate) mod tests {
             prop_assert_eq!(&observed, &model.live);
             prop_assert_eq!(machine.revision().0, model.revision);
 
-            // The digest and size that each write has updated must equal the values that are
-            // computed from all entries.
+            // Each write has updated the checksum and the total size. Compute both again from all
+            // entries, and check that the results are the same.
             let restored = StateMachine::restore(machine.entries().clone(), machine.revision());
             prop_assert_eq!((restored.digest(), restored.bytes()), (machine.digest(), machine.bytes()));
 
-            // Undoing the events restores every earlier state.
+            // Undo the watch events of each transaction, newest first. Check that this restores the
+            // entries as they were before that transaction.
             let mut entries = machine.entries().clone();
             for (before, events) in undoing.into_iter().rev() {
                 events.iter().rev().for_each(|event| undo_event(&mut entries, event));

@@ -59,7 +59,8 @@ pub struct Stats {
     pub history_bytes: u64,
     /// Bytes of the log on disk.
     pub log_bytes: u64,
-    /// Bytes of the state tree and of snapshots on disk, as last measured.
+    /// The disk space that the store's `sled` database and snapshot files take, in bytes, as last
+    /// measured.
     pub state_bytes: u64,
     /// The number of writes to the log that were synced to disk.
     pub syncs: u64,
@@ -104,15 +105,16 @@ pub(crate) struct Follower {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct SlowSync {
-    /// The time that the slow write took.
+    /// How long it took to write to the Raft log and sync it to disk.
     pub took: Duration,
-    /// The moment at which the slow write finished.
+    /// The moment at which this slow write to the Raft log finished.
     pub ended: Instant,
     /// The moment at which the last warning about a slow disk was logged.
     last_warning_at: Instant,
 }
 
-/// Counters that the driver updates.
+/// The counters behind the store's statistics, such as the log's size and the number of
+/// transactions and disk syncs.
 #[derive(Default)]
 pub(crate) struct Counters {
     pub(crate) member: AtomicU64,

@@ -70,8 +70,9 @@ impl KeyRange {
 /// Returns the first key that sorts after all keys with this prefix, or `None` if there is no
 /// such key. For example, the result for `a/` is `a0`.
 fn first_key_after_prefix(prefix: &str) -> Option<Key> {
-    // Replace the last character with its successor. If the character has no successor, drop it
-    // and try the character before it.
+    // Increase the prefix's last character by one, so that the result sorts after every key with
+    // the prefix. If that character is already the highest Unicode character, drop it and try the
+    // character before it.
     let mut key = prefix.to_owned();
     while let Some(last) = key.pop() {
         if let Some(successor) = next_char(last) {
@@ -112,7 +113,8 @@ pub struct Draft {
 pub struct Entry {
     /// The key.
     pub key: Key,
-    /// The value, with its revision inserted.
+    /// The stored value. If the writer has set [`Draft::revision_at`], the value contains the
+    /// revision of the write as decimal digits.
     pub value: Bytes,
     /// The revision at which the key was created. If the key was deleted and created again, this is
     /// the latest creation.
@@ -219,11 +221,11 @@ impl Event {
 /// Errors of the store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// A condition was not met, because another client wrote first. The caller should read the key
-    /// again and repeat its change.
+    /// A condition of the transaction, such as "this key is unchanged", was not met, because
+    /// another client wrote first. The caller should read the key again and repeat its change.
     #[error("the key {key} is not in the state that the write expected")]
     Conflict {
-        /// The key whose condition was not met.
+        /// The key that was not in the state that the transaction required.
         key: Key,
         /// The key's current entry, or `None` if the key does not exist.
         current: Option<Arc<Entry>>,
@@ -231,7 +233,8 @@ pub enum StoreError {
     /// The transaction requires a Raft term that has ended, so its sender is no longer the leader.
     #[error("the leader of term {term} has been replaced")]
     Deposed {
-        /// The Raft term that the transaction required.
+        /// A transaction can demand that it takes effect only during one Raft term. This is the
+        /// term that the rejected transaction demanded.
         term: u64,
     },
     /// The requested change of the Raft group's members is not allowed.

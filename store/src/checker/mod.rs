@@ -33,7 +33,7 @@ use crate::types::{Compare, Event, Txn, Write};
 #[derive(Debug)]
 struct RecordedOperation {
     operation: Operation,
-    /// The newest revision that any client knew when the call began.
+    /// The newest revision that any client knew when this operation began.
     known_revision: u64,
     outcome: Option<Outcome>,
 }
@@ -41,8 +41,9 @@ struct RecordedOperation {
 /// An operation that a client requests from the store.
 #[derive(Debug)]
 pub enum Operation {
-    /// Commits a transaction. Each put must write the number of the call as its value, so that the
-    /// checker can tell which call wrote a value.
+    /// Commits a transaction. The value of each put must be the operation's number from
+    /// [`History::next_call`], so that each stored value can be traced to the operation that wrote
+    /// it.
     Write(Txn),
     /// Reads the newest state of all keys.
     Read,
@@ -61,10 +62,10 @@ pub enum Outcome {
         /// Whether the transaction changed at least one key.
         changed: bool,
     },
-    /// A condition of the transaction was false, and the store reported the current state of the
-    /// condition's key.
+    /// The transaction failed, because one key was not in the state that the transaction required.
+    /// The store reported the current state of that key.
     Conflict {
-        /// The key whose condition was false.
+        /// The key that was not in the state that the transaction required.
         key: String,
         /// The revision at which the key was last written, or `None` if the key does not exist.
         modified: Option<u64>,
@@ -74,7 +75,7 @@ pub enum Outcome {
     Refused,
     /// The transaction required a certain Raft term, and that term has ended.
     Deposed,
-    /// The result of reading all keys.
+    /// The result of reading all keys of the store.
     Read {
         /// The revision at which the keys were read.
         revision: u64,
@@ -102,9 +103,10 @@ pub struct Change {
 #[derive(Default)]
 pub struct History {
     calls: Vec<RecordedOperation>,
-    /// The changes that the members have published, by revision.
+    /// The committed changes that were observed on the store's members, by revision.
     changes: BTreeMap<u64, Vec<Change>>,
-    /// The newest revision that a member has published or a client has seen so far.
+    /// The newest revision that has been observed so far, either on a member of the store or by a
+    /// client.
     newest_known_revision: u64,
     /// Whether only the changes of some keys are recorded. If so, the revisions that changed other
     /// keys are missing from the history.
@@ -118,12 +120,13 @@ impl History {
         Self { has_only_some_keys: true, ..Self::default() }
     }
 
-    /// Returns the number that the next call will get.
+    /// Returns the number that will identify the next client operation in this history.
     pub fn next_call(&self) -> usize {
         self.calls.len()
     }
 
-    /// Records the start of a call, and returns the call's number.
+    /// Records that a client has started `operation`. Returns the number that identifies the
+    /// operation in this history.
     pub fn begin(&mut self, operation: Operation) -> usize {
         self.calls.push(RecordedOperation {
             operation,
@@ -133,12 +136,12 @@ impl History {
         self.calls.len() - 1
     }
 
-    /// Returns the operation of the call with the number `call`.
+    /// Returns the recorded client operation that has the number `call`.
     pub fn operation(&self, call: usize) -> &Operation {
         &self.calls[call].operation
     }
 
-    /// Records the outcome of a call.
+    /// Records the outcome of the client operation that has the number `call`.
     pub fn complete(&mut self, call: usize, outcome: Outcome) {
         let revision_seen = match &outcome {
             Outcome::Written { revision, .. } | Outcome::Read { revision, .. } => *revision,
@@ -162,8 +165,8 @@ impl History {
         Ok(())
     }
 
-    /// Records all changes at one revision. Returns an error if another observer has seen different
-    /// changes at this revision.
+    /// Records all changes that the store made at one revision. Returns an error if different
+    /// changes were already recorded for this revision.
     pub fn record(&mut self, revision: u64, changes: Vec<Change>) -> Result<(), String> {
         // Only committed changes are published, so every operation that begins later must see this
         // revision.
@@ -186,7 +189,8 @@ impl History {
         self.changes.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
-    /// Returns the number of writes that reported success.
+    /// Counts the write operations that the store has acknowledged, which means that it reported
+    /// success to the client.
     pub fn acknowledged(&self) -> usize {
         self.calls
             .iter()
@@ -194,8 +198,8 @@ impl History {
             .count()
     }
 
-    /// Checks that a watch of the key prefix `prefix` has received exactly the recorded changes.
-    /// The checked range of revisions excludes `after` and includes `to`.
+    /// Checks that a watch of the key prefix `prefix` has received exactly the changes that the
+    /// store made to those keys. The checked range of revisions excludes `after` and includes `to`.
     pub fn check_watch(
         &self,
         prefix: &str,
@@ -402,8 +406,8 @@ impl History {
         })
     }
 
-    /// Checks that each change was made by a call, and that each call took effect at most once. A
-    /// written value identifies its call, because the value is the call's number.
+    /// Checks that each change of a key was caused by a client's operation, and that each operation
+    /// took effect at most once. Each written value is the number of the operation that wrote it.
     fn check_each_write_was_requested(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
         let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
@@ -427,9 +431,10 @@ impl History {
                 }
             }
         }
-        // A deletion has no value that would identify its call, so deletions can only be counted. A
-        // key must not have more unacknowledged deletions than there are unanswered calls that
-        // tried to delete the key.
+        // A deletion stores no value, so it cannot be traced to the request that caused it. Compare
+        // counts instead. If no client was told about a deletion, a delete request without a known
+        // outcome must have caused it. So each key needs at least as many such requests as such
+        // deletions.
         for (key, count) in unacknowledged_deletes {
             let deletes_key = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
             let may_have_deleted_key = |call: &&RecordedOperation| {
@@ -448,8 +453,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns the number of the call that wrote `value`. Returns an error if there is no such
-    /// call, or if that call cannot have taken effect at `revision`.
+    /// Returns the number of the client operation that wrote `value`. Returns an error if there is
+    /// no such operation, or if the operation cannot have taken effect at `revision`.
     fn find_operation_that_wrote_value(
         &self,
         value: &[u8],
@@ -497,7 +502,8 @@ impl Change {
     }
 }
 
-/// Returns the key that a condition refers to, or `None` for a condition on the Raft term.
+/// Returns the key that a transaction's condition checks, or `None` if the condition checks the
+/// Raft term instead.
 fn condition_key(compare: &Compare) -> Option<&str> {
     match compare {
         Compare::Absent(key) | Compare::Unchanged(key, _) | Compare::Present(key) => Some(key),
@@ -558,7 +564,9 @@ impl StateHistory {
             .chain(later.iter().map(|(changed_at, value)| value.is_some().then_some(*changed_at)))
     }
 
-    /// Returns whether the key was ever in the state `modified`, at the revision `from` or later.
+    /// Returns whether the key's last write had the revision `modified` at some point, at the
+    /// revision `from` or later. If `modified` is `None`, returns whether the key was absent at
+    /// such a point.
     fn had_state_since(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
         self.key_versions_since(key, from).any(|state| state == modified)
     }

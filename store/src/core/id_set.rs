@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum number of ranges in a set. If there are more, the two lowest ranges are merged, and
-/// the missing ids between them count as members of the set.
+/// The maximum number of ranges of consecutive ids in an [`IdSet`]. If there are more, the two
+/// lowest ranges are merged, and the set then also contains the ids between them.
 const MAX_RANGES: usize = 1024;
 
 /// A set of ids, stored as a map from the first id of each range to its last id.
@@ -21,7 +21,8 @@ impl IdSet {
         if self.contains(number) {
             return;
         }
-        // If a range begins right after `number`, remove it, because it joins the new range.
+        // The set stores ranges of consecutive ids. If a range begins right after `number`, remove
+        // that range, because it becomes part of the range that contains `number`.
         let next_range_last = number.checked_add(1).and_then(|next| self.0.remove(&next));
         let last = next_range_last.unwrap_or(number);
 
@@ -31,7 +32,7 @@ impl IdSet {
             _ => drop(self.0.insert(number, last)),
         }
 
-        // If there are too many ranges, merge the two lowest ranges.
+        // If the set has too many ranges of ids, merge the two lowest ranges to limit its memory.
         if self.0.len() > MAX_RANGES {
             let lowest = self.0.pop_first();
             let second_lowest = self.0.pop_first();

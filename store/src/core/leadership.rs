@@ -19,7 +19,7 @@ impl<L: LogStore> RaftMemberCore<L> {
             self.election.recent_elections = 0;
         }
 
-        // Publish the leadership if it has changed.
+        // If the Raft term or the leader has changed, tell the tasks that watch `leadership_tx`.
         let previous = self.election.leadership;
         let current = self.node.leadership();
         if current == previous {
@@ -28,7 +28,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.election.leadership = current;
         self.shared.leadership_tx.send_replace(current);
 
-        // Record since when the group has had no leader.
+        // Remember the time at which this member lost its leader, or clear that time if a leader is
+        // known.
         if current.leader.is_some() {
             self.election.leaderless_since = None;
         } else if previous.leader.is_some() {
@@ -54,7 +55,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         }
     }
 
-    /// Counts a new election, and logs a warning if several elections in a row have failed.
+    /// Records that a new leader election has begun, because repeated failed elections lengthen the
+    /// election timeout. Logs a warning if several elections in a row have failed.
     fn record_election_start(&mut self) {
         self.election.recent_elections += 1;
         if self.failed_elections() > 1 {

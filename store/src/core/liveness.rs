@@ -30,8 +30,8 @@ impl<L: LogStore> RaftMemberCore<L> {
             message.get_msg_type(),
             MsgAppend | MsgAppendResponse | MsgHeartbeat | MsgHeartbeatResponse
         );
-        // Ignore other messages, except for votes. Votes count, because appends and heartbeats
-        // follow immediately after an election.
+        // Only replication messages and votes are used to measure a peer's delays, so ignore the
+        // rest. Votes are included, because replication starts immediately after an election.
         if !is_replication_message && message.get_msg_type() != MsgRequestVoteResponse {
             return;
         }
@@ -39,14 +39,16 @@ impl<L: LogStore> RaftMemberCore<L> {
         if let Some(previous) = self.peers.insert(from, contact)
             && previous.term == message.term
         {
-            // One heartbeat interval between two messages is normal. The rest is a delay.
+            // Compute how late the peer's message is. A gap of one heartbeat interval between two
+            // messages is normal, so subtract it.
             let delay = (self.clock.ticks - previous.tick).saturating_sub(HEARTBEAT_TICKS as u64);
             self.clock.timing.record_disk_or_peer_delay(self.clock.ticks, delay);
         }
     }
 
-    /// Records that messages to member `id` are being lost. The last contact is forgotten, so that
-    /// the outage is not mistaken for a slow connection.
+    /// Records that messages to member `id` are being lost. Also forgets when that member's last
+    /// message arrived. Otherwise its next message would look very late, and the outage would be
+    /// mistaken for a slow connection.
     pub(crate) fn mark_unreachable(&mut self, id: u64) {
         self.peers.remove(&id);
         self.node.report_unreachable(id);

@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 
 use crate::log::LogPosition;
 
-/// The number of cut points that are remembered within the amount of log that is kept.
+/// The log is truncated only at positions that were remembered for this purpose. This many
+/// positions are spread over the part of the log that is kept for slow followers.
 const CUT_POINTS_IN_KEPT_LOG: u64 = 16;
 
 /// A position at which the log can be truncated.
@@ -28,7 +29,8 @@ struct LogTruncationPoint {
 /// Tracks the size of the applied log, in order to choose where the log is truncated.
 #[derive(Debug)]
 pub(super) struct LogRetention {
-    /// The maximum bytes of log that are kept before a checkpoint.
+    /// The maximum size of the old log entries that are kept for slow followers, although their
+    /// data is already saved in a snapshot.
     max_kept_bytes: u64,
     /// The positions at which the log can be truncated, oldest first.
     cut_points: VecDeque<LogTruncationPoint>,
@@ -37,7 +39,9 @@ pub(super) struct LogRetention {
 }
 
 impl LogRetention {
-    /// Starts to track the log after `applied`. No entries before that position will be kept.
+    /// Starts to count the sizes of log entries, in order to choose later where to truncate the
+    /// log. `applied` is the position of the last applied entry. No entries before that position
+    /// will be kept.
     pub(super) fn new(max_kept_bytes: u64, applied: LogPosition) -> Self {
         let last_applied = LogTruncationPoint { position: applied, applied_bytes: 0 };
         Self { max_kept_bytes, cut_points: VecDeque::from([last_applied]), last_applied }
@@ -55,19 +59,23 @@ impl LogRetention {
         }
     }
 
-    /// Forgets all tracked entries, because the log now begins after `position`.
+    /// Forgets the recorded sizes of all log entries, because the log was replaced and now begins
+    /// after `position`.
     pub(super) fn reset_to_log_start(&mut self, position: LogPosition) {
         *self = Self::new(self.max_kept_bytes, position);
     }
 
-    /// Returns the position at which to truncate the log, if a checkpoint includes all entries
-    /// up to `covered`. The cut points before the returned position are forgotten.
+    /// Returns the position up to which old log entries should be deleted, given that a snapshot
+    /// contains all entries up to `covered`. Also forgets the possible truncation positions before
+    /// the result.
     pub(super) fn choose_truncation_position(&mut self, covered: LogPosition) -> LogPosition {
-        // The bytes up to `covered` are not known exactly, so round up to the next cut point.
+        // Estimate the log's size up to the snapshot's position, `covered`. Sizes were recorded
+        // only at some positions, so use the first such position at or after `covered`.
         let next_point = self.cut_points.iter().find(|point| point.position.index >= covered.index);
         let covered_bytes = next_point.unwrap_or(&self.last_applied).applied_bytes;
 
-        // Keep as many entries as the limit allows.
+        // Keep as many old log entries as fit into `max_kept_bytes`, so choose the oldest
+        // truncation position within that size.
         let oldest_within_limit = self.cut_points.iter().find(|point| {
             point.position.index <= covered.index
                 && covered_bytes - point.applied_bytes <= self.max_kept_bytes

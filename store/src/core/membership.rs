@@ -100,8 +100,9 @@ impl<L: LogStore> RaftMemberCore<L> {
         let MembershipProposal { origin, seq, change } =
             MembershipProposal::decode(data).map_err(|error| error.to_string())?;
 
-        // A leader never removes itself. It transfers its leadership instead, and the client
-        // repeats the request with the new leader.
+        // Check whether the change would remove the leader, which is this member. A leader never
+        // removes itself. It first hands the leadership to another member, and the client then
+        // repeats its request.
         let removes_leader = match change {
             Change::Remove { id } | Change::Promote { replaces: Some(id), .. } => id == self.member,
             _ => false,
@@ -133,7 +134,8 @@ impl<L: LogStore> RaftMemberCore<L> {
             )));
         }
 
-        // Check that the change is valid, and that a majority of the voters is alive after it.
+        // Check that the requested membership change is valid, and that a majority of the voters
+        // will be alive after it.
         let (change, conf_change): (Change, ConfChangeV2) =
             self.applied.members.plan_change(change)?;
         self.check_quorum_after_change(&conf_change)?;
@@ -154,8 +156,9 @@ impl<L: LogStore> RaftMemberCore<L> {
         let mut candidates = self.followers();
         candidates
             .retain(|follower| follower.is_alive && self.members().voters.contains(&follower.id));
-        // Among the voters that have caught up, prefer the voter that responded most recently.
-        // On an idle cluster, a voter that has just stopped has as many entries as the others.
+        // Among the voters that have nearly the whole log, prefer the voter that responded most
+        // recently. The log alone is not enough to choose: on an idle cluster, a voter that has
+        // just crashed still seems to be up to date.
         let rank = |follower: &&Follower| {
             let last_contact_tick = self.peers.get(&follower.id).map(|contact| contact.tick);
             let tick_if_caught_up = last_contact_tick.filter(|_| self.is_caught_up(follower));
@@ -233,8 +236,9 @@ impl<L: LogStore> RaftMemberCore<L> {
     /// Handles the message in which member `from` reports that this member was removed from the
     /// group.
     pub(super) fn handle_own_removal_notice(&mut self, from: u64, position: LogPosition) {
-        // Ignore the report if this member has applied the log at least as far as the sender, and
-        // is still in the group.
+        // The sender says that this member was removed. Ignore that if this member has applied at
+        // least as much of the log as the sender, because it would then have seen the removal
+        // itself.
         if position.index <= self.applied.position.index {
             return;
         }
@@ -246,13 +250,15 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.membership.is_removed = true;
     }
 
-    /// Returns whether this member believes that it is the only voter, although member `from` acts
-    /// as a leader or a candidate and was never removed.
+    /// Returns whether a message from member `from` proves that this member's data is an old copy.
+    /// That is the case if the data lists this member as the only voter, but `from` acts as a
+    /// leader or asks for votes, and was never removed.
     ///
-    /// Only this member could have promoted `from`, and it applies such a change before it handles
-    /// another message. So the message proves that this member's data is an older copy. Raft cannot
-    /// detect this, because the copy has elected itself, and has reused the terms and indexes of
-    /// the real log for different entries.
+    /// Only voters send such messages. An only voter always knows of a new voter, because it has
+    /// made the promotion itself. So the data must be older than that promotion.
+    ///
+    /// Raft cannot detect this problem. With the old copy, this member has elected itself, and has
+    /// written different entries under the terms and indexes of the real log.
     pub(super) fn is_from_unknown_voter(&self, from: u64, kind: MessageType) -> bool {
         #[cfg(test)]
         if is_bug_injected(PlantedBug::FollowUnknownVoters) {
@@ -298,12 +304,14 @@ impl<L: LogStore> RaftMemberCore<L> {
         })
     }
 
-    /// Returns whether this member has an automatic membership change to propose at the next tick.
+    /// Returns whether this member needs to propose a membership change without a client's request.
+    /// Such a change updates the member's own address or name, or promotes a learner to a voter.
     pub(super) fn needs_address_update_or_promotion(&self) -> bool {
         self.plan_address_update_or_promotion().is_some()
     }
 
-    /// Proposes the next automatic membership change, unless this member has proposed one very
+    /// Proposes an update of this member's address or name, or the promotion of a learner to a
+    /// voter, if one is needed. Does nothing if this member has proposed such a change very
     /// recently.
     pub(super) fn propose_address_update_or_promotion(&mut self) {
         if self.membership.own_change_at.is_some_and(|proposed_at| {

@@ -88,7 +88,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// A number that identifies a client's request until the request is answered.
 pub(crate) type Ticket = u64;
 
-/// A request's ticket, together with the result that the client will receive.
+/// The id of a client's request, together with the result that the client will receive.
 type Answer = (Ticket, Result<RequestOutcome, StoreError>);
 
 /// The result of a successful request.
@@ -96,20 +96,22 @@ type Answer = (Ticket, Result<RequestOutcome, StoreError>);
 pub(crate) enum RequestOutcome {
     /// The transaction is durable and applied.
     Committed(Committed),
-    /// The published state now contains every write that was acknowledged before the read.
+    /// The read may now be served, because this member's data contains every write that was
+    /// acknowledged before the read began.
     Readable,
     /// The group's members have changed. Contains the id of the member that was added, changed or
     /// removed.
     Changed(u64),
-    /// The store's files were rewritten, and no file from before the request remains.
+    /// The store's files were written again from scratch. No file remains that was written before
+    /// the client asked for this.
     Rewritten,
 }
 
-/// Connects the core to the outside world. Provides the time, and receives the core's messages and
-/// answers in order.
+/// A Raft member's logic has no clock or network of its own, and uses this trait instead. The trait
+/// provides the time, sends messages to other members, and delivers answers to clients, in order.
 pub(crate) trait RaftMemberEffects {
-    /// Returns the monotonic time since an arbitrary start. The core uses it to measure the age of
-    /// events and the duration of disk syncs.
+    /// Returns the monotonic time since an arbitrary start. The Raft member uses it to measure the
+    /// age of watch events and the duration of disk syncs.
     fn now(&self) -> Duration;
 
     /// Sends a message to another member. The message may be lost.
@@ -123,14 +125,14 @@ pub(crate) trait RaftMemberEffects {
 pub(crate) struct RaftMemberSetup<L> {
     /// The id of this member.
     pub(crate) member: u64,
-    /// A number that identifies this run of the process, and that no other run of any member has.
-    /// It distinguishes this run's batches in the log from the batches of earlier runs.
+    /// A number that is different for each start of each member's process. The process adds it to
+    /// the transactions that it proposes, so that it can recognize its own transactions in the log.
     pub(crate) run: u64,
     /// The seed from which the random part of the election timeout is derived.
     pub(crate) seed: u64,
     /// The minimum election timeout.
     pub(crate) election_timeout: Duration,
-    /// The number of ticks after which a request fails if the group has not answered it.
+    /// How long a client's request may wait for the Raft group before it fails, in ticks of 100 ms.
     pub(crate) timeout_ticks: u64,
     /// Address and name of this member, if it has peers.
     pub(crate) contact: Option<Contact>,
@@ -138,11 +140,12 @@ pub(crate) struct RaftMemberSetup<L> {
     pub(crate) machine: StateMachine,
     pub(crate) applied: AppliedLogState,
     pub(crate) checkpointer: Box<dyn Checkpointer>,
-    /// The number of bytes of the log that are kept for slow followers, although a checkpoint
-    /// already covers them.
+    /// Old log entries can be deleted once their data is saved in a snapshot. This many bytes of
+    /// them are kept anyway, so that a follower that is slightly behind can catch up without a
+    /// snapshot.
     pub(crate) kept_log_bytes: u64,
     pub(crate) cipher: Arc<Cipher>,
-    /// The applied state as published to readers and watches.
+    /// The store's current data, shared with the tasks that serve reads and watches.
     pub(crate) shared: Arc<SharedStoreState>,
 }
 
@@ -187,11 +190,12 @@ pub(crate) struct RaftMemberCore<L: LogStore> {
 
 /// The parts of the core that save checkpoints, truncate the log and rewrite the files.
 struct Files {
-    /// Saves the applied data to disk in the background.
+    /// Saves the store's keys and values to disk in the background.
     checkpointer: Box<dyn Checkpointer>,
     /// Decides how much of the log is kept for slow followers.
     retention: LogRetention,
-    /// The open requests to rewrite the files, each with the position applied when it arrived.
+    /// The unanswered requests to write the store's data files again. Each has the request's id,
+    /// and the position of the last log entry that was applied when the request arrived.
     rewrites: Vec<(Ticket, LogPosition)>,
 }
 
@@ -232,9 +236,11 @@ struct ElectionState {
 struct OwnMembership {
     /// The address and name of this member, if it has peers.
     contact: Option<Contact>,
-    /// Whether this member or another member has applied this member's removal from the group.
+    /// Whether this member has been removed from the Raft group. It learns this from its own log or
+    /// from another member.
     is_removed: bool,
-    /// The tick at which this member last proposed a membership change without a client's request.
+    /// When this member last proposed a membership change on its own, without a client's request.
+    /// The time is in ticks of 100 ms since the start.
     own_change_at: Option<u64>,
 }
 
@@ -242,19 +248,19 @@ struct OwnMembership {
 #[derive(Default)]
 struct Damage {
     /// An error that is set if a peer's message shows that this member's data is unusable, for
-    /// example because its log has lost entries. The next turn fails with this error.
+    /// example because its log has lost entries. The member then stops with this error.
     error: Option<StoreError>,
-    /// The id of a peer whose message has proved that this member's store is an outdated copy.
-    /// In that copy, this member is still the only voter.
+    /// This member's data may be an old copy, from the time when it was the only voter. If a
+    /// message from a newer voter has proved this, the field contains that voter's id.
     outdated_by: Option<u64>,
 }
 
 /// The output that arises outside Raft. It is queued, because only a turn can use [`RaftMemberEffects`].
 #[derive(Default)]
 struct QueuedOutput {
-    /// The messages that the next turn sends, each with the id of its receiver.
+    /// The messages that wait to be sent to other members, each with the id of its receiver.
     messages: Vec<(u64, PeerMessage)>,
-    /// The answers that the next turn delivers to clients.
+    /// The answers that wait to be delivered to clients.
     answers: Vec<Answer>,
 }
 
@@ -306,8 +312,8 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Applies the committed part of the log, and starts an election if this member is the only
-    /// voter. When this returns, a group with one member has a leader and has recorded that
-    /// member's address.
+    /// voter. If the Raft group has only this member, then on return the member is the leader, and
+    /// its address is saved in the list of members.
     pub(crate) fn start(&mut self, effects: &mut impl RaftMemberEffects) -> Result<(), StoreError> {
         // Apply the log first, because Raft starts no election while a committed membership
         // change is not applied yet.
@@ -348,7 +354,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         members.has_single_voter() && members.learners.is_empty()
     }
 
-    /// Advances the core's clock by one [`TICK`].
+    /// Advances this member's clock by one [`TICK`], and does the periodic work, such as heartbeats
+    /// and retries.
     pub(crate) fn tick(&mut self) {
         // Let Raft send heartbeats if this member leads, or start an election if the leader is
         // silent.
@@ -366,7 +373,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.propose_address_update_or_promotion();
         self.query_membership();
 
-        // Publish the followers' progress and the ages of the revisions.
+        // Share the followers' progress with other threads. Also update the record of how long ago
+        // each revision was written.
         *self.shared.followers.lock() = self.followers();
         self.advance_clock_for_revision_age();
     }
@@ -415,7 +423,9 @@ impl<L: LogStore> RaftMemberCore<L> {
             return;
         }
 
-        // Raft must not see a heartbeat that commits entries which this member has lost.
+        // A leader's heartbeat says up to which entry the log is committed. If this member has lost
+        // such entries, its log is damaged. In that case, record the damage instead of passing the
+        // heartbeat to Raft.
         match self.node.check_heartbeat(&message) {
             Ok(()) => self.node.receive_raft_message(message),
             Err(damage) => self.damage.error = Some(damage),
@@ -423,7 +433,7 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Does all the work that is possible now: saves, replicates and applies log entries, and
-    /// answers clients. After an error, the core must not be used again.
+    /// answers clients. After an error, no method of this member may be called again.
     pub(crate) fn process_pending_work(
         &mut self,
         effects: &mut impl RaftMemberEffects,
@@ -432,8 +442,9 @@ impl<L: LogStore> RaftMemberCore<L> {
             return Err(damage.clone());
         }
 
-        // Save, replicate and apply log entries until Raft has no more work. A change of the leader
-        // creates new work, because the open requests are sent again.
+        // Save, replicate and apply log entries until Raft has no more work. If the leader has
+        // changed, the clients' unanswered requests are sent to the new leader. That gives Raft new
+        // work, so repeat.
         loop {
             while self.node.has_ready() {
                 self.process_ready(effects)?;
@@ -471,7 +482,7 @@ impl<L: LogStore> RaftMemberCore<L> {
         Ok(())
     }
 
-    /// Saves the state and closes the log cleanly.
+    /// Shuts this member down cleanly: saves the store's data to disk, and closes the Raft log.
     pub(crate) fn close(&mut self) -> Result<(), StoreError> {
         self.files.checkpointer.close()?;
         self.node.close().map_err(fatal_log_error)
@@ -499,7 +510,8 @@ impl<L: LogStore> RaftMemberCore<L> {
             effects.answer_client_request(ticket, Ok(RequestOutcome::Readable));
         }
 
-        // Send the reads that arrived during the last query, and the proposals that still wait.
+        // Only one query for the leader's commit index runs at a time, so send the next query for
+        // the reads that have arrived meanwhile. Also send the writes that were not proposed yet.
         self.send_read_index_query();
         self.send_unsent_proposals();
         Ok(())
@@ -521,12 +533,14 @@ impl<L: LogStore> RaftMemberCore<L> {
             self.files.retention.record_applied_entry(self.applied.position, entry_bytes);
         }
 
-        // Show the new state to readers and watches, and tell Raft how much is applied.
+        // Show the new data to readers and watches, and tell Raft the index of the last applied log
+        // entry.
         self.publish_applied_state(events, effects.now(), false);
         self.node.report_applied_index(self.applied.position.index);
         self.shared.counters.transactions.fetch_add(answers.len() as u64, Ordering::Relaxed);
 
-        // Answer only after publishing, so that each client can read its own write.
+        // Answer the clients only now that the new data is visible to readers, so that each client
+        // can read its own write.
         for (ticket, answer) in answers {
             effects.answer_client_request(ticket, answer);
         }
@@ -544,7 +558,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         let previous_term = self.applied.position.term;
         self.applied.position = LogPosition { index: entry.index, term: entry.term };
 
-        // The first entry of a term proves that the open proposals of earlier terms are lost.
+        // This entry begins a new term. Writes that were proposed in an earlier term and are still
+        // not committed will never be committed, so propose them again.
         if entry.term > previous_term {
             self.retry_lost_proposals(entry.term);
         }
@@ -561,8 +576,9 @@ impl<L: LogStore> RaftMemberCore<L> {
             return Ok(());
         }
 
-        // Every member applies the batch. Only the member that proposed the batch has tickets
-        // for it, one for each transaction.
+        // Decode the entry's transactions, which every member applies. Only the member that
+        // proposed them has clients to answer, and gets one request id (ticket) for each
+        // transaction.
         let batch = wire::decode_batch(&entry.data, &self.cipher).map_err(|error| {
             StoreError::Damaged(format!("cannot decode log entry {}: {error}", entry.index))
         })?;
@@ -585,9 +601,10 @@ impl<L: LogStore> RaftMemberCore<L> {
         Ok(())
     }
 
-    /// Makes the applied state visible to readers and watches. `events` contains one list for each
-    /// transaction. If `after_snapshot` is set, the history is cleared, because a snapshot skips
-    /// events.
+    /// Makes the store's current data visible to readers and watches. `events` contains one list of
+    /// watch events for each transaction. Set `after_snapshot` if the data came from the leader's
+    /// snapshot. The watch history is then cleared, because it lacks the events that led to that
+    /// data.
     fn publish_applied_state(
         &mut self,
         events: Vec<Vec<Arc<Event>>>,
@@ -598,7 +615,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         let members_changed =
             !Arc::ptr_eq(&self.shared.view.read().applied.members, &self.applied.members);
 
-        // Update the history and the snapshot under one lock, so that they always match.
+        // Update the watch history and the readers' copy of the data under one lock, so that they
+        // always match.
         {
             let mut view = self.shared.view.write();
             for txn_events in events {
@@ -649,12 +667,15 @@ impl<L: LogStore> RaftMemberCore<L> {
         Ok(())
     }
 
-    /// Adds the time since the last tick to the ages of the revisions, if the group can write.
+    /// The store tracks how long ago each revision was written, but counts only the time in which
+    /// the Raft group can accept writes. If the group can do so now, this adds the time that has
+    /// passed since the last call.
     fn advance_clock_for_revision_age(&mut self) {
         let elapsed_ticks = self.clock.timing.take_elapsed();
 
-        // A learner remembers its leader's id throughout an outage, so also check that the
-        // leader was heard recently.
+        // A known leader id does not prove that the leader is alive, because a non-voting member
+        // keeps that id after the leader has failed. So also check that a message from the leader
+        // arrived recently.
         let has_live_leader = self.election.leadership.leader.is_some()
             && self.clock.ticks < self.election.leader_heard_at + self.election_timeout();
         if self.has_applied_current_term()

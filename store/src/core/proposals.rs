@@ -43,25 +43,30 @@ const MAX_PENDING_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 struct PendingProposal {
     payload: ProposalPayload,
-    /// The requests that wait for this proposal, in the order of the batch's transactions.
+    /// The ids of the client requests that wait for this log entry to be committed, in the order of
+    /// the entry's transactions.
     tickets: Vec<Ticket>,
-    /// The tick at which the requests fail with an unknown outcome.
+    /// The time at which the waiting client requests time out, in ticks of 100 ms since the start.
+    /// Their writes may still take effect later.
     deadline: u64,
     /// The term in which the proposal was last proposed or forwarded. `None` while it is unsent.
     sent_in_term: Option<u64>,
-    /// The timer for resending, if the proposal was forwarded to another member in that term.
+    /// The timer for sending the proposal to the leader again. It is set only if this member has
+    /// forwarded the proposal to the leader of `sent_in_term`.
     resend_timer: Option<ResendTimer>,
 }
 
 /// Decides when a forwarded proposal is sent to the leader again.
 #[derive(Debug)]
 struct ResendTimer {
-    /// The number of the first message. Each repeated message has the same number.
+    /// The number of the message that first forwarded the proposal to the leader. Each repeated
+    /// message has the same number, so that the leader can detect duplicates.
     forward_number: u64,
-    /// The tick at which the proposal is sent again.
+    /// The time at which the forwarded write is sent to the leader again, in ticks of 100 ms since
+    /// the start.
     resend_at: u64,
-    /// The number of ticks to wait after the next resend. The first wait is one election timeout,
-    /// and each further wait is twice as long.
+    /// How long to wait for the leader after the write is next sent again, in ticks of 100 ms. The
+    /// first wait is one election timeout, and each further wait is twice as long.
     backoff_ticks: u64,
 }
 
@@ -78,7 +83,8 @@ pub(super) struct PendingRaftProposals {
     pending_bytes: usize,
     /// The sequence numbers of the proposals that must still be sent to a leader, in order.
     unsent: VecDeque<u64>,
-    /// The number of the last message in which this member forwarded a proposal.
+    /// A follower numbers the messages in which it forwards writes to the leader. This is the last
+    /// number that this member has used.
     last_forward_number: u64,
     /// The forwarded proposals that this member has handled as the leader.
     handled_forwards: HandledForwardedProposals,
@@ -88,8 +94,9 @@ impl PendingRaftProposals {
     pub(super) fn new(run: u64) -> Self {
         Self {
             run,
-            // Each run starts at a different sequence number. A refusal from the leader contains
-            // only this number, so a late refusal for an earlier run must not match it.
+            // Derive the first sequence number from `run`, which differs for each start of the
+            // process. When the leader rejects a proposal, it names only the sequence number. So a
+            // late rejection from before a restart must not match a new proposal.
             next_seq: (run << 32) >> 1,
             pending: BTreeMap::new(),
             pending_bytes: 0,
@@ -103,7 +110,8 @@ impl PendingRaftProposals {
         self.pending.is_empty()
     }
 
-    /// Adds an unsent proposal. `encode_payload` receives the run and the new sequence number.
+    /// Adds a proposal to the queue of proposals that must be sent to the leader. `encode_payload`
+    /// receives the id of the current process and the proposal's sequence number.
     fn enqueue(
         &mut self,
         encode_payload: impl FnOnce(u64, u64) -> ProposalPayload,
@@ -140,8 +148,9 @@ impl PendingRaftProposals {
         })
     }
 
-    /// Removes a proposal that has been committed, and returns the tickets of its requests.
-    /// Returns no tickets if another member or an earlier run has made the proposal.
+    /// Removes a proposal that has been committed, and returns the ids of the client requests that
+    /// wait for it. Returns no ids if another member made the proposal, or if this member made it
+    /// before a restart.
     pub(super) fn finish_committed_proposal(&mut self, origin: u64, seq: u64) -> Vec<Ticket> {
         if origin != self.run {
             return Vec::new();
@@ -153,18 +162,20 @@ impl PendingRaftProposals {
     }
 }
 
-/// A leader's record of the forwarded proposals that it has handled in one term. It keeps the
-/// leader from proposing a repeated message twice.
+/// Followers forward their clients' writes to the leader, and repeat a message that may be lost.
+/// This is the leader's record of the messages that it has handled in one term, so that it never
+/// appends the same write twice.
 #[derive(Debug, Default)]
 struct HandledForwardedProposals {
     term: u64,
-    /// The forward numbers of the handled proposals, by the run of their sender.
+    /// The numbers of the messages that the leader has already handled, by the id of the process
+    /// that sent them.
     numbers_by_run: HashMap<u64, IdSet>,
 }
 
 impl HandledForwardedProposals {
-    /// Returns whether this forward number has not been handled in `term`. If the term has
-    /// changed, all recorded numbers are forgotten first.
+    /// Returns whether the leader has not yet handled message `number` from the process `run` in
+    /// `term`. If the term has changed, all recorded message numbers are forgotten first.
     fn is_new_message_in_term(&mut self, term: u64, run: u64, number: u64) -> bool {
         if self.term != term {
             self.numbers_by_run.clear();
@@ -180,7 +191,8 @@ impl HandledForwardedProposals {
         }
     }
 
-    /// Records that this forward number has been handled in the current term.
+    /// Records that the leader has handled message `number` from the process `run` in the current
+    /// term.
     fn mark_message_handled(&mut self, run: u64, number: u64) {
         self.numbers_by_run.entry(run).or_default().insert(number);
     }
@@ -261,7 +273,8 @@ impl<L: LogStore> RaftMemberCore<L> {
                 continue;
             };
 
-            // A follower forwards the proposal to the leader, with a new forward number.
+            // A follower forwards the proposal to the leader. It numbers the message, so that the
+            // leader can detect duplicates.
             if !is_leader {
                 let Some(leader) = leader else { return };
                 self.proposals.unsent.pop_front();
@@ -320,7 +333,8 @@ impl<L: LogStore> RaftMemberCore<L> {
             timer.resend_at = now + timer.backoff_ticks;
             timer.backoff_ticks *= 2;
 
-            // Use the same forward number, so that the leader can recognize a duplicate.
+            // Reuse the number of the original message, so that the leader can recognize a
+            // duplicate.
             let number = timer.forward_number;
             let payload = proposal.payload.clone();
             let forward = Forward { term, run: self.proposals.run, number, seq, payload };
@@ -332,8 +346,9 @@ impl<L: LogStore> RaftMemberCore<L> {
     pub(super) fn on_forwarded_proposal(&mut self, from: u64, forward: Forward) {
         let Forward { term, run, number, seq, payload } = forward;
 
-        // Drop the proposal unless this member leads the term for which it was sent. The sender
-        // notices the loss when it applies an entry of a later term.
+        // Drop the forwarded proposal unless this member is the leader, and the proposal was sent
+        // for the current term. The sender notices the loss later, when it applies a log entry of a
+        // newer term.
         if !self.node.is_raft_leader() || term != self.node.term() {
             return;
         }
@@ -345,12 +360,14 @@ impl<L: LogStore> RaftMemberCore<L> {
         match payload {
             ProposalPayload::Batch(data) => match self.node.propose(data) {
                 Ok(()) => self.proposals.handled_forwards.mark_message_handled(run, number),
-                // The batch is not in the log, so a repeated message may still propose it.
+                // Raft has not appended the forwarded transactions. Do not mark the message as
+                // handled, so that the leader tries again when the follower resends it.
                 Err(error) => tracing::debug!(%error, from, "cannot propose a forwarded batch"),
             },
             ProposalPayload::Change(data) => {
-                // Record the number even if the change is refused. The sender may report the
-                // refusal to its client, so a repeated message must not make the change later.
+                // Mark the message as handled, even if its membership change is refused. The sender
+                // may tell its client about the refusal, so a duplicate of the message must not
+                // make the change later.
                 self.proposals.handled_forwards.mark_message_handled(run, number);
                 if let Err(refusal) = self.propose_change(&data) {
                     self.queued.messages.push((from, PeerMessage::Refused { seq, refusal }));
@@ -383,13 +400,15 @@ impl<L: LogStore> RaftMemberCore<L> {
         for seq in lost_seqs {
             let Some(proposal) = self.proposals.pending.get_mut(&seq) else { continue };
             match proposal.payload {
-                // Send a lost batch again, unchanged.
+                // These transactions were lost when the leader changed. Queue them to be sent
+                // again, unchanged.
                 ProposalPayload::Batch(_) => {
                     proposal.sent_in_term = None;
                     proposal.resend_timer = None;
                     self.proposals.unsent.push_back(seq);
                 }
-                // Fail a lost membership change, because the group may be different by now.
+                // This membership change was lost when the leader changed. Return an error instead
+                // of retrying, because the group's members may be different by now.
                 ProposalPayload::Change(_) => {
                     self.fail_membership_change(seq, Refusal::transient("the leader changed"));
                 }
@@ -421,8 +440,9 @@ impl<L: LogStore> RaftMemberCore<L> {
         }
     }
 
-    /// Fails all sent proposals after a snapshot has replaced the log. The snapshot does not show
-    /// which proposals it contains, so their outcome is unknown.
+    /// Returns an error for each unanswered write that was already sent to Raft. This is called
+    /// after the leader's snapshot has replaced the log. The snapshot does not show which of these
+    /// writes it contains, so their outcome is unknown.
     pub(super) fn fail_sent_proposals(&mut self) {
         let reason = "this member fell behind the leader; the write may have taken effect";
         let was_sent = |proposal: &PendingProposal| proposal.sent_in_term.is_some();

@@ -34,16 +34,18 @@ struct PendingRead {
 struct ReadIndexQuery {
     /// The unique bytes that identify this query in Raft's response.
     context: Vec<u8>,
-    /// The tick at which the query was sent.
+    /// The time at which Raft was asked for the leader's commit index, in ticks of 100 ms since the
+    /// start.
     sent_at: u64,
-    /// The reads that arrived between the previous query and this query.
+    /// The clients' reads that wait for this answer from Raft. They arrived after Raft was last
+    /// asked for the leader's commit index.
     reads: Vec<PendingRead>,
 }
 
-/// Reads for which Raft has returned a read index.
+/// Clients' reads for which the leader has confirmed how much of the log they must see.
 #[derive(Debug)]
 struct ConfirmedReads {
-    /// The log index that this member must apply before it answers the reads.
+    /// The log index that this member must apply before it answers the client requests in `reads`.
     read_index: u64,
     reads: Vec<PendingRead>,
 }
@@ -53,13 +55,14 @@ struct ConfirmedReads {
 pub(super) struct PendingClientReads {
     /// The number that identifies this run of the process.
     run: u64,
-    /// The number of queries that this run has sent.
+    /// How often this process has asked Raft for the leader's commit index.
     query_count: u64,
-    /// The reads that wait for the next query.
+    /// The clients' reads for which Raft has not been asked for the leader's commit index yet.
     unsent: Vec<PendingRead>,
     /// The queries without a response, oldest first. There are several only if responses are slow.
     in_flight: VecDeque<ReadIndexQuery>,
-    /// The reads that wait until this member has applied their read index.
+    /// The reads for which the leader's commit index is known. They wait until this member has
+    /// applied the log up to that index.
     confirmed: Vec<ConfirmedReads>,
 }
 
@@ -78,8 +81,9 @@ impl PendingClientReads {
         self.unsent.is_empty() && self.in_flight.is_empty() && self.confirmed.is_empty()
     }
 
-    /// Starts a read index query for the unsent reads, if a query is due. Returns the context that
-    /// the caller must pass to Raft, or `None` if no query is due.
+    /// Before a read is answered, Raft must be asked for the leader's commit index. This records a
+    /// new such query, if new reads are waiting or the last query is overdue. Returns the query's
+    /// id, which the caller must pass to Raft, or `None` if no query is due.
     fn start_query_if_due(&mut self, now: u64) -> Option<Vec<u8>> {
         let is_due = match self.in_flight.back() {
             Some(last_query) => now >= last_query.sent_at + QUERY_RETRY_TICKS,
@@ -89,7 +93,8 @@ impl PendingClientReads {
             return None;
         }
 
-        // The run and the counter together make the context unique in the whole group.
+        // Build an id for the query from the process's id and a counter, so that it is unique among
+        // all members.
         self.query_count += 1;
         let mut context = self.run.to_le_bytes().to_vec();
         context.extend_from_slice(&self.query_count.to_le_bytes());
@@ -99,9 +104,9 @@ impl PendingClientReads {
         Some(context)
     }
 
-    /// Records Raft's responses to read index queries. A response serves all reads that arrived
-    /// before its query was sent. This includes the reads of earlier queries, which may have been
-    /// lost.
+    /// Records Raft's responses, each of which names the log index that the waiting reads must see.
+    /// Earlier queries to Raft may have been lost, so a response also counts for the reads of all
+    /// earlier queries.
     pub(super) fn record_read_indexes(&mut self, responses: Vec<ReadState>) {
         for response in responses {
             let position =
@@ -114,7 +119,8 @@ impl PendingClientReads {
         }
     }
 
-    /// Removes the reads whose read index is at most `applied_index`, and returns their tickets.
+    /// Removes the reads that can be answered now that the log is applied up to `applied_index`,
+    /// and returns their request ids.
     pub(super) fn take_answerable_reads(&mut self, applied_index: u64) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         let is_readable = |confirmed: &mut ConfirmedReads| confirmed.read_index <= applied_index;
@@ -124,7 +130,7 @@ impl PendingClientReads {
         tickets
     }
 
-    /// Removes the reads that have timed out at the tick `now`, and returns their tickets.
+    /// Removes the reads that have timed out at the time `now`, and returns their request ids.
     fn take_expired(&mut self, now: u64) -> Vec<Ticket> {
         let mut expired = Vec::new();
         let mut remove_expired = |reads: &mut Vec<PendingRead>| {
@@ -133,7 +139,8 @@ impl PendingClientReads {
             }
         };
 
-        // A read can time out in each of the three stages.
+        // Check all waiting reads: those for which Raft was not asked yet, those that wait for
+        // Raft's response, and those that wait for the log to be applied.
         remove_expired(&mut self.unsent);
         for query in &mut self.in_flight {
             remove_expired(&mut query.reads);
@@ -142,7 +149,7 @@ impl PendingClientReads {
             remove_expired(&mut confirmed.reads);
         }
 
-        // Forget the read indexes and queries for which no read waits any more.
+        // Forget Raft's responses and the unanswered queries if no read waits for them any more.
         self.confirmed.retain(|confirmed| !confirmed.reads.is_empty());
         if self.in_flight.iter().all(|query| query.reads.is_empty()) {
             self.in_flight.clear();
@@ -152,8 +159,8 @@ impl PendingClientReads {
 }
 
 impl<L: LogStore> RaftMemberCore<L> {
-    /// Records the reads of clients. Each read is answered as soon as the published state contains
-    /// every write that was acknowledged before the read.
+    /// Queues the read requests of clients. Each read is answered as soon as this member's data
+    /// contains every write that was acknowledged before the read.
     pub(crate) fn queue_client_reads(&mut self, tickets: Vec<Ticket>) {
         let deadline = self.request_deadline();
         let new_reads = tickets.into_iter().map(|ticket| PendingRead { ticket, deadline });
@@ -161,14 +168,16 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.send_read_index_query();
     }
 
-    /// Sends the next read index query to Raft, if a query is due.
+    /// Asks Raft for the leader's commit index, which tells how much of the log the waiting reads
+    /// must see. Does nothing if no such query is due.
     pub(super) fn send_read_index_query(&mut self) {
         if let Some(context) = self.reads.start_query_if_due(self.clock.ticks) {
             self.node.read_index(context);
         }
     }
 
-    /// Repeats an unanswered read index query, and fails the reads that have timed out.
+    /// Asks Raft again for the leader's commit index if the last query got no response. Also fails
+    /// the reads that have timed out.
     pub(super) fn retry_reads(&mut self) {
         self.send_read_index_query();
 

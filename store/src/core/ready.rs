@@ -51,7 +51,7 @@ impl<L: LogStore> RaftMemberCore<L> {
         // Apply the committed entries, and answer the clients.
         self.apply_log_and_answer_clients(output, effects)?;
 
-        // Let Raft make a new offer for each snapshot that could not be sent.
+        // Tell Raft about each follower whose snapshot could not be sent, so that Raft tries again.
         for id in failed_snapshot_receivers {
             self.node.report_snapshot_failure(id);
         }
@@ -59,8 +59,9 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 }
 
-/// The parts of the core that are needed while the Raft node handles one `Ready`. They are
-/// borrowed one by one, because the Raft node is itself a part of the core.
+/// The fields of a Raft member that are needed to handle one `Ready`, which is Raft's list of
+/// messages to send and entries to save. The fields are borrowed one by one, because the member's
+/// Raft node is borrowed at the same time.
 struct RaftOutputHandler<'a, E> {
     effects: &'a mut E,
     member: u64,
@@ -72,7 +73,7 @@ struct RaftOutputHandler<'a, E> {
     received_snapshot: &'a mut Option<ReceivedSnapshot>,
     ticks: u64,
     timing: &'a mut AdaptiveElectionTimeout,
-    /// The time at which the current write to the log began.
+    /// The time at which the member began to write the new log entries and to sync them to disk.
     sync_started_at: Duration,
     /// The members for which Raft wanted a snapshot that cannot be sent now.
     failed_snapshot_receivers: Vec<u64>,

@@ -1,9 +1,9 @@
-//! Rewrites all files of a member after a key rotation, so that no file contains values that are
-//! encrypted with an old key.
+//! Rewrites all files of a member after the encryption key was rotated, so that no file contains
+//! values that are encrypted with an old key.
 //!
-//! First the checkpointer writes a new snapshot and a new state tree. Then the log deletes the
-//! entries from before the request, and the files that contained them. Later entries are kept for
-//! slow followers.
+//! First a background thread writes a new snapshot file and a new `sled` database. Then the Raft
+//! log deletes the entries that were applied before the rewrite was requested, and the files that
+//! contained them. Later entries are kept for slow followers.
 
 use super::{RaftMemberCore, RaftMemberEffects, RequestOutcome, Ticket, fatal_log_error};
 use crate::log::LogStore;
@@ -16,8 +16,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.files.checkpointer.request_rewrite();
     }
 
-    /// Completes a rewrite of the member's files, if the checkpointer has finished its part. Erases
-    /// the old log entries, and responds to the waiting requests.
+    /// Completes the re-encryption of the member's files, if the background thread has finished
+    /// writing the new files. Erases the old log entries, and responds to the waiting requests.
     pub(super) fn finish_rewrite(
         &mut self,
         effects: &mut impl RaftMemberEffects,

@@ -44,17 +44,19 @@ const PULL_RETRY_HEARTBEATS: u64 = 4;
 /// without requesting a chunk.
 const OFFER_TIMEOUT_HEARTBEATS: u64 = 15;
 
-/// A snapshot transfer is abandoned if no pull or chunk has arrived for this many ticks (two
-/// minutes), even if the peer sends no heartbeats at all.
+/// A snapshot is sent in chunks, and the follower requests each chunk. The transfer is abandoned if
+/// no request or chunk has arrived for this many ticks (two minutes). This limit applies even if
+/// the peer is completely silent.
 const TRANSFER_TIMEOUT_TICKS: u64 = 1200;
 
-/// Measures how long one side of a snapshot transfer has waited for the other side's next pull or
-/// chunk.
+/// Measures how long one side of a snapshot transfer has waited. The follower waits for the next
+/// chunk of data, and the leader waits for the request for that chunk.
 struct SnapshotChunkTimer {
     start_tick: u64,
-    /// The number of ticks during this wait in which a message from the other side arrived.
+    /// The number of ticks (100 ms each) since `start_tick` in which some message arrived from the
+    /// peer that sends or receives the snapshot.
     heartbeats: u64,
-    /// The duration of the previous wait, in ticks.
+    /// How long the wait for the previous snapshot chunk, or for its request, has lasted, in ticks.
     previous_wait_ticks: u64,
 }
 
@@ -122,8 +124,8 @@ impl<L: LogStore> RaftMemberCore<L> {
     /// Handles a leader's offer of a snapshot.
     pub(super) fn on_snapshot_offer(&mut self, from: u64, offer: Message) {
         let position = snapshot_log_position(&offer);
-        // If this member already has the entries, or the sender is the leader of an old term, no
-        // data is needed. Raft then responds to the offer by itself.
+        // Do not download the snapshot if this member already has its log entries, or if the sender
+        // is the leader of an old term. Pass the message directly to Raft, which responds to it.
         if position.index <= self.node.commit_index() || offer.term < self.node.term() {
             self.node.receive_raft_message(offer);
             return;
@@ -166,8 +168,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.queued.messages.push((incoming.from, PeerMessage::Pull { position, after }));
     }
 
-    /// Responds to a follower's pull with the snapshot's next chunk, which begins after the key
-    /// `after`.
+    /// Responds to a follower's request for the next chunk of a snapshot. The chunk begins after
+    /// the key `after`.
     pub(super) fn on_snapshot_pull(
         &mut self,
         from: u64,
@@ -224,7 +226,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         let last_key = incoming.entries.get_max().map(|(key, _)| key.to_string());
         if incoming.from != from || incoming.meta.applied.position != position || last_key != after
         {
-            // Ignore a chunk that responds to a repeated pull, or that belongs to an older offer.
+            // Ignore this part of a snapshot, because it is a duplicate or belongs to an earlier
+            // transfer.
             return;
         }
         let Some(records) = records else {
@@ -237,8 +240,9 @@ impl<L: LogStore> RaftMemberCore<L> {
                 Ok(entry) => {
                     incoming.entries.insert(entry.key.clone(), Arc::new(entry));
                 }
-                // The record's checksum was valid, so this member lacks the encryption key. Another
-                // transfer would fail in the same way.
+                // The record passed its checksum, so it was not damaged on the way. Decryption must
+                // have failed because this member lacks the encryption key. Stop the member,
+                // because another transfer would fail in the same way.
                 Err(error @ wire::WireError::Encryption(_)) => {
                     let why = format!("cannot read the snapshot from member {from}: {error}");
                     self.damage.error = Some(crate::StoreError::Damaged(why));
@@ -294,13 +298,15 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.node.report_applied_index(position.index);
     }
 
-    /// Checks the snapshot transfers once per tick. Repeats a pull that seems to be lost, and stops
-    /// the transfers that the other side has abandoned.
+    /// Checks the running snapshot transfers, and is called every 100 ms. Requests a chunk again if
+    /// it seems to be lost, and stops the transfers that the other member has abandoned.
     pub(super) fn retry_snapshot_transfers(&mut self) {
         if let Some(mut incoming) = self.snapshots.incoming.take()
             && self.tick_transfer(incoming.from, &mut incoming.wait)
         {
-            // After a slow chunk, wait for more heartbeats before assuming a loss.
+            // If several heartbeats have arrived but the requested chunk has not, assume that the
+            // chunk is lost, and request it again. Allow more heartbeats if the previous chunk was
+            // slow to arrive.
             let wait = &self.snapshots.incoming.insert(incoming).wait;
             if wait.heartbeats >= PULL_RETRY_HEARTBEATS + wait.previous_wait_ticks / 2 {
                 self.pull_next_chunk();
@@ -321,8 +327,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         }
     }
 
-    /// Advances the wait of a snapshot transfer by one tick. Returns false if the transfer has made
-    /// no progress for too long, and must be abandoned.
+    /// Updates the timer of a snapshot transfer, and is called every 100 ms. Returns false if the
+    /// transfer has made no progress for too long, and must be abandoned.
     fn tick_transfer(&self, peer: u64, wait: &mut SnapshotChunkTimer) -> bool {
         wait.heartbeats += u64::from(self.was_heard_in_last_tick(peer));
         let has_timed_out = self.clock.ticks >= wait.start_tick + TRANSFER_TIMEOUT_TICKS;

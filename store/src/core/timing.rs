@@ -19,14 +19,15 @@ use super::TICK;
 /// The default for the minimum election timeout.
 pub(crate) const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The election timeout is at least this multiple of the longest recent delay.
+/// The election timeout is at least this factor times the longest recent delay that a disk sync or
+/// a peer's message has had.
 const DELAY_TO_TIMEOUT_FACTOR: u64 = 3;
 
 /// The election timeout never grows beyond this multiple of the configured timeout.
 const MAX_TIMEOUT_FACTOR: u64 = 10;
 
-/// A remembered delay decays over time. It shrinks by one tick whenever this many ticks have
-/// passed.
+/// A slow disk sync or a late message raises the election timeout, but the effect fades. The
+/// recorded delay shrinks by one tick whenever this many ticks have passed.
 const DELAY_DECAY_TICKS: u64 = 30;
 
 /// Converts a duration to a number of ticks, rounded down.
@@ -34,12 +35,14 @@ pub(crate) const fn ticks_of(time: Duration) -> u64 {
     (time.as_millis() / TICK.as_millis()) as u64
 }
 
-/// Requests keep their configured timeout while the election timeout is at most this many ticks.
-/// Above that, the request timeout grows in proportion.
+/// Client requests get more time when the election timeout is long. Up to this election timeout (in
+/// ticks of 100 ms), the configured request timeout is used. Above it, the request timeout grows in
+/// proportion to the election timeout.
 const REQUEST_SCALING_THRESHOLD_TICKS: u64 = 25;
 
-/// Returns the timeout for a request, in the same unit as `configured`. The result grows with the
-/// election timeout, because a write through a follower can wait for a dozen slow disk syncs.
+/// Returns the timeout for a client's request, which is `configured`, scaled up if the election
+/// timeout is long. A long election timeout can mean slow disks, and a write through a follower can
+/// wait for a dozen disk syncs.
 pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
     configured.saturating_mul(election_timeout.max(REQUEST_SCALING_THRESHOLD_TICKS))
         / REQUEST_SCALING_THRESHOLD_TICKS
@@ -49,12 +52,12 @@ pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
 #[derive(Debug)]
 pub(super) struct AdaptiveElectionTimeout {
     configured_timeout: u64,
-    /// The longest recent delay of a disk sync or a peer. `delay_ended_at` is the tick at which
-    /// that delay ended.
+    /// The longest recent time that a disk sync has taken, or by which a peer's message was late.
     longest_delay: u64,
+    /// The tick at which `longest_delay` ended.
     delay_ended_at: u64,
-    /// The time spent in disk syncs since the last tick. No ticks arrive during a sync, so this
-    /// time is counted separately.
+    /// The time that disk syncs have taken since the member's timer last fired, in units of 100 ms.
+    /// The timer cannot fire during a sync, so this time is counted separately.
     ticks_in_syncs: u64,
 }
 
@@ -77,8 +80,8 @@ impl AdaptiveElectionTimeout {
 
     /// Records a delay of a disk sync or a peer. The delay ended at tick `now`.
     pub(super) fn record_disk_or_peer_delay(&mut self, now: u64, delay: u64) {
-        // Limit the delay to the current timeout. Then a single long pause, for example of a
-        // suspended machine, can at most triple the timeout.
+        // Count a slow sync or a late message as at most one election timeout. Then a single long
+        // pause, for example of a suspended machine, can at most triple the election timeout.
         let max_delay = MAX_TIMEOUT_FACTOR * self.configured_timeout / DELAY_TO_TIMEOUT_FACTOR;
         let delay = delay.min(self.timeout(now, 0)).min(max_delay);
         if delay > self.longest_recent_delay(now) {
@@ -93,9 +96,9 @@ impl AdaptiveElectionTimeout {
         self.ticks_in_syncs = (self.ticks_in_syncs + took).min(self.timeout(now, 0));
     }
 
-    /// Returns the time that has passed since the previous tick, in ticks. That is the time spent
-    /// in disk syncs, but at least one tick. Time during which the machine was suspended does not
-    /// count.
+    /// Returns how much time has passed since the member's timer last fired, in units of 100 ms.
+    /// The result is normally 1. Slow disk syncs block the timer, and then the result is their
+    /// duration. Time during which the machine was suspended does not count.
     pub(super) fn take_elapsed(&mut self) -> u64 {
         std::mem::take(&mut self.ticks_in_syncs).max(1)
     }

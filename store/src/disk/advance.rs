@@ -27,15 +27,18 @@ use crate::state_machine::StateMachine;
 use crate::types::{StoreError, Write};
 use crate::view::{AppliedLogState, Snapshot};
 
-/// Moves the stores of all members of a group to a revision that the group has never used. The
-/// stores must be closed. `stores` has each store's configuration and its former encryption keys.
-/// If this function fails, start again with fresh copies of the stores.
+/// Moves the stores of all members to a revision that their Raft group has never used. This is
+/// needed after the members were reset to older copies of their data, because clients may already
+/// have seen the revisions that would come next.
+///
+/// The stores must be closed. `stores` has each store's configuration and its former encryption
+/// keys. If this function fails, start again with fresh copies of the stores.
 pub fn advance_revisions(stores: &[(StoreConfig, Vec<[u8; 32]>)]) -> Result<(), StoreError> {
     advance_revisions_with(stores, &mut |_| Ok(Vec::new()))
 }
 
-/// Works like [`advance_revisions`], and also changes the stored data. `plan` receives the group's
-/// state, and returns the writes to apply.
+/// Moves the closed stores of all members to an unused revision, as [`advance_revisions`] does, and
+/// also changes their data. `plan` receives the current data, and returns the writes to apply.
 pub fn advance_revisions_with(
     stores: &[(StoreConfig, Vec<[u8; 32]>)],
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
@@ -43,9 +46,9 @@ pub fn advance_revisions_with(
     let opened = stores.iter().map(|(config, other_keys)| ReplayedStore::open(config, other_keys));
     let mut replayed = opened.collect::<Result<Vec<_>, _>>()?;
 
-    // Use the group of the store with the highest revision. Leave the stores of other groups
-    // unchanged, such as a store from before a restore, or a store that has not received its
-    // group's data yet.
+    // The stores may belong to different Raft groups, for example if one is from before a restore,
+    // or has not received any data yet. Find the store with the highest revision, and change only
+    // the stores that are in the same group.
     let group = replayed
         .iter()
         .max_by_key(|store| store.machine.revision())
@@ -57,7 +60,8 @@ pub fn advance_revisions_with(
         return Ok(());
     };
 
-    // Place the snapshot after the end of every member's log, so that it replaces all the logs.
+    // Every member will get a new snapshot that contains the new revision. Give that snapshot a log
+    // index after the end of every member's log, so that it replaces all the logs.
     let highest_index = replayed.iter().map(|store| store.position.index).max().unwrap_or(0);
     let index = highest_index.saturating_add(1);
     let position = LogPosition { index, term: most_current.position.term };
@@ -115,8 +119,8 @@ impl<'a> ReplayedStore<'a> {
 }
 
 /// Returns the members after the log entry `entry`, or `None` if the entry is not a valid
-/// membership change. The change takes effect in one step, because a stopped group needs no joint
-/// consensus.
+/// membership change. A running Raft group replaces a voter in two steps. Here one step is enough,
+/// because all members are stopped.
 fn members_after_entry(members: &Members, entry: &Entry) -> Option<Members> {
     if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
         return None;

@@ -100,7 +100,7 @@ pub struct Backup {
 
 enum NextBackupSection {
     Header,
-    /// The next piece contains entries, beginning with this key.
+    /// The next part of the backup file contains the store's entries, beginning with this key.
     Entries(Key),
     Trailer,
     Finished,
@@ -235,9 +235,11 @@ pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
     Ok(Contents { revision: machine.revision(), keys: machine.entries().len() as u64 })
 }
 
-/// Creates a store in `config.dir` from a backup. The store is the only member of a new group. It
-/// uses new revisions each time that the file is restored. `used` is the newest revision that the
-/// caller knows to have been used, which matters only if the clock is behind.
+/// Creates a store in `config.dir` from a backup. The store is the only member of a new Raft group.
+///
+/// Clients must never see a revision twice, so the store continues at a revision equal to the
+/// current time in microseconds. If the clock is behind, the store continues well after both the
+/// backup's revision and `used`, which is the newest revision that the caller has seen.
 ///
 /// The directory may be a symbolic link or a mount point, and it may contain other files. If the
 /// restore is interrupted, the store refuses to open, and the restore can be repeated.
@@ -275,9 +277,9 @@ pub fn restore_with_writes(
     restore_at_revision(config, other_keys, file, choose_revision, plan)
 }
 
-/// Restores a backup like [`restore_after`], but always continues [`REVISION_GAP`] revisions after
-/// the backup. Two restores of one file then use the same revisions, so this is safe only if the
-/// clients have seen no other restore.
+/// Restores a backup like [`restore_after`], but the new store's revision is always the backup's
+/// revision plus [`REVISION_GAP`]. Two restores of one file therefore use the same revisions, so
+/// this is safe only if the clients have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
     let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
     restore_at_revision(config, &[], file, choose_revision, &mut |_| Ok(Vec::new()))
@@ -303,7 +305,8 @@ fn restore_at_revision(
     let mut machine = load_backup(file, &cipher)?;
     let saved_revision = machine.revision();
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
-    // Replace the files. The marker keeps the store from opening until all of them are written.
+    // Replace the store's files with the restored data. The file `RESTORING` exists during this
+    // step, and keeps a half-written store from being opened.
     std::fs::create_dir_all(dir)
         .and_then(|()| skiff_files::sync_parent(dir))
         .map_err(to_backup_error)?;
@@ -318,7 +321,8 @@ fn restore_at_revision(
     Ok(Contents { revision: saved_revision, keys: machine.entries().len() as u64 })
 }
 
-/// Applies the writes that `plan` returns for the state of `machine`.
+/// Lets the caller change recovered data. Passes the keys and values in `machine` to the callback
+/// `plan`, and applies the writes that the callback returns.
 pub(super) fn apply_planned_writes(
     machine: &mut StateMachine,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
@@ -329,9 +333,9 @@ pub(super) fn apply_planned_writes(
     machine.apply_in_term(Txn { writes, ..Txn::default() }, FIRST_POSITION.term).map(drop)
 }
 
-/// Writes the files of a restored store. They look as if the store had applied one log entry, and
-/// had then truncated its log. So the store cannot open without its snapshot, and a lost snapshot
-/// is detected.
+/// Writes the files of a restored store: a snapshot with the data, and an empty Raft log. The log
+/// is marked as truncated. So if the snapshot is ever lost, the store refuses to open, instead of
+/// starting without data.
 fn write_store_files(
     dir: &Path,
     machine: &StateMachine,
@@ -342,8 +346,8 @@ fn write_store_files(
     let snapshot_dir = dir.join("snapshot");
     std::fs::create_dir_all(&snapshot_dir).map_err(|error| to_backup_error(&error))?;
     write_format_version_file(dir, cipher).map_err(|error| to_backup_error(&error))?;
-    // The new group gets a new random number, so that members of the old group refuse to talk to
-    // it.
+    // The restored store forms a new Raft group. Give that group a new random id, so that members
+    // of the old group refuse to talk to it.
     let members = Members { group: rand::random(), ..Members::with_single_voter(FIRST_MEMBER) };
     let position = LogPosition { index: FIRST_POSITION.index + 1, term: FIRST_POSITION.term };
     let mut log = EngineLog::open(&dir.join("log")).map_err(|error| to_backup_error(&error))?;

@@ -21,9 +21,9 @@ pub struct StoreConfig {
     /// The memory limit for old values in the watch history. If the limit is reached, the history
     /// covers less time than `history_window`. The default is 64 MiB.
     ///
-    /// At high write rates the history reaches this limit. The store then needs more memory than an
-    /// etcd that has fewer writes in its history. But with a lower limit, watches could not resume
-    /// after a pause.
+    /// The history reaches this limit at high write rates. The store may then use more memory than
+    /// etcd does with a shorter history. A lower limit would save memory, but watches could then
+    /// not resume after a pause.
     pub history_bytes: usize,
     /// Maximum size of a transaction, keys and values together. Default: 4 MiB.
     pub max_txn_bytes: usize,

@@ -35,14 +35,15 @@ use crate::types::StoreError;
 use crate::view::AppliedLogState;
 use crate::wire;
 
-/// The name of a marker file which records that a new group was forced. The next start without
-/// `force_new_group` deletes the file.
+/// The name of a marker file. It records that the option `force_new_group` has already made this
+/// member the only member of a new Raft group. The next start without that option deletes the file.
 const FORCED_FILE: &str = "FORCED";
 
 /// The number of log entries that are read at once during a replay.
 const REPLAY_PAGE_ENTRIES: u64 = 1024;
 
-/// Starts a new group if `force_new_group` is true, unless the previous start has already done so.
+/// Recovers from a lost quorum if `force_new_group` is true, by making this member the only member
+/// of a new Raft group. Does not repeat the recovery if the previous start has already done it.
 pub(super) fn recover_from_lost_quorum_once(
     force_new_group: bool,
     dir: &Path,
@@ -87,8 +88,8 @@ fn start_single_member_raft_group(
     let old = loaded.applied;
     let applied = replay_into_new_group(member, log, cipher, &mut machine, &old, rand::random())?;
     let index = applied.position.index;
-    // Skip ahead to unused revisions. The lost members may have had newer revisions, and clients
-    // may have seen them.
+    // Skip ahead to unused revisions. The other members of the old Raft group may have had newer
+    // revisions than this member, and clients may have seen them.
     let revision = first_revision_after_recovery(machine.revision(), SystemTime::now());
     let meta = SavedDataSummary::from_machine(&machine, applied, revision);
     tracing::warn!(
@@ -102,8 +103,9 @@ fn start_single_member_raft_group(
     adopt_received_snapshot(dir, cipher, log)
 }
 
-/// Applies the whole log to `machine`. Returns the resulting log position, and a list of members
-/// that contains only `member`. The new group's number is derived from `random`.
+/// Computes the starting state of a new Raft group whose only member is `member`. Applies all
+/// remaining log entries to the store's data in `machine`, and returns the last log position and
+/// the new list of members. The new group's id is derived from `random`.
 pub(crate) fn replay_into_new_group(
     member: u64,
     log: &impl LogStore,

@@ -56,16 +56,18 @@ const FORMAT_VERSION: u32 = 1;
 /// The name of a marker file that exists while a restore from a backup is incomplete.
 const RESTORING_FILE: &str = "RESTORING";
 
-/// The number of attempts to lock the data directory, and the pause after each failed attempt.
+/// The maximum number of attempts to lock the data directory.
 const LOCK_TRIES: u32 = 100;
+/// The pause after each failed attempt to lock the data directory.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// The id of the member that bootstraps a new group.
 pub(crate) const FIRST_MEMBER: u64 = 1;
 
-/// A store that is restored from a backup must not reuse revisions. If its first revision is not
-/// taken from the clock, the store skips this many revisions. That is more than any group writes
-/// between a backup and the loss of its data.
+/// A store that is restored from a backup must not reuse revisions. It normally continues at a
+/// revision equal to the current time in microseconds. Where the clock cannot be used, it skips
+/// this many revisions instead. No cluster writes that many between a backup and the loss of its
+/// data.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// Opens or creates the store in `config.dir`.
@@ -127,7 +129,8 @@ pub(crate) fn open(
             let tree_content = (loaded.machine.entries().clone(), loaded.machine.revision());
             (loaded, tree_content)
         }
-        // The state tree is empty now, so the first save will write all entries to it.
+        // The `sled` database is empty or was deleted, so load the snapshot file. The first save
+        // will then write all entries to the database.
         None => {
             (load_snapshot(&snapshot_dir, &log, members, &cipher)?, (Entries::new(), Revision(0)))
         }
@@ -231,8 +234,8 @@ fn adopt_received_snapshot(
     else {
         return Ok(());
     };
-    // Delete the state tree. It may belong to another group, even if it has the same log position
-    // as the snapshot.
+    // Delete the `sled` database with the old data. It may belong to another Raft group, even if it
+    // has the same log position as the snapshot.
     let mut tree = SledStateDatabase::new(&dir.join("state"), cipher.clone());
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     if log.last_truncated_entry().index < position.index {
@@ -249,10 +252,10 @@ fn adopt_received_snapshot(
 /// Locks the data directory against other processes. The lock is held for as long as the returned
 /// file is open.
 ///
-/// The lock of a store that was just closed can last a moment longer. The reason is that a new
-/// child process has copies of all its parent's file descriptors until it calls `exec`. Those
-/// copies also hold the locks of the log and the state tree, whose libraries never unlock
-/// explicitly. So this function retries for a while, until the copies are closed.
+/// The function retries for a while, because a store that was just closed may still be locked. This
+/// happens if the process is starting a child process. Until the child calls `exec`, it has copies
+/// of all open files, and so it keeps their locks. The same is true for the locks of the Raft log
+/// and the `sled` database, whose libraries never unlock explicitly.
 fn lock_data_dir(dir: &Path) -> Result<File, StoreError> {
     let path = dir.join("LOCK");
     let file = File::options()
@@ -316,15 +319,16 @@ pub(crate) fn write_format_version_file(dir: &Path, cipher: &Cipher) -> std::io:
     write_durably(&dir.join("FORMAT"), text.as_bytes())
 }
 
-/// Loads the state tree. Returns `None` if the tree is empty, damaged or too old. A damaged or
-/// outdated tree is deleted.
+/// Loads the store's data from the `sled` database. Returns `None` if the database is empty,
+/// damaged or too old. A damaged or outdated database is deleted.
 fn load_state_from_database(
     tree: &mut SledStateDatabase,
     log: &EngineLog,
 ) -> Result<Option<LoadedStoreData>, StoreError> {
     let reason = match tree.load().and_then(state::verify_loaded_state) {
-        // The tree is usable if the log has no gap after it. If the tree is ahead of the end of the
-        // log, the log is damaged and not the tree, because every applied entry was in the log.
+        // Use the database if the log still has all entries that follow the database's state. The
+        // database may even be newer than the whole log. In that case the log is the damaged part,
+        // because every applied entry was once in the log.
         Ok(Some(loaded)) if loaded.applied.position.index >= log.last_truncated_entry().index => {
             return Ok(Some(loaded));
         }
@@ -385,12 +389,13 @@ fn load_snapshot(
     }
 }
 
-/// Returns the first revision of a group that replaces a lost group. It is normally the number of
-/// microseconds since 1970. If the clock is behind, it is `known` plus [`REVISION_GAP`].
+/// Returns the revision at which a store continues after its data was lost and recovered. The
+/// result is normally the number of microseconds since 1970. If the clock is behind, it is `known`
+/// plus [`REVISION_GAP`].
 ///
-/// The lost group may have used any number of revisions after `known`. But no group writes a
-/// million times per second, so its revisions never overtake the clock. The number stays below 2^53
-/// until the year 2255, so JavaScript can represent it exactly.
+/// Revisions must not be reused, but the lost store may have used any number of revisions after
+/// `known`. No store writes a million times per second, so its revisions never overtake the clock.
+/// The number stays below 2^53 until the year 2255, so JavaScript can represent it exactly.
 fn first_revision_after_recovery(known: Revision, now: SystemTime) -> Revision {
     let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64);
     if micros > known.0.max(REVISION_GAP) {

@@ -4,9 +4,10 @@
 //! For the store, the recovery entry is an ordinary unencrypted entry. Its value consists of the
 //! recovery key's fingerprint and the ciphertext.
 //!
-//! Only backups should have this entry. But earlier releases restore it like any other entry, and
-//! then copy it into their own backups. So a recovery entry is valid only if its revision equals
-//! the revision of the backup.
+//! A backup may contain an outdated recovery entry. The reason is that earlier releases of Skiff do
+//! not know this entry: they restore it into the store, and then copy it into each new backup. To
+//! detect this, a recovery entry counts as valid only if its revision equals the revision of the
+//! backup.
 
 use std::path::Path;
 
@@ -18,9 +19,9 @@ use crate::types::{Entry, Revision};
 
 pub(super) const ENTRY_KEY: &str = "/~store/recovery";
 
-/// A callback that supplies the recovery entry of a new backup. It receives the fingerprint of the
-/// backup's encryption key. It returns the recovery key and the data to encrypt with it, or `None`
-/// if there are none. The callback may block.
+/// A callback that supplies extra data for a new backup, which is stored encrypted with the
+/// recovery key. The callback receives the fingerprint of the backup's encryption key. It returns
+/// the recovery key and the data, or `None` if there are none. The callback may block.
 pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
 
 /// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
@@ -43,8 +44,8 @@ pub fn recovery_data(file: &Path, key: &[u8; 32]) -> Result<Option<Bytes>, Backu
     }
 }
 
-/// Creates the recovery entry for a backup at `revision`, by encrypting `data` with the recovery
-/// key `key`.
+/// Encrypts `data` with the recovery key `key`, and returns it as an extra key-value entry for the
+/// backup at `revision`.
 pub(super) fn new_recovery_entry(
     key: &[u8; 32],
     data: &[u8],

@@ -1,15 +1,18 @@
-//! Changes the Linux scheduling policy of the driver's thread, so that batches grow while the CPUs
-//! are busy.
+//! Changes the Linux scheduling policy of the store's writer thread, so that more writes share one
+//! disk sync while the CPUs are busy.
 //!
-//! Normally, Linux lets a thread that wakes up preempt other threads. The driver would then preempt
-//! the threads that prepare the next writes, and would sync the log after every two or three
-//! writes. With the policy `SCHED_BATCH`, the driver waits for a CPU instead, so more writes
-//! collect in its queue. If a CPU is free, the driver still runs immediately.
+//! Normally, Linux lets a thread that wakes up preempt other threads. The writer thread would then
+//! preempt the threads that prepare the next writes, and would sync the log after every two or
+//! three writes. With the policy `SCHED_BATCH`, the writer thread waits for a CPU instead, so more
+//! writes collect in its queue. If a CPU is free, the thread still runs immediately.
 
-/// The driver switches to `SCHED_BATCH` after a round with at least this many transactions.
+/// The store's writer thread switches to Linux's scheduling policy `SCHED_BATCH` after it has found
+/// at least this many transactions in its queue at once.
 const MIN_TXNS_TO_ENABLE: usize = 4;
 
-/// The driver keeps `SCHED_BATCH` while each round has at least this many transactions.
+/// With Linux's scheduling policy `SCHED_BATCH`, the store's writer thread does not preempt other
+/// threads. The thread keeps that policy while it finds at least this many transactions in its
+/// queue each time.
 const MIN_TXNS_TO_KEEP: usize = 2;
 
 /// Switches the calling thread between the normal scheduling policy and `SCHED_BATCH`.
@@ -19,8 +22,9 @@ pub(crate) struct ThreadSchedulingPolicy {
 }
 
 impl ThreadSchedulingPolicy {
-    /// Chooses the scheduling policy from the number of transactions in a round. A single client
-    /// gets the normal policy, so that its writes do not wait for other processes.
+    /// Chooses how Linux schedules the calling thread, based on the number of transactions that
+    /// were queued at the same time. Many transactions select `SCHED_BATCH`. A single client gets
+    /// the normal policy, so that its writes do not wait for other processes.
     pub(crate) fn adapt_to_write_load(&mut self, transactions: usize) {
         let threshold = if self.is_enabled { MIN_TXNS_TO_KEEP } else { MIN_TXNS_TO_ENABLE };
         let should_enable = transactions >= threshold;
@@ -37,7 +41,8 @@ impl ThreadSchedulingPolicy {
         // SAFETY: `sched_param` contains only integers, so a zeroed value is valid. If a call
         // fails, the policy does not change.
         unsafe {
-            // If the thread has any other policy, an administrator has chosen it, so keep it.
+            // Switch only if the thread has the expected policy `from`. Otherwise an administrator
+            // has chosen the policy, so keep it.
             if libc::sched_getscheduler(0) == from {
                 libc::sched_setscheduler(0, to, &std::mem::zeroed());
             }

@@ -43,31 +43,34 @@ use crate::view::{SharedStoreState, Snapshot};
 use batching::ThreadSchedulingPolicy;
 pub(crate) use parts::{LoadedStoreParts, StartCheckpointer};
 
-/// The maximum number of requests that the driver takes from its queue in one round.
+/// The maximum number of queued requests that the store's writer thread handles in one iteration of
+/// its loop.
 const MAX_ROUND_REQUESTS: usize = 4096;
 
-/// The total size of transactions at which the driver stops adding requests to a round.
+/// The store's writer thread handles queued requests in batches. It stops adding requests to a
+/// batch when the transactions reach this total size.
 const MAX_ROUND_BYTES: usize = 16 << 20;
 
-/// Feeds requests and ticks to the core, and passes the core's answers back to the clients.
+/// The state of the only thread that writes to the store. The thread passes requests and timer
+/// events to the Raft logic, and passes the answers back to the clients.
 pub(crate) struct RaftDriver<L: LogStore> {
     core: RaftMemberCore<L>,
     effects: RealClockAndNetwork,
-    /// The ticket that was given to the latest request.
+    /// The id that was given to the latest client request.
     last_ticket: Ticket,
     /// The list of members that the transport was last told about.
     members: Arc<Members>,
 }
 
-/// The result with which the driver has stopped.
+/// The result with which the store's writer thread has stopped.
 pub(crate) struct DriverExit {
     pub(crate) result: Result<(), StoreError>,
-    /// The reply channel of the request to close the store, if there was such a request. The
-    /// reply must wait until the driver is dropped and every file is closed.
+    /// The reply channel of the request to close the store, if there was such a request. The reply
+    /// must wait until the writer thread has closed all files.
     pub(crate) close_reply: Option<Reply<()>>,
 }
 
-/// Connects the core to the real clock, the real network and the waiting clients.
+/// Connects a Raft member's logic to the real clock, the real network and the waiting clients.
 struct RealClockAndNetwork {
     started: Instant,
     /// The clients that wait for an answer, by the ticket of their request.
@@ -137,36 +140,38 @@ fn send_reply<T>(reply: Reply<T>, result: Result<T, StoreError>) {
     let _ = reply.send(result);
 }
 
-/// The requests that the driver handles together in one iteration of its loop.
+/// The requests that the store's writer thread handles together in one iteration of its loop.
 #[derive(Default)]
 struct RequestRound {
-    /// The encoded transactions, each with the ticket of its request.
+    /// The encoded transactions, each with the id of the client request that sent it.
     txns: Vec<(Ticket, Vec<u8>)>,
-    /// The tickets of the read requests.
+    /// The ids of the clients' read requests.
     reads: Vec<Ticket>,
     /// The reply channel of a request to close the store.
     close_reply: Option<Reply<()>>,
     /// The number of requests of all kinds, including messages from other members.
     request_count: usize,
-    /// The total size of the transactions.
+    /// The total size of the transactions in `txns`.
     txn_bytes: usize,
 }
 
 impl RequestRound {
-    /// Returns whether the round must take no more requests.
+    /// Returns whether this batch of requests is complete, because it has reached a size limit or
+    /// contains a request to close the store.
     fn is_full(&self) -> bool {
         self.close_reply.is_some()
             || self.request_count >= MAX_ROUND_REQUESTS
             || self.txn_bytes >= MAX_ROUND_BYTES
     }
 
-    /// Reports the round's size to the memory allocator, and to the code that chooses the thread's
-    /// scheduling policy.
+    /// Reports the size of this batch's transactions to the memory allocator, and their number to
+    /// the code that chooses the thread's Linux scheduling policy.
     fn record_load(&self, scheduling: &mut ThreadSchedulingPolicy) {
         skiff_malloc::record_work(self.txn_bytes);
 
-        // A round with only reads or messages says nothing about the number of writers. A round
-        // without any request is a tick, and shows that the member is idle.
+        // The scheduling policy depends on how many clients write at the same time. So ignore a
+        // batch that has only reads or peers' messages. An empty batch does count, because it shows
+        // that the member is idle.
         let is_idle_tick = self.request_count == 0;
         if !self.txns.is_empty() || is_idle_tick {
             scheduling.adapt_to_write_load(self.txns.len());
@@ -197,8 +202,8 @@ impl<L: LogStore> RaftDriver<L> {
         self.core.start(&mut self.effects)
     }
 
-    /// Returns the id of the peer whose message has proved that this store is an outdated copy, if
-    /// there is such a peer.
+    /// A message from a peer can prove that this member's data is an old copy. Returns that peer's
+    /// id, or `None` if no such message has arrived.
     pub(crate) fn peer_that_proved_data_outdated(&self) -> Option<u64> {
         self.core.outdated_by()
     }
@@ -212,7 +217,8 @@ impl<L: LogStore> RaftDriver<L> {
         let mut scheduling = ThreadSchedulingPolicy::default();
         let mut next_tick = skiff_clock::after(tokio::time::Instant::now(), TICK);
         loop {
-            // Collect: wait for a request or a tick, then take all requests that have queued up.
+            // Wait for a request, or for the Raft timer if the member needs it. Then take all
+            // requests that have queued up.
             let tick_due = if self.core.needs_periodic_timer() { Some(next_tick) } else { None };
             let Some(round) = self.collect_queued_requests(requests, tick_due, runtime) else {
                 // All handles of the store were dropped, so no more requests can come.
@@ -220,35 +226,37 @@ impl<L: LogStore> RaftDriver<L> {
             };
             round.record_load(&mut scheduling);
 
-            // Propose: the transactions share one log entry, or several if they are large.
+            // Pass the collected writes and reads to Raft. The writes share one log entry, or
+            // several if they are large.
             self.core.propose(round.txns);
             self.core.queue_client_reads(round.reads);
 
-            // Tick only after the messages are handled. A member that was suspended then hears
-            // from its leader before it can start an election. Even a long pause is one tick.
+            // Advance Raft's clock only after the peers' messages are handled. A member that was
+            // suspended then hears from its leader before it can start an election. Even after a
+            // long pause, the clock advances by only one step.
             let now = tokio::time::Instant::now();
             if tick_due.is_some_and(|due| now >= due) {
                 next_tick = skiff_clock::after(now, TICK);
                 self.core.tick();
             }
 
-            // Turn: save and replicate the new entries, apply the entries that a majority has
-            // saved, and answer their clients.
+            // Save and replicate the new log entries, apply the entries that a majority has saved,
+            // and answer their clients.
             if let Err(error) = self.core.process_pending_work(&mut self.effects) {
                 return DriverExit { result: Err(error), close_reply: round.close_reply };
             }
             self.update_transport_members();
 
-            // Stop if a client has requested it.
+            // Close the store and end this thread if a client has requested that.
             if round.close_reply.is_some() {
                 return DriverExit { result: self.core.close(), close_reply: round.close_reply };
             }
         }
     }
 
-    /// Waits for a request, and returns it together with the other queued requests. The round may
-    /// be empty if `tick_due` is reached first. Returns `None` if all handles of the store were
-    /// dropped.
+    /// Waits for a request, and returns it in one batch with the other queued requests. The batch
+    /// may be empty if the time `tick_due` is reached first. Returns `None` if all handles of the
+    /// store were dropped.
     fn collect_queued_requests(
         &mut self,
         requests: &mut mpsc::Receiver<Request>,
@@ -267,7 +275,8 @@ impl<L: LogStore> RaftDriver<L> {
             Err(_tick_is_due) => {}
         }
 
-        // Add the requests that are already in the queue, without waiting for more.
+        // Add the other requests that are waiting in the channel to this batch, without waiting for
+        // more.
         while !round.is_full()
             && let Ok(request) = requests.try_recv()
         {
@@ -276,8 +285,8 @@ impl<L: LogStore> RaftDriver<L> {
         Some(round)
     }
 
-    /// Adds a write, a read or a close request to `round`. Passes any other request directly to the
-    /// core.
+    /// Adds a write, a read or a close request to `round`, which is the current batch of requests.
+    /// Passes any other request directly to the Raft logic.
     fn accept_request(&mut self, request: Request, round: &mut RequestRound) {
         round.request_count += 1;
         match request {
@@ -304,13 +313,14 @@ impl<L: LogStore> RaftDriver<L> {
                 let ticket = self.issue_ticket(WaitingClient::Rewrite(reply));
                 self.core.start_reencrypting_data_files(ticket);
             }
-            // This request only wakes the driver, so that it runs a turn.
+            // This request only wakes the writer thread, so that it does its pending work.
             Request::Wake => {}
             Request::Close { reply } => round.close_reply = Some(reply),
         }
     }
 
-    /// Returns a new ticket, and remembers the client that waits for the ticket's answer.
+    /// Returns a new request id, and remembers the client that waits for the answer to that
+    /// request.
     fn issue_ticket(&mut self, client: WaitingClient) -> Ticket {
         self.last_ticket += 1;
         self.effects.waiting_clients.insert(self.last_ticket, client);

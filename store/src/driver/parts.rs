@@ -1,5 +1,5 @@
-//! The loaded state and the open files from which a driver starts. The module `disk` loads them
-//! from a data directory.
+//! The loaded state and the open files from which the store's writer thread starts. The module
+//! `disk` loads them from a data directory.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use crate::types::StoreError;
 use crate::view::history::WatchEventHistory;
 use crate::view::{AppliedLogState, SharedStoreState};
 
-/// Everything that a driver needs from a data directory, or from its replacement in memory.
+/// Everything that the store's writer thread needs to start. It is loaded from a data directory, or
+/// created empty for an in-memory store.
 pub(crate) struct LoadedStoreParts<L> {
     /// The id of this member.
     pub(crate) member: u64,
@@ -29,8 +30,9 @@ pub(crate) struct LoadedStoreParts<L> {
     pub(crate) lock: Option<File>,
 }
 
-/// A function that starts the checkpointer. It is called later, because the checkpointer needs the
-/// shared state and the driver's queue.
+/// A function that starts the component which saves the store's data to disk. It is called after
+/// the data is loaded, because it needs the shared state and the request queue of the store's
+/// writer thread.
 pub(crate) type StartCheckpointer = Box<
     dyn FnOnce(
             Arc<SharedStoreState>,

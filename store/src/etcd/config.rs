@@ -15,7 +15,7 @@ pub struct EtcdConfig {
     pub endpoints: Vec<String>,
     /// TLS settings. Default: no TLS.
     pub tls: Option<EtcdTls>,
-    /// Prefix of all keys. Default: `/skiff`.
+    /// The prefix of all keys that Skiff writes to etcd. The default is `/skiff`.
     pub prefix: String,
     /// The key that encrypts the values marked `encrypted`. All masters must use the same key.
     pub encryption_key: [u8; 32],

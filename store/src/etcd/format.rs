@@ -44,8 +44,8 @@ pub(super) async fn check_etcd_data_format(
         });
     let stored_format =
         format_kv.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
-    // During a key rotation, the format key still has the id of the old encryption key. So accept
-    // any key that the cipher has.
+    // The stored format string ends with the id of an encryption key. During a key rotation, that
+    // is still the id of the old key, so accept the id of any key that the cipher has.
     let known_key_id = stored_format.rsplit(' ').next().filter(|id| cipher.has_key_id(id));
     compare_format(
         &stored_format,
@@ -54,8 +54,8 @@ pub(super) async fn check_etcd_data_format(
     )
 }
 
-/// Writes the current encryption key's id to etcd's format key. This records that no value needs an
-/// older key any more.
+/// Saves the data format's version and the current encryption key's id in etcd. This records that
+/// no value needs an older encryption key any more.
 pub(super) async fn write_format_version_to_etcd(
     client: &Client,
     cipher: &Cipher,

@@ -71,8 +71,8 @@ pub(super) struct Channel {
     endpoints: Vec<String>,
     tls: Option<Arc<rustls::ClientConfig>>,
     state: Mutex<ChannelState>,
-    /// Notifies open streams when the channel has abandoned their etcd member, so that they
-    /// reconnect too.
+    /// Signals that the channel is switching to another etcd server after a failure, so that open
+    /// gRPC streams reconnect too.
     pub(super) endpoint_changed: Notify,
 }
 
@@ -179,8 +179,8 @@ impl Channel {
         Ok(Client { sender, origin, max_answer_bytes: usize::MAX })
     }
 
-    /// Drops the connection, so that the next call connects to the next
-    /// endpoint.
+    /// Drops the connection to etcd, so that the next call connects to the next etcd server in the
+    /// list.
     pub(super) async fn drop_connection(&self) {
         self.state.lock().await.connection = None;
     }
@@ -190,7 +190,7 @@ impl Channel {
     /// together, the channel switches members only once.
     pub(super) fn switch_endpoint_after_failure(&self, request_started_at: Instant) {
         // Do not wait for the lock. It is held for long only while a new connection is being made,
-        // and then there is nothing to drop.
+        // and then the failed connection is already gone.
         if self.endpoints.len() > 1
             && let Ok(mut state) = self.state.try_lock()
             && state

@@ -53,7 +53,7 @@ impl Leader {
     }
 }
 
-/// The state of the leader election, as the mirror's watch on etcd reports it.
+/// The state of the leader election, as this master's watch on etcd reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ElectionState {
     pub(super) connected: bool,
@@ -125,8 +125,8 @@ impl LeaderElectionCandidate {
         result
     }
 
-    /// Tries to create the leader key with `lease`. If that succeeds, acts as the leader until the
-    /// leadership ends.
+    /// Tries to win the leader election among the masters, by creating etcd's leader key with
+    /// `lease`. If that succeeds, this master acts as the leader until its leadership ends.
     async fn campaign(&mut self, lease: i64, lease_requested_at: Instant) -> Result<(), CallError> {
         let key_is_absent = TxnCondition {
             result: EQUAL,
@@ -150,8 +150,9 @@ impl LeaderElectionCandidate {
         let has_won = response.succeeded;
         let this_master = Leader { member: self.member, term: revision.0 };
 
-        // Wait until the mirror shows the result of the election. For the winner, this ensures
-        // that it has received all writes of the previous leader before it starts to lead.
+        // Wait until this master's watch on etcd shows the result of the election. For the winner,
+        // this ensures that it has received all writes of the previous leader before it starts to
+        // lead.
         let mut election_rx = self.election_rx.clone();
         let result_is_visible = election_rx.wait_for(|election| {
             if has_won {
@@ -208,7 +209,8 @@ impl LeaderElectionCandidate {
                 // The lease has already expired.
                 Ok(Ok(_)) => return,
                 Ok(Err(_)) => renew_at = after(Instant::now(), RETRY_DELAY),
-                // The deadline has passed, so the next iteration steps down.
+                // The lease was not renewed in time. The loop's next iteration notices this, and
+                // gives up the leadership.
                 Err(_) => {}
             }
         }

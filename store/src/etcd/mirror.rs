@@ -29,14 +29,14 @@ use crate::types::{Key, KeyRange, Revision, StoreError};
 use crate::view::history::WatchEventHistory;
 use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState, Snapshot};
 
-/// The number of keys that are requested at once while the mirror loads all keys.
+/// The number of keys that are requested at once while all keys are loaded from etcd into memory.
 const KEYS_PER_PAGE: i64 = 500;
 
 /// Pause before the next attempt to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The mirror samples revisions with their arrival times, to decide which revisions are old enough
-/// to compact. This is the number of samples per history window.
+/// To decide which revisions etcd may compact, the store regularly notes the newest revision and
+/// the time. This is the number of such samples within the period for which old revisions are kept.
 const SAMPLES_PER_WINDOW: u32 = 10;
 
 /// An in-memory copy of the store's keys in etcd, which a watch keeps up to date.
@@ -55,10 +55,10 @@ pub(super) struct InMemoryEtcdMirror {
 
 /// The reason why the watch has stopped.
 enum WatchStopReason {
-    /// The connection to etcd was lost. The mirror reconnects and resumes the watch.
+    /// The connection to etcd was lost. The store reconnects and resumes its watch on etcd.
     ConnectionLost(CallError),
-    /// etcd has compacted revisions that the mirror has not received. The mirror must load all keys
-    /// again.
+    /// etcd has compacted revisions that this master has not received, so all keys must be loaded
+    /// from etcd again.
     Compacted,
     /// A permanent error.
     Fatal(StoreError),
@@ -71,7 +71,7 @@ impl From<CallError> for WatchStopReason {
 }
 
 impl InMemoryEtcdMirror {
-    /// Creates the mirror by loading all of the store's keys from etcd.
+    /// Loads all of the store's keys from etcd, and returns them as a new in-memory copy.
     pub(super) async fn load(
         client: Client,
         cipher: Arc<Cipher>,
@@ -79,8 +79,9 @@ impl InMemoryEtcdMirror {
     ) -> Result<Self, StoreError> {
         let (machine, leader) = load_entries_and_leader(&client, &cipher).await?;
         let revision = machine.revision();
-        // The list of members is empty. So the store never counts as a group with a single member,
-        // and every linearizable read asks etcd.
+        // etcd manages its own members, so leave the list of Raft members empty. A store with
+        // exactly one member would answer linearizable reads locally. With an empty list, every
+        // such read asks etcd.
         let applied = AppliedLogState { position: LogPosition::default(), members: Arc::default() };
         let history = WatchEventHistory::new(revision, config.history_window, config.history_bytes);
         let shared =
@@ -101,8 +102,8 @@ impl InMemoryEtcdMirror {
         self.shared.clone()
     }
 
-    /// Keeps the mirror up to date with etcd, and reconnects when necessary. Returns only after a
-    /// permanent error.
+    /// Keeps the in-memory copy of etcd's data up to date, and reconnects when necessary. Returns
+    /// only after a permanent error.
     pub(super) async fn run(mut self, election_tx: watch::Sender<ElectionState>) {
         let channel = Arc::clone(&self.client.channel);
         loop {
@@ -139,15 +140,16 @@ impl InMemoryEtcdMirror {
         }
     }
 
-    /// Loads all keys from etcd again. Fails if etcd's data was deleted during the revisions that
-    /// the mirror has missed.
+    /// Loads all keys from etcd again. Fails if someone has emptied etcd since this master last
+    /// received a change.
     async fn reload(&mut self) -> Result<(), StoreError> {
         let (machine, leader) = load_entries_and_leader(&self.client, &self.cipher).await?;
         let request =
             RangeRequest { key: self.client.metadata_key("format"), ..RangeRequest::default() };
         let format = self.client.read_key_range(&request).await?;
-        // etcd was emptied if the format key is gone. But a master that starts on an emptied etcd
-        // writes that key again, so a newly written format key without any entries counts too.
+        // Detect whether someone has emptied etcd. Skiff always keeps a key with its format version
+        // there, so a missing key is proof. A starting master may have written that key again
+        // already. So etcd also counts as emptied if that key is new and the store has no entries.
         let mirror_revision = self.machine.revision().0 as i64;
         let was_emptied = match format.kvs.first() {
             Some(kv) => kv.mod_revision > mirror_revision && machine.entries().is_empty(),
@@ -232,8 +234,9 @@ impl InMemoryEtcdMirror {
             let Some(kv) = event.kv else { continue };
             let deleted = event.kind == proto::DELETE;
             if deleted && kv.key == format_key {
-                // The format key is deleted only if someone empties etcd. Stop here, because nodes
-                // would remove their pods if the deletions were published.
+                // The key with Skiff's format version is deleted only if someone empties etcd. Stop
+                // before watches see the other deletions, because the nodes would then remove their
+                // pods.
                 return Err(etcd_emptied_error());
             }
             if kv.key == leader_key {
@@ -253,8 +256,8 @@ impl InMemoryEtcdMirror {
         Ok(())
     }
 
-    /// Replaces the mirror's state with a newly loaded state. The changes between the two states
-    /// are unknown, so the watch history is cleared.
+    /// Replaces the in-memory copy of etcd's data with newly loaded data. The changes between the
+    /// old and the new data are unknown, so the watch history is cleared.
     fn replace_state(&mut self, machine: StateMachine, leader: Option<Leader>) {
         self.machine = machine;
         self.leader = leader;
@@ -290,7 +293,8 @@ impl InMemoryEtcdMirror {
             self.revision_samples.push_back((now, self.machine.revision()));
         }
 
-        // Find the newest sampled revision that has left the history window.
+        // Among the recorded revisions, find the newest that is older than `history_window`, which
+        // is the time for which old revisions must be kept.
         let mut newest_expired = None;
         while let Some((arrived_at, revision)) = self.revision_samples.front().copied()
             && now.saturating_sub(arrived_at) > self.history_window

@@ -86,7 +86,8 @@ pub(crate) async fn open(
     Ok(writer)
 }
 
-/// Runs the mirror and the leader election, and serves requests until the store is closed.
+/// Keeps the in-memory copy of etcd's data up to date, takes part in the leader election, and
+/// serves requests until the store is closed.
 async fn run_store_tasks(
     mirror: InMemoryEtcdMirror,
     writer: Writer,
@@ -126,8 +127,9 @@ async fn run_store_tasks(
                 let why = "etcd manages its own members; use `etcdctl member`";
                 drop(reply.send(Err(StoreError::Membership(why.into()))));
             }
-            // These requests need no work. A store on etcd has no peers and no checkpoints, and it
-            // gives up its leadership when it is closed.
+            // Ignore the requests that only Skiff's own Raft store needs. A store on etcd has no
+            // Raft peers and no local files. It also needs no transfer of the leadership, because
+            // it resigns when it is closed.
             Some(
                 Request::HandOver { .. }
                 | Request::Step { .. }

@@ -123,7 +123,8 @@ pub(super) enum Response {
     Delete(DeleteResponse),
 }
 
-/// The value of `Compare.result` that requires the compared field to equal the operand.
+/// The value of `Compare.result` that means "equal". A condition in an etcd transaction then
+/// requires that the key's revision equals the given number.
 pub(super) const EQUAL: i32 = 0;
 /// The value of `Compare.result` that requires the compared field to be greater than the operand.
 pub(super) const GREATER: i32 = 1;
@@ -244,7 +245,8 @@ pub(super) struct LeaseRequest {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseKeepAliveResponse {
-    /// The seconds until the lease expires, or zero if it has already expired.
+    /// The number of seconds until the renewed etcd lease expires, or zero if the lease has already
+    /// expired.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }

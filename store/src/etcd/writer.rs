@@ -84,7 +84,7 @@ impl Writer {
         self.with_timeout(write_format_version_to_etcd(&self.client, &current_cipher)).await
     }
 
-    /// Waits until the mirror has reached `revision`.
+    /// Waits until this master's in-memory copy of etcd's data has reached `revision`.
     async fn wait_until_revision_received(&self, revision: Revision) -> Result<(), StoreError> {
         let mut newest_rx = self.shared.newest_tx.subscribe();
         newest_rx.wait_for(|newest| *newest >= revision).await.map_err(|_| StoreError::Closed)?;
@@ -153,8 +153,9 @@ impl Writer {
             // etcd treats a missing key as created at revision zero.
             Compare::Absent(key) => (key, EQUAL, CREATED, Operand::Created(0)),
             Compare::Present(key) => (key, GREATER, CREATED, Operand::Created(0)),
-            // No key was ever modified at revision zero, so this condition must fail. But in etcd,
-            // zero would match a missing key. So compare with -1, which never matches.
+            // The condition "the key was last written at revision 0" must always fail, because no
+            // write has that revision. But etcd uses 0 for a missing key. So compare with -1, which
+            // never matches.
             Compare::Unchanged(key, Revision(0)) => (key, EQUAL, MODIFIED, Operand::Modified(-1)),
             Compare::Unchanged(key, revision) => {
                 (key, EQUAL, MODIFIED, Operand::Modified(revision.0 as i64))
@@ -220,8 +221,9 @@ impl Writer {
         Ok(committed)
     }
 
-    /// Returns `Ok` with the error that describes the first failed condition of a rejected
-    /// transaction. Returns `Err` if etcd's response cannot be interpreted.
+    /// Finds out why etcd has rejected a transaction. The `Ok` value is the error to report to the
+    /// client, which describes the first condition that was not met. `Err` means that etcd's
+    /// response cannot be interpreted.
     fn failed_condition_error(
         &self,
         txn: &Txn,

@@ -100,7 +100,8 @@ impl EngineLog {
             files::make_last_writes_durable(dir).map_err(|error| log_io_error("synced", &error))?;
         }
 
-        // Let the engine recover its files, and read the hard state from the last batch's marker.
+        // Open the log files with `raft-engine`, which repairs them after a crash. Then read Raft's
+        // term, vote and commit index from the record that is saved with every write.
         let files = Arc::new(LogFiles::new(closed_after_batch));
         let engine = Engine::open_with_file_system(raft_engine_config(dir), files)
             .map_err(open_failure_to_log_error)?;
@@ -139,16 +140,17 @@ impl EngineLog {
         };
         log.check_entries()?;
         if closed_after_batch.is_some() {
-            // Remove the record of the clean close, because from now on a crash can leave an
-            // incomplete last batch again.
+            // Remove the file that says that the log was closed cleanly. The log is in use again,
+            // so from now on a crash can leave its last write incomplete.
             std::fs::remove_file(&closed_file).map_err(|error| log_io_error("opened", &error))?;
             sync_dir(dir)?;
         }
         Ok(log)
     }
 
-    /// Returns the size that the entries after `index` had when the log was opened. The result may
-    /// be a little too large, because sizes are recorded only for whole pages of entries.
+    /// Returns the total size of the log entries after `index`. Only entries that existed when the
+    /// log was opened are counted. The result may be a little too large, because sizes are recorded
+    /// only for groups of entries.
     pub(crate) fn log_size_after_index(&self, index: u64) -> u64 {
         let total_bytes = self.sizes_at_open.last().map_or(0, |&(_, bytes)| bytes);
         let earlier_page =
@@ -157,9 +159,9 @@ impl EngineLog {
         total_bytes - earlier_bytes
     }
 
-    /// Reads every entry once, which verifies its checksum. The engine has already removed a last
-    /// batch that a crash left incomplete. So any unreadable entry is damage: a later write
-    /// followed the entry, which means that the entry was durable.
+    /// Reads every log entry once, which verifies its checksum. If a crash has left the last write
+    /// incomplete, `raft-engine` has already removed that write. All remaining entries were written
+    /// completely, so an unreadable entry means that the log is damaged.
     fn check_entries(&mut self) -> Result<(), LogError> {
         let mut next = self.truncated.index + 1;
         if self.last_index < next {
@@ -367,13 +369,14 @@ impl LogStore for EngineLog {
         self.compact(to, to.index, &self.hard_state.clone())
     }
 
-    /// If the disk fails during this call, the engine panics. That stops the process, as a returned
-    /// error would.
+    /// If the disk fails during this call, the `raft-engine` library panics. That stops the
+    /// process, as a returned error would.
     fn erase(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.truncate(to)?;
         self.engine.purge_manager().must_rewrite_rewrite_queue();
-        // Start a new file, and append an empty batch to it. The check for damage needs a batch
-        // marker in a file that is not deleted below.
+        // Start a new log file, and make one write without entries to it. Every write carries a
+        // sequence number, which the check for damage at startup needs. The new file keeps such a
+        // number when the old files are deleted below.
         let (_, last_old_file) = self.engine.file_span(LogQueue::Append);
         self.engine.purge_manager().must_purge_all_stale();
         self.append(&[], &self.hard_state.clone())?;
@@ -395,8 +398,8 @@ impl LogStore for EngineLog {
     }
 
     fn close(&mut self) -> Result<(), LogError> {
-        // Only the number of the last batch has to be saved, because every batch was synced when it
-        // was written.
+        // Save the sequence number of the last write, so that the next start can check that the log
+        // is complete. Nothing else must be saved, because every write was already synced.
         let ordinal = self.last_batch_number.to_string();
         write_durably(&self.dir.join(CLOSED_FILE), ordinal.as_bytes())
             .map_err(|error| log_io_error("closed", &error))
@@ -439,8 +442,8 @@ impl LogWriteMetadata {
 fn raft_engine_config(dir: &Path) -> Config {
     Config {
         dir: dir.to_string_lossy().into_owned(),
-        // This mode would also tolerate real damage at the end of the log, but `LogFiles` detects
-        // and refuses such damage.
+        // Let `raft-engine` cut off an unreadable end of the log, which is normal after a crash.
+        // `LogFiles` checks each cut, and refuses it if complete writes would be lost.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         recovery_threads: 1,
         batch_compression_threshold: ReadableSize(0),

@@ -23,10 +23,11 @@ use super::tail::{self, LogDamage};
 
 type Descriptor = <DefaultFileSystem as FileSystem>::Handle;
 
-/// The engine has two sequences of files, which it calls queues: one for appended entries and one
-/// for rewritten entries. These are their file extensions. Within a queue, the file names sort by
-/// age.
+/// The extension of the files to which `raft-engine` appends new log entries. The names of these
+/// files sort by age.
 const APPEND_EXTENSION: &str = "raftlog";
+/// The extension of the files into which `raft-engine` copies the records that are still needed, so
+/// that it can delete old files. The names of these files sort by age.
 const REWRITE_EXTENSION: &str = "rewrite";
 
 /// Rewrites the data of the newest files that may exist only in the page cache, so that all
@@ -38,8 +39,9 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
         let content = std::fs::read(&newest)?;
         let written = match suffix {
             APPEND_EXTENSION => rewrite_last_batch(&newest, &content),
-            // In this queue, the engine syncs several batches together, so more than the last batch
-            // may be missing on disk. There are few such batches, so rewrite the whole file.
+            // `raft-engine` syncs several writes to a `.rewrite` file together, so more than the
+            // last write may be missing on disk. Such a file has few writes, so write the whole
+            // file again.
             _ => write_durably(&newest, &content),
         };
         match written {
@@ -57,8 +59,9 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes the last batch of a log file again, in place. The zeros after the batch are only reserved
-/// space, so they are not written.
+/// Writes the last batch of records in a log file again, in place, because after a crash the batch
+/// may exist only in the page cache. The zeros after the batch are only reserved space, so they are
+/// not written.
 fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     let start = tail::durable_length(content);
     let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -87,8 +90,9 @@ fn files_with_extension(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The file system through which `raft-engine` accesses its files. It refuses truncations that
-/// would hide damage.
+/// The file system through which `raft-engine` accesses its files. At startup, that library cuts
+/// off an unreadable end of the log. This wrapper refuses the cut if it would silently remove
+/// complete writes.
 pub(super) struct LogFiles {
     /// The number of the last batch if the log was closed cleanly, or `None` after a crash.
     closed_after_batch: Option<u64>,
@@ -116,7 +120,8 @@ impl FileSystem for LogFiles {
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<LogFile> {
-        // The engine opens only its newest file for writing.
+        // `raft-engine` opens only its newest log file for writing, so the permission shows whether
+        // this is that file.
         let is_newest = permission == Permission::ReadWrite;
         let descriptor = DefaultFileSystem.open(path.as_ref(), permission)?;
         Ok(self.wrap_descriptor(path.as_ref(), is_newest, descriptor))
@@ -148,22 +153,23 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
-    /// Checks that truncating the file at `offset` removes at most one batch, which a crash left
-    /// incomplete.
+    /// Checks that truncating the log file at `offset` removes at most the last write, which a
+    /// crash has left incomplete.
     fn check_truncation(&self, offset: usize) -> io::Result<()> {
         if !self.is_newest {
             let name = self.path.display();
             return Err(io::Error::other(LogDamage(format!("{name} is damaged before its end"))));
         }
-        // A file of rewritten entries can be truncated safely, because the engine keeps the
-        // original entries until their copies are durable.
+        // Allow the truncation of a `.rewrite` file. Such a file contains only copies, and
+        // `raft-engine` keeps the originals until the copies are durable.
         if self.path.extension().is_none_or(|extension| extension != APPEND_EXTENSION) {
             return Ok(());
         }
         let content = std::fs::read(&self.path)?;
         let (kept, removed) = content.split_at(offset.min(content.len()));
 
-        // Find the last batch that would remain. It may be in an older file.
+        // Find the sequence number of the last write that would remain in the log after the
+        // truncation. That write may be in an older file.
         let mut last_kept = tail::highest_log_write_number(kept);
         let dir = self.path.parent().unwrap_or(Path::new("."));
         let mut older_files = files_with_extension(dir, APPEND_EXTENSION)?;
@@ -181,8 +187,8 @@ impl LogFile {
 }
 
 impl Handle for LogFile {
-    /// The engine truncates files only during recovery. This method refuses a truncation that would
-    /// hide damage.
+    /// `raft-engine` calls this at startup, to cut off an unreadable end of a log file. Returns an
+    /// error if the cut would remove more than one incomplete write.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         self.check_truncation(offset)?;
         self.descriptor.truncate(offset)

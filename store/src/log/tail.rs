@@ -15,22 +15,24 @@
 
 use crate::wire::{self, Kind};
 
-/// The first bytes in the body of every batch marker. They are used to find the markers in raw log
-/// files.
+/// Each write to the log includes a small record with the write's sequence number. The record's
+/// body begins with these bytes, so that it can be found in raw log files.
 pub(super) const MAGIC: &[u8; 8] = b"skiffmrk";
 
-/// The length of an encoded batch marker in bytes. It consists of the version, the kind, the magic
-/// bytes, four numbers and the checksum.
+/// The length in bytes of the metadata record that is saved with each write to the log. The record
+/// consists of the version, the kind, the magic bytes, four numbers and the checksum.
 const MARKER_LEN: usize = 2 + 8 + 4 * 8 + 4;
 
-/// Describes damage to the log that would go unnoticed if the engine truncated the file.
+/// Describes damage to the Raft log that a crash cannot explain. Such damage must be reported, and
+/// must not be cut off like an incomplete last write.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct LogDamage(pub(super) String);
 
-/// Checks whether the newest file may be truncated after batch `last_kept`. `newest_removed` is the
-/// newest batch whose marker the truncation would remove. If the log was closed cleanly,
-/// `closed_after_batch` is the last batch before the close.
+/// Checks whether the newest log file may be truncated. The writes to the log are numbered, and
+/// `last_kept` is the last write that would remain. `newest_removed` is the highest write number
+/// that is found in the removed part. If the log was closed cleanly, `closed_after_batch` is the
+/// last write before the close.
 pub(super) fn check_truncation(
     last_kept: u64,
     newest_removed: Option<u64>,
@@ -48,8 +50,8 @@ pub(super) fn check_truncation(
     }
 }
 
-/// Checks that a log that was closed cleanly is still complete. Its last readable batch must be the
-/// batch after which it was closed.
+/// Checks that no write is missing from a log that was closed cleanly. The number of the last
+/// readable write must equal the number that was saved when the log was closed.
 pub(super) fn check_complete_after_close(
     closed_after_batch: u64,
     last_readable: u64,
@@ -63,23 +65,25 @@ pub(super) fn check_complete_after_close(
     )))
 }
 
-/// Returns the highest batch number of all complete markers in `bytes`, or `None` if there is no
-/// marker.
+/// Searches the raw content of a log file for the sequence numbers that are saved with each write.
+/// Returns the highest number, or `None` if there is none.
 pub(super) fn highest_log_write_number(bytes: &[u8]) -> Option<u64> {
     markers_from_end(bytes).map(|(_, batch_number)| batch_number).max()
 }
 
-/// Returns an offset before which the log file is certainly durable. That is the offset of the
-/// second-to-last batch marker, or zero if there is no such marker.
+/// Returns an offset before which the log file is certainly on disk. Each write includes a metadata
+/// record, and only the last write can be unsynced. So the result is the offset of the
+/// second-to-last such record, or zero if there is none.
 pub(super) fn durable_length(bytes: &[u8]) -> usize {
     markers_from_end(bytes).nth(1).map_or(0, |(offset, _)| offset)
 }
 
-/// Returns the offset and the batch number of each complete batch marker in `bytes`, from the last
-/// marker to the first.
+/// Finds the metadata record that is saved with each write to a log file. Returns the offset and
+/// the write's sequence number for each complete record in `bytes`, from last to first.
 fn markers_from_end(bytes: &[u8]) -> impl Iterator<Item = (usize, u64)> {
     let read_marker = |offset: usize| {
-        // The frame begins two bytes (version and kind) before the magic.
+        // `offset` is where the search has found `MAGIC`. The record begins two bytes earlier, with
+        // its version and its kind.
         let frame = bytes.get(offset.checked_sub(2)?..)?.get(..MARKER_LEN)?;
         let mut reader = wire::verify_frame_and_read_body(Kind::HardState, frame).ok()?;
         // Skip the magic bytes. The batch number follows them.

@@ -40,8 +40,9 @@ pub(crate) enum PeerMessage {
 /// A proposal forwarded to the leader.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Forward {
-    /// The term in which the leader may propose this payload. Once a later term has begun, the
-    /// sender knows that an uncommitted proposal is lost.
+    /// The Raft term for which the follower has sent this proposal. Only the leader of that term
+    /// may append it to the log. So if the log reaches a later term without the proposal, the
+    /// follower can safely send it again.
     pub(crate) term: u64,
     /// A random number that identifies the sender's process. Together with the increasing `number`,
     /// it identifies this message, so that a repeated message is not proposed twice.
@@ -179,7 +180,8 @@ const PEER_MESSAGE_TYPES: [(u8, MessageType); 12] = [
     (12, MessageType::MsgRequestPreVoteResponse),
 ];
 
-/// Whether messages of this kind are sent to other members.
+/// Returns whether Raft messages of this type are sent to other members. All other types are used
+/// only inside one process.
 pub(crate) fn is_sent_to_peers(kind: MessageType) -> bool {
     PEER_MESSAGE_TYPES.iter().any(|(_, other)| *other == kind)
 }

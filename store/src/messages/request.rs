@@ -14,7 +14,8 @@ pub(crate) const QUEUE_CAPACITY: usize = 4096;
 /// The channel on which the response to a request is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// A request that a client or another member sends to the driver.
+/// A request that a client or another member sends to the single thread or task that writes to the
+/// store.
 pub(crate) enum Request {
     /// Commits an encoded transaction.
     Commit { txn: Vec<u8>, reply: Reply<Committed> },
@@ -31,8 +32,9 @@ pub(crate) enum Request {
     HandOver { begun_tx: oneshot::Sender<bool> },
     /// Rewrites all of the member's files, so that they use only the current encryption key.
     Rewrite { reply: Reply<()> },
-    /// Wakes the driver, so that it collects the result of a finished checkpoint.
+    /// Wakes the store's writer thread, so that it notices that a background save of the data has
+    /// finished.
     Wake,
-    /// Saves the state and stops the driver.
+    /// Closes the store: saves its data, and stops the thread that writes to it.
     Close { reply: Reply<()> },
 }

@@ -20,7 +20,7 @@ pub(crate) struct AddressBook {
     group: u64,
     /// The address that the group has recorded for each member, by member id.
     recorded: HashMap<u64, String>,
-    /// The address that each member has announced in its greeting, by member id.
+    /// The address that each peer has reported for itself when it connected, by the peer's id.
     announced: HashMap<u64, String>,
 }
 
@@ -31,7 +31,7 @@ impl AddressBook {
         Self { announced: moved.into_iter().collect(), ..Self::default() }
     }
 
-    /// Sets the id of the member that uses the book.
+    /// Sets this member's own id, which it sends to its peers and expects in their connections.
     pub(crate) fn set_member_id(&mut self, member: u64) {
         self.member = member;
     }
@@ -57,8 +57,8 @@ impl AddressBook {
                 self.member
             )));
         }
-        // A new member does not know its group's number yet, so it adopts the number from the first
-        // peer that connects.
+        // Each Raft group has a random id, which keeps different clusters apart. A new member does
+        // not know that id yet, so it takes the id from the first peer that connects.
         if self.recorded.is_empty() && self.group == 0 {
             self.group = *group;
         }
@@ -78,8 +78,8 @@ impl AddressBook {
         Ok(())
     }
 
-    /// Updates the address book with the addresses that the group has recorded, and forgets removed
-    /// members.
+    /// Updates the peers' addresses from the Raft group's list of members, and forgets the
+    /// addresses of removed members.
     pub(crate) fn update_members(&mut self, members: &Members) {
         if members.ids().is_empty() {
             // This member is still joining and has no list of members. Keep the addresses of the

@@ -24,7 +24,8 @@ pub(crate) trait Transport: Send + Sync {
     /// Sends a message to member `to`. The message may be lost, but the call never blocks.
     fn send(&self, to: u64, message: PeerMessage);
 
-    /// Tells the transport about the group's current members and their addresses.
+    /// Updates the list of the Raft group's members and their addresses, to which messages can be
+    /// sent.
     fn update_members(&self, members: &Members);
 }
 

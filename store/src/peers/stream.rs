@@ -55,8 +55,9 @@ pub struct PeerConfig {
     /// Address and name of this member. Its certificate must be valid for the
     /// host in the address.
     pub contact: Contact,
-    /// The TLS settings, with this member's certificate and the group's CA. Their ALPN value must
-    /// specify the protocol between members.
+    /// The TLS settings, with this member's certificate and the CA of all members. The settings
+    /// must use ALPN (TLS protocol negotiation) to request the protocol that the store's members
+    /// speak with each other.
     pub tls: Arc<rustls::ClientConfig>,
     /// The ids and new addresses of peers that have moved, if the group has not recorded those
     /// addresses yet. An address that a peer announces itself takes precedence.
@@ -173,16 +174,17 @@ impl TlsPeerTransport {
         let greeting = PeerHandshake::decode(&first_frame)
             .map_err(|error| PeerError::Message(error.to_string()))?;
         let from = greeting.from;
-        // This call changes the address book, which the driver also uses. So a panic here must be
-        // fatal for the process, even though the call runs on the caller's task.
+        // Register the connection. This changes the list of peers' addresses, which the store's
+        // writer thread also uses. So a panic here must end the whole process, and not only this
+        // task.
         let (requests, replaced) = skiff_panics::fatal(|| self.register_incoming_stream(greeting))?;
         let serve = async {
             loop {
                 let frame = read_frame(&mut stream).await?;
                 let message = PeerMessage::decode(&frame)
                     .map_err(|error| PeerError::Message(error.to_string()))?;
-                // If the driver's queue is full, the send below waits, which also slows down the
-                // peer.
+                // Pass the message to the store's writer thread. If that thread's queue is full,
+                // the send waits, which also slows down the peer.
                 let Some(requests) = requests.upgrade() else { return Err(PeerError::Replaced) };
                 if requests.send(Request::Step { from, message }).await.is_err() {
                     return Err(PeerError::Replaced);
@@ -195,8 +197,9 @@ impl TlsPeerTransport {
         }
     }
 
-    /// Checks a peer's greeting, and closes any older stream from the same peer. Returns the
-    /// driver's queue, and a receiver that completes when the new stream must close.
+    /// Checks the first message on a peer's connection, and closes any older connection from the
+    /// same peer. Returns the request queue of the store's writer thread, and a receiver that
+    /// completes when the new connection must close.
     fn register_incoming_stream(
         &self,
         greeting: PeerHandshake,
@@ -304,8 +307,8 @@ impl OutgoingStream {
                 );
             }
             if let Some(requests) = self.requests.upgrade() {
-                // If the driver's queue is full, skip this report. The next failure reports the
-                // unreachable peer again.
+                // Tell Raft that the peer is unreachable. If the store's request queue is full,
+                // skip this report, because the next failure repeats it.
                 let _ = requests.try_send(Request::Unreachable { id: self.to });
             }
             tokio::time::sleep(RECONNECT_DELAY).await;

@@ -57,41 +57,49 @@ const MAX_INFLIGHT_MESSAGES: usize = 64;
 /// The number of ticks between two heartbeats of a leader. A tick is 100 ms.
 pub(crate) const HEARTBEAT_TICKS: usize = 2;
 
-/// Raft's election clock advances in steps. This is the number of steps in one election timeout.
-/// With the default timeout, each tick is one step.
+/// The election timeout can change at run time, so it is divided into a fixed number of equal
+/// parts, called steps. This is that number. With the default timeout, one step takes 100 ms, which
+/// is one tick.
 const STEPS_PER_TIMEOUT: u64 = 10;
 
-/// After this many steps of the election clock without contact, a leader steps down, and a follower
-/// is willing to vote for another member.
+/// After this time without contact, a leader gives up its role, and a follower is willing to vote
+/// for another member. The unit is one tenth of the election timeout.
 const ELECTION_STEPS: usize = 7;
 
-/// The minimum number of steps without a leader after which a follower starts an election. It is
-/// high enough that a leader keeps its role if its disk or machine stalls for half a second.
+/// The minimum time without a leader after which a follower starts an election, in tenths of the
+/// election timeout. It is high enough that a leader keeps its role if its disk or machine stalls
+/// for half a second.
 const MIN_CAMPAIGN_STEPS: usize = 8;
 
-/// The exclusive maximum number of steps without a leader after which a follower starts an
-/// election. The first of two followers starts after 0.9 s on average, so in half of all cases
-/// a lost leader is replaced within a second.
+/// A follower without a leader waits for a random time before it starts an election. That time is
+/// always less than this many tenths of the election timeout.
+///
+/// The first of two followers starts after 0.9 s on average, so in half of all cases a lost leader
+/// is replaced within a second.
 const MAX_CAMPAIGN_STEPS: usize = 12;
 
 /// One member's instance of the Raft protocol, together with its log.
 pub(crate) struct RaftNode<L: LogStore> {
     /// The protocol's implementation from the crate `raft`.
     raw: RawNode<RaftStorage<L>>,
-    /// The newest term in which this member was the leader and applied an entry of that term. Such
-    /// a leader has applied everything that earlier leaders have committed.
+    /// A new leader is up to date once it has applied a log entry of its own term, because it has
+    /// then applied all earlier entries too. This is the newest term in which this member has
+    /// reached that point as the leader.
     applied_own_term: u64,
     /// The seed from which the random part of the election timeout is derived.
     seed: u64,
-    /// The progress of the election clock towards its next step. Each tick adds
-    /// `STEPS_PER_TIMEOUT`, and a step is due when the sum reaches the election timeout in ticks.
+    /// A counter that slows Raft's election timer down to the current election timeout. Each tick
+    /// adds `STEPS_PER_TIMEOUT`. Raft's timer advances by one whenever the counter reaches the
+    /// election timeout in ticks.
     partial_step: u64,
 }
 
-/// The work that remains for the caller after the node has handled a `Ready`.
+/// The work that remains for the caller after Raft's pending messages were sent and its new log
+/// entries were saved.
 #[derive(Default)]
 pub(crate) struct RaftOutputToApply {
-    /// The position of the leader's snapshot, if one has replaced the log and the saved state.
+    /// If a snapshot from the leader has just replaced this member's log and saved data, this is
+    /// the snapshot's log position.
     pub(crate) restored: Option<LogPosition>,
     /// The committed entries, which the caller must apply in order. Afterwards it must call
     /// [`RaftNode::report_applied_index`].
@@ -126,10 +134,10 @@ pub(crate) trait RaftIoCallbacks<L> {
 
 /// The result of applying a committed membership change.
 pub(crate) struct MembershipChangeOutcome {
-    /// The group's members after the log entry.
+    /// The Raft group's members after the membership change was applied or refused.
     pub(crate) members: Members,
-    /// The proposal that requested the change. It is `None` if Raft itself wrote the entry to leave
-    /// a joint configuration, in which both the old and the new voters decide.
+    /// The proposal that requested the change. Raft replaces a voter in two steps, and writes the
+    /// log entry for the second step itself. For that entry, this field is `None`.
     pub(crate) proposal: Option<MembershipProposal>,
     /// The reason why the change was refused, or `None` if it took effect.
     pub(crate) refused: Option<Refusal>,
@@ -195,7 +203,8 @@ impl<L: LogStore> RaftNode<L> {
     pub(crate) fn tick(&mut self, election_timeout: u64) {
         self.partial_step += STEPS_PER_TIMEOUT;
         if self.partial_step >= election_timeout {
-            // A step is due, so advance both the heartbeat clock and the election clock.
+            // Enough time has passed for the election timer to advance. So run a normal Raft tick,
+            // which advances both the election timer and the heartbeat timer.
             self.partial_step %= election_timeout;
             self.raw.tick();
         } else {
@@ -221,8 +230,11 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Fails if a leader's heartbeat shows that this member has lost log entries.
     ///
-    /// A heartbeat commits only entries that its receiver has acknowledged in the same term. The
-    /// crate `raft` relies on this rule. It panics if those entries are missing, and if the log has
+    /// A heartbeat tells a follower up to which index the log is committed. The leader names only
+    /// an index that this follower has already confirmed in the same term. So the follower must
+    /// have those entries.
+    ///
+    /// The crate `raft` relies on this rule. It panics if the entries are missing. If the log has
     /// different entries at their indexes, it commits the wrong entries.
     pub(crate) fn check_heartbeat(&self, message: &Message) -> Result<(), StoreError> {
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
@@ -230,8 +242,9 @@ impl<L: LogStore> RaftNode<L> {
             return Ok(());
         }
 
-        // The leader has received an acknowledgement for `message.commit` in `message.term`. So
-        // this member must already know that term, and its log must reach that index.
+        // The leader sends the index `message.commit` only after this member has confirmed that
+        // entry in `message.term`. So data was lost if this member does not know that term, or if
+        // its log is too short.
         let term = self.term();
         let last_index = self.raw.raft.raft_log.last_index();
         let has_lost_term = message.term > term;
@@ -277,7 +290,8 @@ impl<L: LogStore> RaftNode<L> {
             return Err(ProposalDropped("another change of members is under way".into()));
         }
 
-        // The entry contains the change in Raft's format, and Skiff's proposal as its context.
+        // Build the log entry. Its `data` field has the change in Raft's format, and its `context`
+        // field has the same change in Skiff's own format.
         let data = change.write_to_bytes().map_err(|error| ProposalDropped(error.to_string()))?;
         let mut entry =
             Entry { data: data.into(), context: proposal.encode().into(), ..Entry::default() };
@@ -286,8 +300,8 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     fn propose_entry(&mut self, entry: Entry) -> Result<(), ProposalDropped> {
-        // On a follower, Raft would forward the proposal itself, and nobody would notice if that
-        // message were lost. So the core does the forwarding.
+        // Refuse the proposal on a follower. Raft would forward it to the leader, but nobody would
+        // notice if that message were lost. So Skiff forwards proposals itself, with retries.
         if !self.is_raft_leader() {
             return Err(ProposalDropped("this member is not the leader".into()));
         }
@@ -318,8 +332,9 @@ impl<L: LogStore> RaftNode<L> {
         let mut output = RaftOutputToApply::default();
         let mut ready = self.raw.ready();
 
-        // 1. Replicate. A leader can send new entries before it has saved them, because its
-        //    messages promise nothing about its own disk.
+        // First send the leader's messages to the followers. A leader may send new entries before
+        // it has saved them, because its messages do not claim that the entries are on its own
+        // disk.
         self.save_commit_of_voter_removal(ready.committed_entries())?;
         for message in ready.take_messages() {
             handler.send(message);
@@ -341,16 +356,16 @@ impl<L: LogStore> RaftNode<L> {
             handler.after_log_sync();
         }
 
-        // 3. Acknowledge. A vote or a response to an append promises that the data is on disk,
-        //    so these messages are sent only now.
+        // Now that the data is on disk, send the votes and the confirmations of appended entries.
+        // Their receivers rely on this member never forgetting that data.
         for message in ready.take_persisted_messages() {
             handler.send(message);
         }
         output.reads = ready.take_read_states();
 
-        // 4. Commit. Return the entries that were already committed, followed by the entries
-        //    that the write in step 2 has committed. The new commit index is saved with the next
-        //    write. If the member crashes before that, Raft determines the index again.
+        // Finally, collect the committed entries for the caller. Saving the new entries may have
+        // committed more of them, so ask Raft again. The new commit index is saved only with the
+        // next write. If the member crashes before that, Raft determines the index again.
         output.committed = ready.take_committed_entries();
         let mut light_ready = self.raw.advance_append(ready);
         self.save_commit_of_voter_removal(light_ready.committed_entries())?;
@@ -361,8 +376,9 @@ impl<L: LogStore> RaftNode<L> {
         Ok(output)
     }
 
-    /// Saves the commit index immediately if one of the `committed` entries removes one of two
-    /// voters. After a crash, the remaining voter could not commit that entry again on its own.
+    /// Handles a special case of a Raft group that has exactly two voters. If one of the
+    /// `committed` entries removes a voter, saves the commit index to disk immediately. Otherwise,
+    /// after a crash, the remaining voter would need the removed voter to commit that entry again.
     fn save_commit_of_voter_removal(&mut self, committed: &[Entry]) -> Result<(), LogError> {
         let RaftStorage { log, members, .. } = self.raw.mut_store();
         let removal = committed.iter().find(|entry| removes_one_of_two_voters(entry, members));
@@ -371,8 +387,7 @@ impl<L: LogStore> RaftNode<L> {
             return Ok(());
         }
 
-        // Raft returns only committed entries that are already in the log, so no entry has to be
-        // written together with the commit index.
+        // Save only the new commit index. The committed entry itself is already in the log on disk.
         let hard_state = HardState { commit: removal.index, ..log.hard_state() };
         log.append(&[], &hard_state)
     }
@@ -407,7 +422,8 @@ impl<L: LogStore> RaftNode<L> {
             return Err(damaged(&"Skiff does not write entries of this type"));
         }
 
-        // Decode the proposal. The entry with which Raft leaves a joint configuration has none.
+        // Decode the requested change from the entry's `context`. The context is empty if Raft
+        // wrote the entry itself, as the second step of replacing a voter.
         let members = self.raw.store().members.clone();
         let proposal = if entry.context.is_empty() {
             None
@@ -415,9 +431,9 @@ impl<L: LogStore> RaftNode<L> {
             Some(MembershipProposal::decode(&entry.context).map_err(|error| damaged(&error))?)
         };
 
-        // Plan Raft's change again from the proposal, instead of parsing the entry's data, which
-        // may come from another machine. All members plan from the same state, so either all of
-        // them refuse the change, or none does.
+        // Compute Raft's configuration change from the proposal. The entry's `data` has that change
+        // too, but it may come from another machine, so it is never parsed. All members compute
+        // from the same state, so either all of them refuse the change, or none does.
         let conf_change = match &proposal {
             None => ConfChangeV2::default(),
             Some(requested) => match members.plan_change(requested.change.clone()) {
@@ -530,7 +546,7 @@ impl<L: LogStore> RaftNode<L> {
 
 /// Returns whether `entry` removes a voter from a group that has exactly two voters.
 fn removes_one_of_two_voters(entry: &Entry, members: &Members) -> bool {
-    // Only a membership change has a context.
+    // Only a log entry with a membership change has anything in its `context` field.
     if entry.context.is_empty() {
         return false;
     }

@@ -20,8 +20,8 @@ pub(super) enum Workload {
     /// The client sends reads and all kinds of writes.
     #[default]
     Mixed,
-    /// The client sends only writes without conditions. Such a write can fail only because of a
-    /// fault in the group.
+    /// The client sends only writes without conditions. Such a write never has a conflict, so it
+    /// fails only if the simulated cluster does not work.
     Writes,
     /// The client sends only reads.
     Reads,
@@ -77,7 +77,8 @@ impl Caller {
                 let other = Key::from(KEYS[(key_index + 1) % KEYS.len()]);
                 put.write(Write::Put(other, draft))
             }
-            // Make the write depend on the leader's term, as the controllers on the leader do.
+            // On the leader, add the condition that the current Raft term has not ended. The
+            // controllers do the same, so that a replaced leader cannot write.
             _ if leadership.is_leader => put.when(Compare::Term(leadership.term)),
             _ => put,
         };
@@ -110,8 +111,8 @@ impl Caller {
 /// A simulated client that watches all keys with one prefix, through any running member.
 pub(super) struct SimulatedWatchClient {
     prefix: &'static str,
-    /// The watch that is currently open, with the id and the shared state of the member that serves
-    /// the watch.
+    /// The watch that is currently open, if any. The tuple has the id of the member that serves the
+    /// watch, that member's shared state, and the watch itself.
     open_watch: Option<(u64, Arc<SharedStoreState>, Watch)>,
     /// The revision up to which this watcher has received all events.
     seen_revision: u64,
@@ -124,9 +125,9 @@ impl SimulatedWatchClient {
         Self { prefix, open_watch: None, seen_revision: 0, received: 0 }
     }
 
-    /// Receives new events, and compares them with the changes that the members have published. If
-    /// no watch is open, or if the watched member's process has stopped, the watch continues at the
-    /// member `fallback_member`.
+    /// Receives the new watch events, and checks them against the store's real changes in
+    /// `history`. If no watch is open, or if the member that served it has stopped, first opens a
+    /// watch at `fallback_member`.
     pub(super) fn receive_and_check_events(
         &mut self,
         fallback_member: u64,
@@ -142,8 +143,9 @@ impl SimulatedWatchClient {
             let range = KeyRange::prefix(self.prefix);
             match Watch::new(shared.clone(), vec![range], Revision(self.seen_revision)) {
                 Ok(watch) => self.open_watch = Some((fallback_member, shared, watch)),
-                // The member no longer has the missed events. List the keys again, so that the next
-                // watch starts at the revision of the list.
+                // The watch cannot resume, because the member has already discarded events that
+                // this client has not seen. List the keys again, so that the next watch starts at
+                // the revision of the list.
                 Err(StoreError::Compacted { .. }) => self.relist(&shared),
                 // The member has not yet reached the watcher's revision. The watcher tries again
                 // later, possibly at another member.

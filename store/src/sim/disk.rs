@@ -33,8 +33,8 @@ use crate::types::{Revision, StoreError};
 use crate::view::history::WatchEventHistory;
 use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState, Snapshot};
 
-/// The number of calls to the simulated checkpointer that pass before a save finishes. The delay
-/// imitates the real checkpointer, which saves on another thread.
+/// A simulated save of the store's data finishes only after `checkpoint_if_due` has been called
+/// this many more times. The delay imitates the real store, which saves on another thread.
 const CALLS_PER_SAVE: u32 = 5;
 
 /// The factor by which a crash is more likely during a rare disk operation than during a write to
@@ -59,13 +59,15 @@ struct DiskContent {
     received: Option<SavedState>,
     /// Whether the disk is completely full, so that every write fails.
     is_full: bool,
-    /// Whether the disk is almost full: there is room for the log, but not for a saved state.
+    /// Whether the disk is almost full: there is room for log entries, but not for a snapshot of
+    /// the store's data.
     is_almost_full: bool,
     /// The probability that the process crashes during a write to the log.
     crash_probability: f64,
-    /// The probability that a sync is slow.
+    /// The probability that syncing a log write to this disk takes a long time.
     slow_sync_probability: f64,
-    /// Whether a slow sync has begun during the current call of `Core::turn`.
+    /// Whether the member has started a disk sync that takes a long time, during the work that it
+    /// is currently doing.
     is_in_slow_sync: bool,
     rng: StdRng,
 }
@@ -83,7 +85,7 @@ struct SavedState {
 pub(super) enum DiskPart {
     Tree,
     Snapshot,
-    /// Both the state tree and the snapshot.
+    /// Both saved copies of the store's data are damaged: the database and the snapshot file.
     TreeAndSnapshot,
     Log,
 }
@@ -126,7 +128,8 @@ impl DiskContent {
         Ok(())
     }
 
-    /// Makes the unsynced writes durable, except for the newest `leave_unsynced` writes.
+    /// Simulates a disk sync, which moves writes from the page cache to the durable log. The newest
+    /// `leave_unsynced` writes stay in the page cache.
     fn sync(&mut self, leave_unsynced: usize) {
         let synced = self.unsynced.len().saturating_sub(leave_unsynced);
         for (entries, hard_state) in self.unsynced.drain(..synced) {
@@ -171,8 +174,8 @@ impl Disk {
         self.0.lock()
     }
 
-    /// Uses up the free space of the disk. If `completely` is false, there is still room for the
-    /// log, but not for a saved state.
+    /// Uses up the free space of the disk. If `completely` is false, there is still room for log
+    /// entries, but not for a snapshot of the store's data.
     pub(super) fn use_up_space(&self, completely: bool) {
         let mut content = self.lock_content();
         content.is_full = completely;
@@ -192,7 +195,8 @@ impl Disk {
         self.make_space_available();
         let mut content = self.lock_content();
         content.crash_probability = 0.0;
-        // Rounding down keeps a probability of 1, and turns every smaller probability into 0.
+        // Turn off the occasional slow syncs by rounding their probability down to 0. A permanently
+        // slow disk has the probability 1, which does not change.
         content.slow_sync_probability = content.slow_sync_probability.floor();
     }
 
@@ -203,19 +207,20 @@ impl Disk {
         unsynced.map(|entry| entry.index).fold(content.log.last_index(), u64::max)
     }
 
-    /// Returns whether a slow sync has begun during the current call of `Core::turn`.
+    /// Returns whether the member has started a disk sync that takes a long time, during the work
+    /// that it is currently doing.
     pub(super) fn has_slow_fsync_started(&self) -> bool {
         self.lock_content().is_in_slow_sync
     }
 
-    /// Returns whether a slow sync began during the last call of `Core::turn`, and resets this flag
-    /// for the next call.
+    /// Returns whether the member's latest work included a disk sync that takes a long time, and
+    /// resets this flag.
     pub(super) fn take_slow_fsync_started(&self) -> bool {
         std::mem::take(&mut self.lock_content().is_in_slow_sync)
     }
 
-    /// Forces a new group whose only member is `member`, with the data on this disk. Returns the
-    /// log index at which the new group begins.
+    /// Simulates the recovery from a lost quorum: makes `member` the only member of a new Raft
+    /// group, with the data on this disk. Returns the log index at which the new group begins.
     pub(super) fn recover_from_lost_quorum(
         &self,
         member: u64,
@@ -432,15 +437,16 @@ impl LogStore for SimLog {
     }
 }
 
-/// A checkpointer that saves the state to a simulated [`Disk`]. A save does not finish at once, but
-/// only after several more calls from the core.
+/// Saves a member's data to a simulated [`Disk`] from time to time. To imitate a background thread,
+/// a save finishes only after several more calls of `checkpoint_if_due`.
 pub(super) struct SimulatedSnapshotWriter {
     disk: Disk,
     shared: Arc<SharedStoreState>,
-    /// The number of applied log entries after which a save is due.
+    /// The number of applied log entries after which the store's data is saved to disk again.
     entries_per_save: u64,
     entries_since_save: u64,
-    /// The state that is being saved, and the number of calls that remain until the save finishes.
+    /// The data that is being saved, and how many more calls of `checkpoint_if_due` it takes until
+    /// the save finishes.
     saving: Option<(SavedState, u32)>,
 }
 
@@ -487,8 +493,9 @@ impl Checkpointer for SimulatedSnapshotWriter {
             saved.revision = view.snapshot.revision();
         }
         let position = saved.applied.position;
-        // The snapshot and the state tree are separate files, and the process may crash between the
-        // two writes. The tree is written later, so it gets the state that is applied by then.
+        // The real store saves its data twice: first as a snapshot file, and then in a database.
+        // The process may crash between the two writes. The database is written later, so give it
+        // the member's newest data.
         let tree = if is_bug_injected(PlantedBug::ApplyTwice) {
             saved.clone()
         } else {

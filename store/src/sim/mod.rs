@@ -46,8 +46,8 @@ use world::{SimulatedWorld, SimulationStatistics};
 /// more seeds.
 const DEFAULT_SEED_COUNT: u64 = 50;
 
-/// Simulates the run of one seed, optionally with a deliberate bug. The error describes the check
-/// that failed.
+/// Runs one simulation of a Raft group, in which all random choices come from `seed`. `planted`
+/// optionally enables a deliberate bug. The error describes the check that failed.
 fn run_simulation_with_seed(
     seed: u64,
     planted: Option<PlantedBug>,
@@ -128,8 +128,9 @@ fn all_seeds_pass_the_checks() {
         "{count} seeds: {writes} writes acknowledged, {watched} events watched, {events} \
          simulated events"
     );
-    // A group that does nothing would also pass all checks, so require some activity. A single seed
-    // may have little activity, so this requirement applies only if there are enough seeds.
+    // A simulated cluster that does nothing would also pass all checks, so require some writes and
+    // watch events. A single random run may have little activity, so require this only if there
+    // were enough runs.
     let has_enough_activity = writes > 20 * count && watched > 10 * count;
     assert!(
         has_enough_activity || count < DEFAULT_SEED_COUNT,

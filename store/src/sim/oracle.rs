@@ -9,11 +9,11 @@ use crate::members::Members;
 use crate::messages::peer::PeerMessage;
 use crate::types::Leadership;
 
-/// Remembers what all members have done so far, in order to check Raft's invariants. Unlike the
-/// members, the oracle survives all crashes.
+/// Remembers what all simulated members have done so far, in order to check Raft's invariants.
+/// Unlike a member's memory, this record survives all simulated crashes.
 #[derive(Default)]
 pub(super) struct InvariantChecker {
-    /// The digest of the state after each log entry, by the index of the entry.
+    /// The checksum of the store's keys and values after each log entry, by the index of the entry.
     digests: BTreeMap<u64, u128>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
@@ -45,8 +45,9 @@ impl InvariantChecker {
         ))
     }
 
-    /// Prepares for a new group that replaces the old group at the log index `index`. Forgets the
-    /// old group's leaders, and its states after that index.
+    /// Prepares for a recovery from a lost quorum, in which a new Raft group continues at the log
+    /// index `index`. Forgets the old group's leaders, and the data checksums that were recorded
+    /// after that index.
     pub(super) fn reset_for_new_group(&mut self, index: u64) {
         self.digests.split_off(&(index + 1));
         self.leaders.clear();

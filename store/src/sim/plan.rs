@@ -35,9 +35,10 @@ pub(super) struct SimulationPlan {
     /// disks stay slow after the phase with faults. Zero means that the disks are fast.
     pub(super) sync_millis: u64,
     /// The time in milliseconds that a network link needs to transmit one stored value. The links
-    /// stay this slow after the phase with faults. Zero means that the links are fast.
+    /// stay this slow even after the simulation has stopped its other faults. Zero means that the
+    /// links are fast.
     pub(super) link_millis_per_value: u64,
-    /// The rate at which one member restarts with a different address.
+    /// How often a member restarts with a different network address, per second of simulated time.
     pub(super) address_change_rate: f64,
     /// Whether most members are lost during this run, so that a surviving member must start a new
     /// group.
@@ -103,9 +104,9 @@ impl SimulationPlan {
         if rng.random_bool(0.3) {
             plan.slow_sync_probability = rng.random_range(0.0..0.03);
         }
-        // The following faults decide which members belong to the group, and which members may be
-        // lost. So they are enabled only in runs without membership changes and without damaged
-        // disks.
+        // Maybe enable address changes, the loss of most members, or the loss of the first member's
+        // data. These faults assume that no other fault adds, removes or destroys members. So they
+        // are enabled only in runs without membership changes and without damaged disks.
         if membership_change_rate == 0.0 && damage_probability == 0.0 {
             plan.address_change_rate =
                 if rng.random_bool(0.5) { rng.random_range(0.0..0.5) } else { 0.0 };
@@ -119,8 +120,9 @@ impl SimulationPlan {
             0 => {
                 plan.slow_sync_probability = 1.0;
                 plan.sync_millis = rng.random_range(500..2_500);
-                // As in a real member, all requests that arrive during one sync are written
-                // together with the next sync.
+                // Every disk sync is slow in this run. Let each member collect requests briefly, so
+                // that all requests that arrive during one sync share the next sync, as they do in
+                // the real store.
                 plan.max_batch_millis = plan.max_batch_millis.max(2);
             }
             1 => plan.link_millis_per_value = rng.random_range(100..500),

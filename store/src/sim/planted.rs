@@ -5,36 +5,38 @@ use std::cell::Cell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// A write to the log returns before the written data is durable.
+    /// Injects the bug that a write to the log returns before the written data is durable.
     AcknowledgeBeforeSync,
     /// The member's vote is not saved in the log, so a restarted member forgets its vote.
     ForgetVote,
     /// A read returns the member's local state without first sending a read index query to the
     /// leader, so the result may be stale.
     SkipReadIndex,
-    /// The history of events drops its oldest event, but still claims to be complete from that
-    /// event on.
+    /// Injects the bug that the watch history drops its oldest event without recording the gap, so
+    /// a watch can silently miss that event.
     LoseWatchEvent,
-    /// The saved state contains newer entries than its recorded log position says, so a restarted
-    /// member applies these entries twice.
+    /// Injects the bug that the store's data is saved together with an outdated log position. After
+    /// a restart, the member applies some log entries a second time.
     ApplyTwice,
-    /// A forwarded batch that arrives twice is proposed twice.
+    /// Injects the bug that the leader does not detect duplicates. If a follower sends the same
+    /// writes twice, the leader appends them to the log twice.
     RepeatForwards,
-    /// If a member crashes after it has saved a received snapshot, but before it has reset its log,
-    /// the next start does not reset the log.
+    /// Injects the bug that an interrupted installation of a snapshot is not completed. If a member
+    /// crashes after it has saved the leader's snapshot, the next start does not reset the old log.
     HalfSnapshot,
-    /// A learner that asks whether it was removed is told that it was, even if it is still a
-    /// member.
+    /// Injects the bug that a learner (a non-voting member) is wrongly told that it was removed,
+    /// whenever it asks.
     ReportLearnersRemoved,
-    /// Members ignore the addresses that their peers announce.
+    /// Injects the bug that Raft members ignore the addresses that their peers announce, so they
+    /// cannot reach a peer whose address has changed.
     IgnoreAnnouncedAddresses,
-    /// Members accept peers that belong to another group.
+    /// Injects the bug that a Raft member accepts connections from members of a different cluster.
     AcceptOtherGroups,
     /// The election timeout does not grow when disks or network links are slow.
     FixedTimeout,
-    /// A member that starts from an earlier copy of its disk, in which it was the only voter,
-    /// accepts messages from voters that joined later. A dedicated test shows this bug, so random
-    /// runs do not use it.
+    /// Injects the bug that a member does not notice that it has started from an old copy of its
+    /// disk. In that copy it is the only voter, but it still accepts messages from voters that
+    /// joined later. A dedicated test shows this bug, so random runs do not use it.
     FollowUnknownVoters,
 }
 
@@ -65,7 +67,8 @@ pub(crate) fn is_bug_injected(bug: PlantedBug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Enables one deliberate bug for the current thread. `None` disables the current bug.
+/// Turns on one deliberate bug in the store's code, for the current test thread only. `None` turns
+/// the bug off again.
 pub(crate) fn set_injected_bug(bug: Option<PlantedBug>) {
     PLANTED.set(bug);
 }

@@ -1,8 +1,10 @@
-//! Records and verifies checksums for the files of a closed state tree.
+//! Records and verifies checksums for the files of the store's `sled` database, while that database
+//! is not open.
 //!
-//! `sled` panics on many kinds of damage, and such a panic stops the process. So when the tree is
-//! closed, the SHA-256 of each file is written to a list next to the tree. The tree is loaded only
-//! if all files still match the list. The list has the format that `sha256sum -c` reads.
+//! `sled` panics on many kinds of damage, and such a panic stops the process. So when the database
+//! is closed, the SHA-256 of each file is written to a list next to the database. The database is
+//! loaded only if all files still match the list. The list has the format that `sha256sum -c`
+//! reads.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{SavedDataSummary, StateError, StateStore, StateUpdate, UnverifiedStoreData};
 use crate::types::{Entry, Event, Key};
 
-/// A state that exists in memory only.
+/// A fake for tests, which saves the store's entries and watch events in memory instead of on disk.
 #[derive(Default)]
 pub(crate) struct MemoryState {
     meta: Option<SavedDataSummary>,

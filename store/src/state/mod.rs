@@ -35,20 +35,23 @@ pub(crate) enum StateError {
     Io { doing: &'static str, reason: String },
 }
 
-/// A summary of a saved state. It is saved in the same atomic step as the state's entries.
+/// A summary of a saved copy of the store's data: its log position, revision, number of entries and
+/// checksum. The summary is saved in the same atomic step as the entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SavedDataSummary {
     pub(crate) applied: AppliedLogState,
     pub(crate) revision: Revision,
-    /// The revision after which the saved watch history begins.
+    /// The lower limit ("floor") of the saved watch history. The history contains only the events
+    /// after this revision.
     pub(crate) floor: Revision,
     pub(crate) count: u64,
     pub(crate) digest: u128,
 }
 
 impl SavedDataSummary {
-    /// Returns the summary of the state in `machine`, with `revision` as its current revision and
-    /// an empty watch history.
+    /// Counts the store's entries in `machine`, and returns that count together with their checksum
+    /// and the log position `applied`. The result has `revision` as its current revision, and an
+    /// empty watch history.
     pub(crate) fn from_machine(
         machine: &StateMachine,
         applied: AppliedLogState,
@@ -76,13 +79,14 @@ pub(crate) struct StateUpdate {
     pub(crate) meta: SavedDataSummary,
 }
 
-/// A state that was read from disk, but has not been verified yet.
+/// The store's entries and watch events as they were read from disk, before their checksum is
+/// verified.
 #[derive(Debug, Default)]
 pub(crate) struct UnverifiedStoreData {
     pub(crate) meta: Option<SavedDataSummary>,
     pub(crate) entries: Entries,
-    /// The saved events. Each event comes with its index among the events of its revision, and with
-    /// the number of events in that revision.
+    /// The saved watch events, each as `(event, index, count)`. One revision can have several
+    /// events. `count` is their number, and `index` is this event's place among them.
     pub(crate) events: Vec<(Event, u32, u32)>,
 }
 
@@ -100,19 +104,19 @@ pub(crate) trait StateStore: Send {
     /// Reads the whole saved state, without verifying it.
     fn load(&mut self) -> Result<UnverifiedStoreData, StateError>;
 
-    /// Saves the changes durably and atomically. A later load returns either all of the changes, or
-    /// no state at all.
+    /// Saves the changes durably. If the save is interrupted, a later load finds no usable data, so
+    /// it never returns only a part of the changes.
     fn save(&mut self, save: &StateUpdate) -> Result<(), StateError>;
 
-    /// Deletes the whole saved state.
+    /// Deletes this saved copy of the store's data, with all its entries and watch events.
     fn delete_all(&mut self) -> Result<(), StateError>;
 
     /// Returns the disk space that the saved state takes, in bytes.
     fn size_bytes(&self) -> u64;
 }
 
-/// Checks that a state from disk is complete and matches its saved summary. Returns `None` if no
-/// state was ever saved.
+/// Checks that the store's data from disk is complete, and matches the entry count and checksum
+/// that were saved with it. Returns `None` if no data was ever saved.
 pub(crate) fn verify_loaded_state(
     unverified: UnverifiedStoreData,
 ) -> Result<Option<LoadedStoreData>, StateError> {
@@ -141,8 +145,8 @@ pub(crate) fn verify_loaded_state(
     Ok(Some(LoadedStoreData { machine, applied: meta.applied, floor: meta.floor, events }))
 }
 
-/// Checks that `events` contains all events of every revision after `floor` up to `newest`, in
-/// order.
+/// Checks that the saved watch history has no gaps. `events` must contain all events from revision
+/// `floor + 1` to revision `newest`, in order.
 fn check_watch_history_has_no_gaps(
     events: &[(Event, u32, u32)],
     floor: Revision,
@@ -171,8 +175,9 @@ fn check_watch_history_has_no_gaps(
     Ok(())
 }
 
-/// Saves memory by making the loaded events and the live entries share one allocation for each
-/// version of an entry. They shared those allocations before they were saved, too.
+/// After loading from disk, the same version of a key can exist several times: in the store's
+/// current entries, and in watch events. This function saves memory by making these copies share
+/// one allocation, as they did before they were saved.
 fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) -> Vec<Arc<Event>> {
     let mut newest: HashMap<Key, Arc<Entry>> = HashMap::new();
     let reuse_if_same = |known: Option<&Arc<Entry>>, read: Arc<Entry>| match known {
@@ -194,8 +199,8 @@ fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) 
         .collect()
 }
 
-/// Encodes a state's summary as a record. The state tree writes this record last, to complete a
-/// save.
+/// Encodes the summary of the store's saved data as a record. When the data is saved in `sled`,
+/// this record is written last, and marks the save as complete.
 pub(crate) fn encode_meta(meta: &SavedDataSummary) -> Vec<u8> {
     wire::frame(Kind::Applied, |out| {
         put_u64(out, meta.applied.position.index);

@@ -51,20 +51,23 @@ const META_KEY: &[u8] = b"m";
 const ENTRY_PREFIX: u8 = b'e';
 const EVENT_PREFIX: u8 = b'h';
 
-/// The maximum size of one row's value in bytes. A larger record is split into several rows.
+/// The maximum size in bytes of one row's value in the `sled` database. A larger entry or event is
+/// split into several rows.
 const ROW_BYTES: usize = 16 << 10;
 const SEGMENT_BYTES: usize = 256 << 10;
 const CACHE_BYTES: u64 = 1 << 20;
 
-/// A save flushes the tree after this many rows, or after `FLUSH_BYTES` bytes. In measurements,
-/// writing that much occupied up to five of `sled`'s threads, including the pages that had to be
-/// rewritten. Lower limits would delay a shutdown on a slow disk.
+/// The `sled` database is flushed to disk after this many rows, or after `FLUSH_BYTES` bytes.
+/// Frequent flushes prevent a deadlock that occurs if all seven of `sled`'s threads are busy
+/// writing. In measurements, these limits kept at most five threads busy, including those that
+/// rewrote pages. Lower limits would delay a shutdown on a slow disk.
 const FLUSH_ROWS: usize = 64;
 const FLUSH_BYTES: usize = 48 << 10;
 
-/// After a tree is dropped, `sled` closes its files in the background. These constants are the
-/// number of checks whether the files are closed, and the pause between two checks.
+/// `sled` closes a database's files in the background. This is the maximum number of times to check
+/// whether it has finished.
 const CLOSE_TRIES: u32 = 400;
+/// The pause between two checks whether `sled` has closed its files.
 const CLOSE_PAUSE: Duration = Duration::from_millis(5);
 
 /// The saved state in a `sled` database in one directory. The database is open only during a load
@@ -76,18 +79,19 @@ pub(crate) struct SledStateDatabase {
 }
 
 impl SledStateDatabase {
-    /// Uses the tree in `dir`, which may not exist yet.
+    /// Creates a handle for the `sled` database in `dir`, without opening it. The database does not
+    /// have to exist yet.
     pub(crate) fn new(dir: &Path, cipher: Arc<Cipher>) -> Self {
         Self { dir: dir.to_path_buf(), cipher, is_abandoned: false.into() }
     }
 
-    /// Returns the path of the marker file that exists while the tree is in use.
+    /// Returns the path of the marker file that exists while the `sled` database is in use.
     fn in_use_marker_file_path(&self) -> PathBuf {
         self.dir.with_extension("busy")
     }
 
-    /// Returns the path of the file with the checksums of the tree's files. The checksums are valid
-    /// only while the tree is closed.
+    /// Returns the path of the file with the checksums of the `sled` database's files. The
+    /// checksums are valid only while the database is closed.
     fn checksums_path(&self) -> PathBuf {
         self.dir.with_extension("sums")
     }
@@ -109,8 +113,8 @@ impl SledStateDatabase {
             .map_err(|error| database_io_error("opened", &error))
     }
 
-    /// Opens the tree, runs `work` on it, and closes it again. After a success, no thread writes to
-    /// the tree's files any more, and their checksums are durable.
+    /// Opens the `sled` database, runs `work` on it, and closes it again. After a success, no
+    /// thread writes to the database's files any more, and their checksums are durable.
     fn with_open_database<T>(
         &self,
         work: impl FnOnce(&Db) -> Result<T, StateError>,
@@ -134,12 +138,12 @@ impl SledStateDatabase {
         std::mem::forget(db);
         self.is_abandoned.set(true);
         // Truncate the database file to free its space. Deleting the file would not free the space,
-        // because the abandoned tree keeps the file open.
+        // because the database is never closed, and so keeps the file open.
         let _ = File::options().write(true).truncate(true).open(self.dir.join("db"));
     }
 
-    /// Waits until `sled` has closed the tree. `sled` holds a lock on its file for as long as any
-    /// of its threads may write to the file, so this method waits for that lock.
+    /// Waits until `sled` has closed the database. `sled` holds a lock on its file for as long as
+    /// any of its threads may write to the file, so this method waits for that lock.
     fn wait_until_closed(&self) -> Result<(), StateError> {
         let file =
             File::open(self.dir.join("db")).map_err(|error| database_io_error("closed", &error))?;
@@ -210,7 +214,8 @@ impl SledStateDatabase {
                 writer.put_record(EVENT_PREFIX, &event_name(event.revision, index), &frame, 0)?;
             }
         }
-        // Delete the events that have left the history window since the last save.
+        // Delete the saved watch events that are now too old, which are those up to the revision
+        // `floor`.
         let first_kept_key =
             row_key(EVENT_PREFIX, &event_name(Revision(save.meta.floor.0 + 1), 0), 0);
         for key in db.range(vec![EVENT_PREFIX]..first_kept_key).keys() {
@@ -237,8 +242,9 @@ impl StateStore for SledStateDatabase {
         {
             return Err(StateError::Damaged("its files do not match their checksums".into()));
         }
-        // This marker does not need a sync. If the process crashes, the marker remains. If the
-        // power fails, modified files no longer match their checksums.
+        // Create the file that marks the database as in use. The file needs no sync here. It
+        // survives a crash of the process anyway. If a power failure loses it, the checksums still
+        // reveal any change to the database's files.
         std::fs::write(&marker, b"").map_err(|error| database_io_error("opened", &error))?;
         let state = self.with_open_database(|db| self.read_state(db))?;
         remove_file_if_exists(&marker)?;
@@ -267,12 +273,13 @@ impl StateStore for SledStateDatabase {
     }
 }
 
-/// Writes rows to the tree, and flushes regularly so that the writes never get far ahead of the
-/// disk.
+/// Writes rows to the `sled` database, and flushes regularly so that only little data waits for the
+/// disk at any time.
 struct RowWriter<'a> {
     db: &'a Db,
-    /// The number of rows that were written since the last flush. `bytes` is their total size.
+    /// The number of database rows that were written since the last flush.
     rows: usize,
+    /// The total size of the database rows that were written since the last flush.
     bytes: usize,
 }
 
@@ -313,8 +320,9 @@ impl RowWriter<'_> {
     }
 }
 
-/// Reads all records of one kind by joining their rows, and calls `on_record` with the name and the
-/// bytes of each record.
+/// Reads all saved entries or all saved events from the database, as `kind` selects. A large record
+/// is stored in several rows, which this function concatenates. Calls `on_record` with the name and
+/// the bytes of each record.
 fn read_database_records_of_kind(
     db: &Db,
     kind: u8,
@@ -331,7 +339,9 @@ fn read_database_records_of_kind(
             if !record.is_empty() {
                 on_record(&name, &record)?;
             }
-            // A new record begins. Only an entry's name is followed by a zero byte.
+            // Row number 0 starts the next record, so take the record's name from the row's key.
+            // For a key-value entry, remove the zero byte that follows the name. An event's name
+            // has no such byte.
             name = match body.strip_suffix(&[0]) {
                 Some(entry_name) if kind == ENTRY_PREFIX => entry_name.to_vec(),
                 _ => body.to_vec(),
@@ -343,9 +353,13 @@ fn read_database_records_of_kind(
     if record.is_empty() { Ok(()) } else { on_record(&name, &record) }
 }
 
-/// Returns the key of row `number` of a record. An entry's name is followed by a zero byte, so that
-/// the name is never a prefix of another entry's row key. This works because entry names contain no
-/// zero bytes. Event names need no such byte, because they have a fixed length.
+/// Builds the key of one row in the `sled` database. A stored entry or watch event is split into
+/// numbered rows. The key consists of `kind`, the entry's or event's `name`, and the row's
+/// `number`.
+///
+/// An entry's name is followed by a zero byte, so that the rows of two entries never mix if one
+/// name is a prefix of the other. This works because names contain no zero bytes. An event's name
+/// needs no such byte, because it has a fixed length.
 fn row_key(kind: u8, name: &[u8], number: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len() + 5);
     key.push(kind);

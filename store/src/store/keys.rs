@@ -55,10 +55,12 @@ impl Store {
             StorageBackend::Disk(dir) => dir.clone(),
         };
 
-        // Let the driver rewrite the files. There is no timeout, because a large store takes long.
+        // Ask the store's writer thread to write all data files again with the current key. There
+        // is no timeout, because this takes long for a large store.
         self.send_request(|reply| Request::Rewrite { reply }).await?;
 
-        // Record in the file `FORMAT` that the directory now uses the current key.
+        // Save the id of the current encryption key in the file `FORMAT`, to record that the data
+        // directory needs no older key.
         let cipher = self.inner.cipher.clone();
         let write_task =
             tokio::task::spawn_blocking(move || disk::write_format_version_file(&dir, &cipher));

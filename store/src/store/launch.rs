@@ -1,4 +1,4 @@
-//! Starts the driver's thread, and reports why the thread has stopped.
+//! Starts the thread that does all writes to the store, and reports why that thread has stopped.
 //!
 //! Opening a store waits for the disk, which an asynchronous task must not do. So the new thread
 //! opens the files and applies the log itself, while the caller waits on a channel. When the thread
@@ -38,7 +38,7 @@ use crate::types::{Revision, StoreError};
 use crate::view::history::WatchEventHistory;
 use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState};
 
-/// Creates an empty log and an empty state for a store that has no disk.
+/// Creates an empty Raft log and empty data for a store that runs only in memory.
 fn create_empty_log_and_data(
     member: u64,
     members: Members,
@@ -58,7 +58,8 @@ fn create_empty_log_and_data(
     })
 }
 
-/// The settings of a store that do not depend on its files.
+/// The settings for starting a store, such as its encryption keys, its timeouts and its connections
+/// to other members.
 pub(super) struct StoreStartSettings {
     pub(super) cipher: Arc<Cipher>,
     pub(super) backend: StorageBackend,
@@ -69,7 +70,8 @@ pub(super) struct StoreStartSettings {
     pub(super) contact: Option<Contact>,
     /// Sends messages to the other members.
     pub(super) transport: Arc<dyn Transport>,
-    /// The same object as `transport`, if the transport accepts connections from other members.
+    /// Accepts incoming TLS connections from other members. It is `None` if the store has no peers
+    /// on the network. Otherwise `transport` points to this value too.
     pub(super) streams: Option<Arc<TlsPeerTransport>>,
 }
 
@@ -152,8 +154,8 @@ pub(super) fn start_store_in_memory(
     }))
 }
 
-/// Starts the driver's thread, and waits until the store is ready. The new thread calls `open`,
-/// because opening the files waits for the disk.
+/// Starts the store's writer thread, and waits until the store is ready. The new thread calls
+/// `open`, because opening the files waits for the disk.
 pub(super) async fn spawn_store_writer_thread<L: LogStore>(
     settings: StoreStartSettings,
     open: impl FnOnce() -> Result<LoadedStoreParts<L>, StoreError> + Send + 'static,
@@ -192,7 +194,8 @@ pub(super) async fn spawn_store_writer_thread<L: LogStore>(
     Ok(settings.into_store(shared, requests_tx, Some(thread)))
 }
 
-/// Reports that the store is ready, serves requests until the driver stops, and then cleans up.
+/// Runs on the store's writer thread. Reports that the store is ready, serves requests until the
+/// store is closed or fails, and then cleans up.
 fn run_until_stopped<L: LogStore>(
     started: StartedStoreWriter<L>,
     ready_tx: oneshot::Sender<Result<Arc<SharedStoreState>, StoreError>>,
@@ -200,16 +203,19 @@ fn run_until_stopped<L: LogStore>(
     runtime: &Handle,
     marker: Option<OutdatedStoreMarker>,
 ) {
-    // The reporter is declared after the driver, so a panic drops the reporter first. The panic
-    // is then published before the driver drops the reply channels of its clients.
+    // The order of these two declarations matters. In a panic, `stop_reporter` is dropped first,
+    // and records the panic. Only then is `driver` dropped, which closes the clients' reply
+    // channels. So the clients can see why the store has stopped.
     let StartedStoreWriter { mut driver, shared, lock } = started;
     let stop_reporter = StoreExitReporter(shared.clone());
 
-    // Serve requests. If the caller has stopped waiting for the store, it closes immediately.
+    // Tell the caller that the store is ready, and serve requests. If the caller has stopped
+    // waiting, no handle of the store exists, so the store closes immediately.
     let _ = ready_tx.send(Ok(shared));
     let DriverExit { result, close_reply } = driver.run(&mut requests_rx, runtime);
 
-    // Record why the driver has stopped.
+    // Record why the store has stopped. If a peer has shown that this member's data is an old copy,
+    // also record that in a file.
     if let Some(marker) = marker
         && let Some(peer) = driver.peer_that_proved_data_outdated()
     {
@@ -235,14 +241,16 @@ struct OutdatedStoreMarker {
 }
 
 impl OutdatedStoreMarker {
-    /// Returns `None` unless the store is on disk and has peers.
+    /// Returns a value that can mark this store's directory as outdated. Returns `None` if the
+    /// store is not on disk or has no peers.
     fn for_store(settings: &StoreStartSettings) -> Option<Self> {
         let StorageBackend::Disk(dir) = &settings.backend else { return None };
         let streams = settings.streams.clone()?;
         Some(Self { dir: dir.clone(), streams })
     }
 
-    /// Writes the file with the address of the peer that has proved the store to be outdated.
+    /// Writes the file `REPLACED`, which records that this member's data is an old copy. The file
+    /// contains the address of `peer`, whose message has revealed the problem.
     fn write_peer_address(&self, peer: u64) {
         let address = self.streams.address(peer).unwrap_or_default();
         let file = self.dir.join("REPLACED");
@@ -256,19 +264,20 @@ impl OutdatedStoreMarker {
     }
 }
 
-/// The settings that are moved to the driver's thread.
+/// The settings that are moved to the store's writer thread.
 struct DriverSettings {
     cipher: Arc<Cipher>,
     election_timeout: Duration,
     timeout_ticks: u64,
     contact: Option<Contact>,
     transport: Arc<dyn Transport>,
-    /// Lets peers and the checkpointer send requests to the driver. The sender is weak, so that it
-    /// does not keep the store open.
+    /// Lets peers' connections and the background thread that saves the data send requests to the
+    /// store's writer thread. The sender is weak, so that it does not keep the store open.
     requests_tx: mpsc::WeakSender<Request>,
 }
 
-/// A driver that has applied its log and is ready to serve requests.
+/// The state of the store's writer thread after it has applied the Raft log. The store is then
+/// ready to serve requests.
 struct StartedStoreWriter<L: LogStore> {
     driver: RaftDriver<L>,
     shared: Arc<SharedStoreState>,
@@ -276,8 +285,8 @@ struct StartedStoreWriter<L: LogStore> {
     lock: Option<File>,
 }
 
-/// Opens the store's files, creates the core and the driver, and applies the log. When this
-/// returns, a group with one member has a leader.
+/// Opens the store's files, sets up the Raft member, and applies the log. When this returns, a Raft
+/// group with one member has a leader.
 fn open_store_and_apply_log<L: LogStore>(
     open: impl FnOnce() -> Result<LoadedStoreParts<L>, StoreError>,
     settings: DriverSettings,
@@ -301,7 +310,7 @@ fn open_store_and_apply_log<L: LogStore>(
     shared.counters.member.store(member, Ordering::Relaxed);
     shared.counters.loaded_index.store(applied.position.index, Ordering::Relaxed);
 
-    // Create the core, which makes all decisions.
+    // Create this member's Raft logic, which orders the writes and applies them to the data.
     let core = RaftMemberCore::new(RaftMemberSetup {
         member,
         run: rand::random(),
@@ -318,15 +327,16 @@ fn open_store_and_apply_log<L: LogStore>(
         shared: shared.clone(),
     })?;
 
-    // Connect to the other members, and apply the part of the log that was not saved as state.
+    // Connect to the other members, and apply the log entries that are newer than the data loaded
+    // from disk.
     settings.transport.start(member, settings.requests_tx);
     let mut driver = RaftDriver::new(core, shared.clone(), settings.transport);
     driver.start()?;
     Ok(StartedStoreWriter { driver, shared, lock })
 }
 
-/// Publishes the reason why the driver has stopped. If the driver panics, dropping this value
-/// reports the panic.
+/// Tells all handles of the store why its writer thread has stopped. If the thread panics, dropping
+/// this value reports the panic.
 struct StoreExitReporter(Arc<SharedStoreState>);
 
 impl StoreExitReporter {

@@ -55,7 +55,8 @@ pub struct Store {
 
 /// The state that all clones of a [`Store`] share.
 struct StoreInner {
-    /// The state that the driver publishes for reads and watches.
+    /// The store's current data and watch history. The writer thread updates them, and reads and
+    /// watches use them.
     shared: Arc<SharedStoreState>,
     /// Encrypts the values that a transaction marks as encrypted.
     cipher: Arc<Cipher>,
@@ -64,15 +65,17 @@ struct StoreInner {
     key_change_lock: RwLock<()>,
     /// The place where the data is saved.
     backend: StorageBackend,
-    /// Provides the recovery data that backups include.
+    /// A callback that provides extra data for each backup. The data is stored in the backup,
+    /// encrypted with the recovery key.
     recovery_source: Mutex<Option<Arc<RecoverySource>>>,
-    /// The queue of requests to the driver, or to the task that writes to etcd.
+    /// The queue of requests to the store's writer thread, or to the task that writes to etcd.
     requests_tx: mpsc::Sender<Request>,
     limits: TxnLimits,
     request_timeout: Duration,
     /// The connections to the other members, if the store has peers.
     streams: Option<Arc<TlsPeerTransport>>,
-    /// The driver's thread. It is `None` on etcd, and after `close` has joined the thread.
+    /// The thread that does all writes to the store. It is `None` on etcd, and after `close` has
+    /// joined the thread.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -83,8 +86,8 @@ impl Store {
         Self::open_with_keys(config, &[]).await
     }
 
-    /// Like [`Store::open`], but the store can also decrypt values that were encrypted with one of
-    /// `other_keys`.
+    /// Opens or creates the store in `config.dir`, like [`Store::open`]. `other_keys` are
+    /// additional encryption keys, which the store uses only to decrypt values.
     pub async fn open_with_keys(
         config: StoreConfig,
         other_keys: &[[u8; 32]],
@@ -120,15 +123,16 @@ impl Store {
         Self::etcd_with_keys(config, &[], true).await
     }
 
-    /// Like [`Store::etcd`], but does not reserve an empty etcd for this encryption key. Use this
-    /// if you expect etcd to contain data, and will close the store if it is empty.
+    /// Opens a store on etcd like [`Store::etcd`], but does not write the id of this encryption key
+    /// to an empty etcd. Such an etcd can then still be used with another key. Use this if you
+    /// expect etcd to contain data, and will close the store if it is empty.
     pub async fn existing_etcd(config: EtcdConfig) -> Result<Self, StoreError> {
         Self::etcd_with_keys(config, &[], false).await
     }
 
-    /// Opens a store on an etcd that may contain values encrypted with one of `other_keys`. If
-    /// `reserve` is true, this works like [`Store::etcd`], and otherwise like
-    /// [`Store::existing_etcd`].
+    /// Opens a store on an external etcd cluster, whose values may also be encrypted with one of
+    /// `other_keys`. If `reserve` is true and etcd is empty, the id of the current encryption key
+    /// is written to etcd, so that masters with another key are refused.
     pub async fn etcd_with_keys(
         config: EtcdConfig,
         other_keys: &[[u8; 32]],
@@ -182,13 +186,14 @@ impl Store {
         let mut leadership_rx = self.leadership();
         let old_term = leadership_rx.borrow().term;
 
-        // Ask the driver to start the transfer.
+        // Ask the store's writer thread to start transferring the Raft leadership to another
+        // member.
         let (begun_tx, begun_rx) = oneshot::channel();
         let sent = self.inner.requests_tx.send(Request::HandOver { begun_tx }).await;
         sent.map_err(|_| self.inner.shared.stop_reason())?;
 
-        // If a transfer has begun, wait for the new leader. A timeout is not an error, because
-        // after a failed transfer the other members elect a leader themselves.
+        // If the transfer of the leadership has begun, wait for the new leader. A timeout is not an
+        // error, because after a failed transfer the other members elect a leader themselves.
         let has_new_leader =
             |leadership: &Leadership| leadership.term > old_term && leadership.leader.is_some();
         let wait_for_new_leader = async {
@@ -267,7 +272,8 @@ impl Store {
         let txn = wire::encode_txn(&txn, &self.inner.cipher)
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
 
-        // The driver answers after the transaction is committed and applied.
+        // Send the transaction to the store's writer thread, which answers after the transaction is
+        // committed and applied.
         self.send_request_with_timeout(|reply| Request::Commit { txn, reply }).await
     }
 
@@ -287,9 +293,9 @@ impl Store {
         self.snapshot_confirmed().await
     }
 
-    /// Like [`Store::snapshot_latest`], but always asks the driver, even if this member is the only
-    /// voter. The call therefore hangs if the disk hangs in a write, which is what a health check
-    /// needs.
+    /// Returns the newest data like [`Store::snapshot_latest`], but always asks the thread that
+    /// writes to the store, even if this member is the only voter. The call therefore hangs if the
+    /// disk hangs in a write, which is what a health check needs.
     pub async fn snapshot_confirmed(&self) -> Result<Snapshot, StoreError> {
         self.send_request_with_timeout(|reply| Request::Read { reply }).await
     }
@@ -306,7 +312,8 @@ impl Store {
         let shared = &self.inner.shared;
         let is_first_pin = shared.keep_snapshot_for_list(snapshot);
 
-        // The first pin starts the task that drops the pins when they expire.
+        // Kept snapshots expire after a while. If this is the only kept snapshot, start the
+        // background task that drops the expired snapshots.
         if is_first_pin && let Ok(runtime) = Handle::try_current() {
             runtime.spawn(drop_list_snapshots_as_they_expire(Arc::downgrade(shared)));
         }
@@ -323,8 +330,9 @@ impl Store {
             (view.snapshot.clone(), view.digest)
         };
 
-        // Ask the recovery source last, so that it knows the keys of every key rotation that the
-        // snapshot records.
+        // Get the extra data for the backup from the callback `recovery_source`. Do this after
+        // taking the snapshot, so that the callback knows every encryption key that the snapshot
+        // mentions.
         let cipher = Arc::new(self.inner.cipher.with_current_key_only());
         let recovery_source = self.inner.recovery_source.lock().clone();
         let key_id = cipher.current_key_id();
@@ -339,8 +347,9 @@ impl Store {
         Backup::new(&snapshot, digest, cipher, recovery_data).map_err(encryption_to_store_error)
     }
 
-    /// Sets the function that provides the recovery data for all later backups. See
-    /// [`recovery_data`](crate::recovery_data).
+    /// Sets the callback that provides extra data for all later backups. The data is stored in each
+    /// backup, encrypted with the recovery key. [`recovery_data`](crate::recovery_data) reads it
+    /// back.
     pub fn set_recovery_source(&self, source: Arc<RecoverySource>) {
         *self.inner.recovery_source.lock() = Some(source);
     }
@@ -430,8 +439,8 @@ impl Store {
         *self.inner.shared.counters.slow_sync.lock()
     }
 
-    /// Returns how long this member has known each revision. All ages are zero on etcd, and on a
-    /// member without peers.
+    /// Returns a table that tells, for each revision, how long ago this member applied it. All
+    /// these times are zero on etcd, and on a member without peers.
     pub fn ages(&self) -> Ages {
         self.inner.shared.ages.lock().clone()
     }
@@ -451,7 +460,8 @@ impl Store {
                 return error;
             }
 
-            // Wait for the next change. If the channel is closed, no failure can follow.
+            // Wait until the reason for stopping changes. If the channel is closed, the store can
+            // no longer report a failure, so wait forever.
             if stop_reason_rx.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -463,28 +473,29 @@ impl Store {
     pub async fn close(self) -> Result<(), StoreError> {
         let result = self.send_request(|reply| Request::Close { reply }).await;
 
-        // Join the driver's thread even if the request failed. The thread only has to close its
-        // files now. If it has panicked, the panic was already reported as the store's failure.
+        // Join the store's writer thread even if the request failed. The thread only has to close
+        // its files now. If it has panicked, the panic was already reported as the store's failure.
         let thread = self.inner.thread.lock().take();
         if let Some(thread) = thread {
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }
 
-        // It is not an error if another clone has already closed the store.
+        // It is not an error if the store was already closed through another `Store` handle.
         match result {
             Err(StoreError::Closed) => Ok(()),
             result => result,
         }
     }
 
-    /// Sends a request to the driver and waits for the answer.
+    /// Sends a request to the store's writer thread, and waits for the answer.
     async fn send_request<T>(
         &self,
         make_request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, StoreError> {
         let (reply_tx, reply_rx) = oneshot::channel();
 
-        // Either channel closes only if the driver has stopped, so report why it has stopped.
+        // Send the request, and wait for the reply. Both steps fail only if the store's writer
+        // thread has stopped, so in that case report why it has stopped.
         let sent = self.inner.requests_tx.send(make_request(reply_tx)).await;
         sent.map_err(|_| self.inner.shared.stop_reason())?;
         match reply_rx.await {
@@ -498,7 +509,8 @@ impl Store {
         &self,
         make_request: impl FnOnce(Reply<T>) -> Request,
     ) -> Result<T, StoreError> {
-        // The configured timeout grows with the election timeout while the group is slow.
+        // Compute the timeout for this request. It is the configured request timeout, scaled up
+        // while slow disks or networks make the election timeout long.
         let configured_millis =
             self.inner.request_timeout.as_millis().try_into().unwrap_or(u64::MAX);
         let election_ticks = ticks_of(self.election_timeout());

@@ -29,7 +29,7 @@ pub(crate) fn validate_txn(txn: &Txn, limits: &TxnLimits) -> Result<(), StoreErr
         return invalid(format!("the transaction has more than {MAX_OPERATIONS} operations"));
     }
 
-    // Check the keys of the conditions.
+    // Check that each key in the transaction's conditions is valid, and add up the keys' sizes.
     let mut total_bytes = 0;
     for compare in &txn.compares {
         let key = match compare {

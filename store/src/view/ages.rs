@@ -1,32 +1,41 @@
-//! Records the age of each revision, which is the time for which this member has known it.
+//! Records the age of each revision, which is the time since this member applied the revision.
 //!
 //! Some controllers act if an object has not changed for a certain time. When another master
 //! becomes the leader, its controllers use these ages to continue such waits instead of restarting
 //! them.
 //!
 //! Time counts only while this process runs and the group has a leader, because only then could a
-//! client have written a later revision. The ages are approximate. An age is too high by one
-//! election timeout for each leader that has died. It is too low by at most a sixteenth, or by the
-//! duration of an extremely slow disk sync.
+//! client have written a later revision.
+//!
+//! The ages are approximate:
+//!
+//! - When a leader dies, time keeps counting until that is noticed. So each dead leader makes an
+//!   age too high by one election timeout.
+//! - Only some revisions are recorded. So an age can be too low by a sixteenth of its value.
+//! - An age can also be too low by the duration of an extremely slow disk sync.
 
 use std::time::Duration;
 
 use crate::types::Revision;
 
-/// If there are more samples than this, some are dropped. After that, the samples of a whole year
-/// fit within this limit.
+/// The maximum number of revisions whose times are recorded. If there are more, the old records are
+/// thinned out. Once they are thinned out, even the records of a whole year fit within this limit.
 const MAX_SAMPLES: usize = 1024;
 
-/// A sample is dropped only if the resulting gap between samples is at most their age divided by
-/// this number.
+/// The times of old revisions are recorded less precisely than those of new revisions. Records are
+/// thinned out only so far that a revision's age is wrong by at most that age divided by this
+/// number.
 const AGE_TO_GAP_RATIO: u64 = 16;
 
-/// The ages of a store's revisions at one moment.
+/// Tells, for each revision of the store, how long ago this member applied it. That time is called
+/// the revision's age.
 #[derive(Debug, Clone, Default)]
 pub struct Ages {
-    /// The clock: the number of milliseconds for which this member has run and had a leader.
+    /// The current time, in milliseconds since the member started. Periods in which the Raft group
+    /// had no leader are not counted.
     now_millis: u64,
-    /// Some of the revisions with their times, oldest first.
+    /// Revisions with the times at which this member had applied them, oldest first. To save
+    /// memory, not every revision is listed.
     samples: Vec<RevisionSample>,
 }
 
@@ -38,9 +47,11 @@ struct RevisionSample {
 }
 
 impl Ages {
-    /// Returns the age of a revision. The age is zero if this member had not seen the revision.
+    /// Returns how long ago this member applied `revision`. Returns zero if the member had not
+    /// applied it yet.
     pub fn of(&self, revision: Revision) -> Duration {
-        // Use the first sample that was taken at or after this revision.
+        // Not every revision has a recorded time, so use the first recorded revision that is not
+        // older than this one.
         let index = self.samples.partition_point(|sample| sample.revision < revision);
         match self.samples.get(index) {
             Some(sample) => Duration::from_millis(self.now_millis - sample.time_millis),
@@ -48,7 +59,8 @@ impl Ages {
         }
     }
 
-    /// Advances the clock by `millis`, and records that the revision `newest` is applied by now.
+    /// Makes all recorded revisions `millis` older. Also records the current time for `newest`,
+    /// which is the store's newest revision, unless it is recorded already.
     pub(crate) fn advance_clock(&mut self, millis: u64, newest: Revision) {
         self.now_millis += millis;
 
@@ -61,11 +73,13 @@ impl Ages {
         }
     }
 
-    /// Drops each sample whose two neighbours are close together, compared with their age.
+    /// Saves memory by forgetting the times of some old revisions. A record is dropped if the time
+    /// between its two neighbours is much shorter than the time that has passed since then.
     fn thin_out_samples(&mut self) {
         let all_samples = std::mem::take(&mut self.samples);
         for next in all_samples {
-            // Decide about the last sample that was kept. It lies between `previous` and `next`.
+            // The last kept record lies between `previous` and `next`. Drop it if those two are
+            // close enough in time.
             if let [.., previous, _] = self.samples[..] {
                 let gap = next.time_millis - previous.time_millis;
                 let age = self.now_millis - next.time_millis;

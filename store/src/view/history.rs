@@ -25,23 +25,23 @@ const EVENT_OVERHEAD_BYTES: usize = 320;
 /// can always resume.
 const MIN_EVENTS_KEPT: usize = 1000;
 
-/// The size limit of the history window, divided by this number, is the size limit for the older
-/// events in `Tails`.
+/// Besides the main watch history, a few older events are kept for each resource type. Their memory
+/// limit is the main history's limit divided by this number.
 const WINDOW_TO_TAILS_RATIO: usize = 32;
 
 /// The history window. It contains all events after the revision `floor` up to the revision
 /// `newest`, in order.
 #[derive(Debug)]
 pub(crate) struct WatchEventHistory {
-    /// The events in the window, oldest first.
+    /// The recent events from which watches read, oldest first.
     ring: VecDeque<TimedEvent>,
-    /// A few events of each collection that have already left the window.
+    /// A few older events for each resource type, which were already removed from `ring`.
     tails: OlderEventsByResource,
-    /// The oldest revision from which a watch can resume. The window has all later events.
+    /// The oldest revision from which a watch can resume. The watch history has all later events.
     floor: Revision,
-    /// The revision up to which the window is complete.
+    /// The newest revision up to which the watch history has all events.
     newest: Revision,
-    /// The memory that the events in the window use.
+    /// The memory that the events in `ring` use, in bytes.
     bytes: usize,
     max_age: Duration,
     max_bytes: usize,
@@ -63,7 +63,7 @@ pub(crate) struct EventPage {
 }
 
 impl WatchEventHistory {
-    /// Creates an empty window that starts after `revision`.
+    /// Creates an empty watch history, which will record the events after `revision`.
     pub(crate) fn new(revision: Revision, max_age: Duration, max_bytes: usize) -> Self {
         Self {
             ring: VecDeque::new(),
@@ -76,8 +76,8 @@ impl WatchEventHistory {
         }
     }
 
-    /// Adds the events of one transaction at the time `now`, and drops the events that exceed the
-    /// window's limits.
+    /// Adds the events of one transaction at the time `now`, and drops the oldest events if the
+    /// watch history exceeds its limits on age or size.
     pub(crate) fn push(&mut self, events: Vec<Arc<Event>>, now: Duration) {
         for event in events {
             debug_assert!(event.revision >= self.newest, "events arrive in order");
@@ -88,7 +88,8 @@ impl WatchEventHistory {
         self.enforce_limits(now);
     }
 
-    /// Drops the oldest revisions until the window is within its limits on age and size.
+    /// Drops the events of the oldest revisions until the watch history is within its limits on age
+    /// and size.
     fn enforce_limits(&mut self, now: Duration) {
         while let Some(oldest) = self.ring.front() {
             let revision = oldest.event.revision;
@@ -103,18 +104,21 @@ impl WatchEventHistory {
                 break;
             }
 
-            // Drop all events of the revision, so that no watch sees only a part of a transaction.
+            // Remove all events of the oldest revision from the history together, so that no watch
+            // sees only a part of a transaction.
             self.archive_events_up_to(revision);
         }
     }
 
-    /// Drops all events up to and including `revision`, and also clears the tails.
+    /// Drops all events up to and including `revision`. Also drops the extra older events that are
+    /// kept for each resource type.
     pub(crate) fn drop_through(&mut self, revision: Revision) {
         self.archive_events_up_to(revision);
         self.tails = OlderEventsByResource::new(self.floor);
     }
 
-    /// Moves all events up to and including `revision` from the window to the tails.
+    /// Removes all events up to and including `revision` from the main watch history, and passes
+    /// them to `self.tails`, which keeps a few older events for each resource type.
     fn archive_events_up_to(&mut self, revision: Revision) {
         let max_tail_bytes = self.max_bytes / WINDOW_TO_TAILS_RATIO;
         while let Some(oldest) = self.ring.pop_front_if(|oldest| oldest.event.revision <= revision)
@@ -131,8 +135,8 @@ impl WatchEventHistory {
         self.newest = self.newest.max(revision);
     }
 
-    /// Drops the oldest event without raising the floor. This is a deliberate bug, which the
-    /// simulation must detect.
+    /// Drops the oldest event, but still lets watches resume from before it. This is a deliberate
+    /// bug, which the simulation must detect.
     #[cfg(test)]
     pub(crate) fn silently_drop_oldest_event(&mut self) {
         if let Some(oldest) = self.ring.pop_front() {
@@ -140,7 +144,7 @@ impl WatchEventHistory {
         }
     }
 
-    /// Returns the revision up to which the window is complete.
+    /// Returns the newest revision up to which the watch history has all events.
     pub(crate) fn newest_revision(&self) -> Revision {
         self.newest
     }
@@ -150,13 +154,14 @@ impl WatchEventHistory {
         self.floor
     }
 
-    /// Returns the oldest revision from which a watch could resume if the window were limited to
-    /// `max_bytes`.
+    /// Returns the oldest revision from which a watch could resume if the watch history were
+    /// limited to `max_bytes`.
     pub(crate) fn oldest_revision_within_size(&self, max_bytes: usize) -> Revision {
         let mut bytes = 0;
         for TimedEvent { event, .. } in self.ring.iter().rev() {
             bytes += event_bytes(event);
-            // If an event does not fit, its whole revision is left out.
+            // This event exceeds `max_bytes`. The events of one revision cannot be split, so only
+            // the later revisions fit within the limit.
             if bytes > max_bytes {
                 return event.revision;
             }
@@ -164,18 +169,18 @@ impl WatchEventHistory {
         self.floor
     }
 
-    /// Returns the number of bytes that the window keeps in memory.
+    /// Returns the number of bytes that the watch history's recent events take in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Number of events in the window.
+    /// Returns the number of recent events in the watch history.
     pub(crate) fn len(&self) -> usize {
         self.ring.len()
     }
 
-    /// Checks that the window contains all events after `revision`. Fails if the revision is too
-    /// old, or if the store has not reached it yet.
+    /// Checks that the watch history contains all events after `revision`. Fails if the revision is
+    /// too old, or if the store has not reached it yet.
     pub(crate) fn check_can_resume_from(&self, revision: Revision) -> Result<(), StoreError> {
         if revision < self.floor {
             return Err(StoreError::Compacted { wanted: revision, oldest: self.floor });
@@ -194,7 +199,8 @@ impl WatchEventHistory {
         after: Revision,
         max_examined: usize,
     ) -> Result<EventPage, StoreError> {
-        // A watch of one collection may be able to catch up with the window from the tails.
+        // The requested revision may be older than the main history. If the watch covers only one
+        // resource type, try the few older events that are kept for that type.
         if after < self.floor
             && let [range] = ranges
             && let Some(events) = self.tails.events_after(range, after)
@@ -247,7 +253,7 @@ impl WatchEventHistory {
     }
 
     /// Returns the events after `revision`, oldest first. The caller must have checked that the
-    /// revision is in the window.
+    /// watch history reaches back to that revision.
     pub(crate) fn events_after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
         let start = self.ring.partition_point(|timed| timed.event.revision <= revision);
         self.ring.range(start..).map(|timed| &timed.event)

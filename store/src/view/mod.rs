@@ -39,10 +39,10 @@ use ages::Ages;
 use history::WatchEventHistory;
 use waiters::WaitingWatches;
 
-/// The maximum number of pinned snapshots.
+/// The maximum number of old snapshots that are kept so that paginated lists can continue.
 const MAX_PINS: usize = 64;
 
-/// The time after which a pinned snapshot is dropped.
+/// How long a snapshot is kept so that a paginated list can read its remaining pages.
 const MAX_PIN_AGE: Duration = Duration::from_secs(600);
 
 /// An old snapshot is rebuilt by undoing events. This is the number of events that are copied from
@@ -107,7 +107,7 @@ pub(crate) struct ReadableStoreState {
     /// The total size of all keys and values in the snapshot.
     pub(crate) bytes: u64,
     pub(crate) applied: AppliedLogState,
-    /// The newest events, up to the snapshot's revision.
+    /// The recent events for watches, up to the store's current revision.
     pub(crate) history: WatchEventHistory,
 }
 
@@ -134,19 +134,20 @@ impl PinnedSnapshot {
     }
 }
 
-/// The state that the driver and all handles of the store share.
+/// The state that the store's writer thread shares with all handles of the store.
 ///
 /// A panic cannot leave this state half changed in a process that keeps running. A panic in the
-/// driver or in `compact_history` stops the process. Readers change nothing, and any subset of the
-/// pinned snapshots is valid.
+/// writer thread or in `compact_history` stops the process. Readers change only the list of
+/// snapshots that are kept for paginated lists, and any subset of that list is valid.
 pub(crate) struct SharedStoreState {
     pub(crate) view: RwLock<ReadableStoreState>,
-    /// The pinned snapshots, oldest first.
+    /// The snapshots that are kept so that paginated lists can read their remaining pages, oldest
+    /// first.
     pins: Mutex<VecDeque<PinnedSnapshot>>,
     /// The watches that wait for new events. Code that needs both locks must take this lock before
     /// `view`.
     pub(crate) waiters: Mutex<WaitingWatches>,
-    /// The newest published revision.
+    /// The newest revision that readers and watches can see.
     pub(crate) newest_tx: Sender<Revision>,
     /// The current Raft term and leader.
     pub(crate) leadership_tx: Sender<Leadership>,
@@ -154,7 +155,7 @@ pub(crate) struct SharedStoreState {
     pub(crate) members_tx: Sender<u64>,
     /// The progress of each follower. The list is empty unless this member is the leader.
     pub(crate) followers: Mutex<Vec<Follower>>,
-    /// The time for which this member has known each revision.
+    /// Tells, for each revision, how long ago this member applied it.
     pub(crate) ages: Mutex<Ages>,
     /// The reason why the store has stopped, or `None` while it runs.
     pub(crate) stop_reason_tx: Sender<Option<StoreError>>,
@@ -165,8 +166,8 @@ pub(crate) struct SharedStoreState {
 // locks of `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for SharedStoreState {}
 
-/// Drops each pinned snapshot when it expires, and returns when no snapshot is pinned. This frees
-/// memory, because an old snapshot keeps entries that have since been deleted.
+/// Drops each snapshot that is kept for a paginated list when it expires, and returns when none is
+/// left. This frees memory, because an old snapshot keeps entries that have since been deleted.
 pub(crate) async fn drop_list_snapshots_as_they_expire(shared: Weak<SharedStoreState>) {
     // The reference is weak, so this task does not keep the store alive while it sleeps.
     while let Some(next_expiry) =
@@ -193,8 +194,8 @@ impl SharedStoreState {
         }
     }
 
-    /// Announces that the view has reached `revision`, and wakes the watches that the new events
-    /// affect.
+    /// Announces that readers can now see the data at `revision`, and wakes the watches that the
+    /// new events affect.
     pub(crate) fn announce_revision(&self, revision: Revision) {
         self.newest_tx.send_if_modified(|newest| {
             let has_changed = *newest != revision;
@@ -204,16 +205,17 @@ impl SharedStoreState {
         self.waiters.lock().wake_affected_watches(&self.view.read().history);
     }
 
-    /// Returns the newest state if this member is the leader and the only voter, because such a
-    /// member has published every acknowledged write. Returns `None` if a read must ask the other
+    /// Returns the newest data if this member is the leader and the only voter, because its local
+    /// data then contains every acknowledged write. Returns `None` if a read must ask the other
     /// members.
     pub(crate) fn snapshot_if_only_voter(&self) -> Result<Option<Snapshot>, StoreError> {
         if let Some(error) = self.stop_reason_tx.borrow().clone() {
             return Err(error);
         }
 
-        // Keep the view locked while the leadership is checked. A membership change is published
-        // in the view before it can end this member's leadership.
+        // Hold the lock on the data and the list of members while the leadership is checked. A
+        // membership change updates that list before it can end this member's leadership, so the
+        // two checks cannot disagree.
         let view = self.view.read();
         let is_sole_leader =
             view.applied.members.has_single_voter() && self.leadership_tx.borrow().is_leader;
@@ -248,15 +250,16 @@ impl SharedStoreState {
         Ok(())
     }
 
-    /// Keeps `snapshot` available for a limited time. Returns `true` if no snapshot was pinned
-    /// before. The caller must then spawn [`drop_list_snapshots_as_they_expire`].
+    /// Keeps `snapshot` for a limited time, so that a paginated list can read its remaining pages.
+    /// Returns `true` if no other snapshot was being kept. The caller must then spawn
+    /// [`drop_list_snapshots_as_they_expire`].
     pub(crate) fn keep_snapshot_for_list(&self, snapshot: &Snapshot) -> bool {
         let now = Instant::now();
         let mut pins = self.pins.lock();
         let is_first_pin = pins.is_empty();
 
-        // Drop the expired pins and an older pin of the same revision. If the list is still
-        // full, also drop the oldest pin.
+        // Among the kept snapshots, drop those that have expired or that have the same revision as
+        // the new snapshot. If there are still too many, also drop the oldest.
         pins.retain(|pin| !pin.is_expired(now) && pin.snapshot.revision != snapshot.revision);
         if pins.len() >= MAX_PINS {
             pins.pop_front();
@@ -266,8 +269,8 @@ impl SharedStoreState {
         is_first_pin
     }
 
-    /// Drops the pinned snapshots that have expired. Returns the time at which the next snapshot
-    /// expires, or `None` if no snapshot is left.
+    /// Drops the expired snapshots among those that are kept for paginated lists. Returns the time
+    /// at which the next snapshot expires, or `None` if no snapshot is left.
     fn drop_expired_list_snapshots(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut pins = self.pins.lock();
@@ -290,7 +293,8 @@ impl SharedStoreState {
         self.rebuild_earlier_snapshot(newest, revision)
     }
 
-    /// Returns the pinned snapshot of `revision`, unless there is none or it has expired.
+    /// Returns the snapshot of `revision` that was kept for a paginated list, unless there is none
+    /// or it has expired.
     fn find_list_snapshot(&self, revision: Revision) -> Option<Snapshot> {
         let now = Instant::now();
         let pins = self.pins.lock();
@@ -306,8 +310,9 @@ impl SharedStoreState {
         target: Revision,
     ) -> Result<Snapshot, StoreError> {
         loop {
-            // Copy only some events at a time, so that a long history does not block the driver.
-            // The history may drop its oldest events in the meantime, so each step can fail.
+            // Copy only some events at a time, so that holding the lock does not block the store's
+            // writes for long. The history may drop its oldest events in the meantime, so each step
+            // can fail.
             let events = self.view.read().history.events_newest_first(
                 snapshot.revision,
                 target,

@@ -8,18 +8,19 @@ use memchr::memmem;
 
 use crate::types::Event;
 
-/// A JSON field with a string value, written as `"name":"value"`. A tag matches compact JSON that
-/// contains this field at any depth.
+/// A filter for watches, which selects the objects that have a certain JSON field with a certain
+/// string value. It matches compact JSON that contains the text `"name":"value"` at any depth.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag {
-    /// The text before the field's value, which is `"name":"`.
+    /// The JSON text that precedes the value to search for. For a field called `name`, it is
+    /// `"name":"`.
     pub(super) prefix: String,
     pub(super) value: Vec<u8>,
 }
 
 impl Tag {
-    /// Creates a tag. Returns `None` unless the name and the value are printable ASCII that JSON
-    /// writes without escapes.
+    /// Creates a filter that matches JSON in which the field `name` has the string `value`. Returns
+    /// `None` unless both are printable ASCII that JSON writes without escapes.
     pub fn new(name: &str, value: &str) -> Option<Self> {
         let needs_no_escape = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
         if !name.bytes().all(needs_no_escape) || !value.bytes().all(needs_no_escape) {
@@ -28,12 +29,13 @@ impl Tag {
         Some(Self { prefix: format!("\"{name}\":\""), value: value.into() })
     }
 
-    /// Returns whether `json` contains a field with this tag's name and value.
+    /// Returns whether `json` contains the field name and the value that this filter searches for.
     pub fn is_in(&self, json: &[u8]) -> bool {
         field_values(&self.prefix, json).any(|value| value == self.value)
     }
 
-    /// Returns whether the event's old or new value contains this tag.
+    /// Returns whether the event's old or new value contains the JSON field that this filter
+    /// searches for.
     pub(super) fn matches_event(&self, event: &Event) -> bool {
         field_values_in_event(&self.prefix, event).any(|value| value == self.value)
     }

@@ -12,21 +12,24 @@ use std::sync::Arc;
 use super::history::event_bytes;
 use crate::types::{Event, KeyRange, Revision};
 
-/// The number of events that are kept for each collection. It equals the minimum size of
-/// Kubernetes' watch cache.
+/// The number of older events that are kept for each resource type, after the main watch history
+/// has dropped them. It equals the minimum size of Kubernetes' watch cache.
 const MAX_EVENTS_PER_TAIL: usize = 100;
 
-/// The events that have most recently left the history window, for each collection.
+/// For each resource type, the last few events that the main watch history has dropped. They let
+/// watches of rarely changing resources resume.
 #[derive(Debug)]
 pub(super) struct OlderEventsByResource {
     collections: BTreeMap<String, OlderEventsOfOneResource>,
-    /// The revision at which the tails begin. The events up to and including it are unknown.
+    /// The revision after which these older events were recorded. The events up to and including it
+    /// are unknown.
     floor: Revision,
-    /// The memory that the events of all tails use.
+    /// The memory that the kept events of all resource types use, in bytes.
     bytes: usize,
 }
 
-/// All events of one collection after the revision `floor` that have left the history window.
+/// The older events of one resource type, which the main watch history has dropped. The list has
+/// all such events after the revision `floor`.
 #[derive(Debug)]
 struct OlderEventsOfOneResource {
     events: VecDeque<Arc<Event>>,
@@ -39,11 +42,11 @@ impl OlderEventsByResource {
         Self { collections: BTreeMap::new(), floor, bytes: 0 }
     }
 
-    /// Adds an event that has left the history window. If the tails then exceed `max_bytes`
-    /// together, the largest tails lose their oldest events.
+    /// Keeps an event that the main watch history has dropped. If all kept events then exceed
+    /// `max_bytes`, the resource types that use the most memory lose their oldest events.
     pub(super) fn push(&mut self, event: Arc<Event>, max_bytes: usize) {
-        // Find or create the tail of the event's collection. The lookup comes first, so that the
-        // name is copied only for a new tail.
+        // Find or create the list of events for the event's resource type. The lookup comes first,
+        // so that the type's name is copied only for a new list.
         let Some(name) = collection_prefix(event.key()) else { return };
         let tail = match self.collections.get_mut(name) {
             Some(tail) => tail,
@@ -63,7 +66,8 @@ impl OlderEventsByResource {
         self.bytes += bytes;
         tail.events.push_back(event);
 
-        // Enforce the limit on the length of this tail, and the limit on the size of all tails.
+        // Drop old events if this resource type has too many, or if the events of all types
+        // together use too much memory.
         if tail.events.len() > MAX_EVENTS_PER_TAIL {
             self.bytes -= tail.drop_oldest_event();
         }
@@ -74,14 +78,15 @@ impl OlderEventsByResource {
         }
     }
 
-    /// Returns the events in `range` after `revision` that have left the history window. Returns
-    /// `None` if some of those events may be missing.
+    /// Returns the events in `range` after `revision` that are too old for the main watch history.
+    /// Returns `None` if some of those events may be missing.
     pub(super) fn events_after(
         &self,
         range: &KeyRange,
         revision: Revision,
     ) -> Option<Vec<Arc<Event>>> {
-        // The range must lie within one collection.
+        // Events are kept for each resource type separately, so the range must lie within one
+        // prefix `/GROUP/RESOURCE/`.
         let name = collection_prefix(&range.start)?;
         let range_end = range.end.as_ref()?;
         let collection_end = KeyRange::prefix(name).end?;
@@ -89,7 +94,8 @@ impl OlderEventsByResource {
             return None;
         }
 
-        // A collection without a tail has had no event between `self.floor` and the window.
+        // If this resource type has no list, none of its events was dropped since the revision
+        // `self.floor`. For an earlier revision, that is unknown.
         let Some(tail) = self.collections.get(name) else {
             return if revision >= self.floor { Some(Vec::new()) } else { None };
         };
@@ -108,7 +114,8 @@ impl OlderEventsByResource {
 }
 
 impl OlderEventsOfOneResource {
-    /// Drops the oldest event of this tail, and returns the number of bytes that this frees.
+    /// Drops the oldest kept event of this resource type, and returns the number of bytes that this
+    /// frees.
     fn drop_oldest_event(&mut self) -> usize {
         let Some(event) = self.events.pop_front() else { return 0 };
         self.floor = event.revision;

@@ -5,11 +5,11 @@
 //!
 //! So a waiting watch registers under a *path*. The path is the watch's only key, or else the
 //! narrowest directory that contains the watch's range, such as `/pods/default/`. A write looks up
-//! only its own key and the few directories above it. Watches with the same path and the same tag
-//! share one channel.
+//! only its own key and the few directories above it. A watch may also have a *tag*, which is a
+//! filter on one JSON field. Watches with the same path and the same tag share one channel.
 //!
 //! As long as its channel is silent, a watch has missed no event up to the newest revision. So a
-//! waiting watch never falls out of the history window.
+//! waiting watch never fails because its revision has become too old.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -20,30 +20,33 @@ use super::history::WatchEventHistory;
 use super::tag::{self, Tag};
 use crate::types::{Event, Key, KeyRange, Revision};
 
-/// The channel on which a watch waits. Its value is `None` until an event affects the watch. Then
-/// it is a revision up to which the watch has missed no event.
+/// The channel on which a watch waits for new events. Its value is `None` until an event affects
+/// the watch. The value then becomes the revision after which the watch must continue to read.
 pub(super) type WakeReceiver = watch::Receiver<Option<Revision>>;
 type WakeSender = watch::Sender<Option<Revision>>;
 
-/// The minimum number of channels that are created between two clean-ups. A clean-up removes the
-/// channels whose watches were dropped.
+/// Each waiting watch has a channel that wakes it, and the channels of dropped watches are removed
+/// from time to time. At least this many channels are created between two such clean-ups.
 const MIN_CHANNELS_BETWEEN_CLEANUPS: usize = 256;
 
-/// The watches that have seen all events up to `revision`, and wait for new events.
+/// A registry of the watches that are idle. They have no unread events up to `revision`, and must
+/// be woken when one of their keys changes.
 pub(crate) struct WaitingWatches {
     revision: Revision,
     /// The channels of the waiting watches, by the key or directory that they watch.
     channels_by_path: HashMap<Key, WatchWakeChannels>,
-    /// The number of channels that may still be created before the unused channels are removed.
+    /// How many more channels for waking watches may be created before the unused channels are
+    /// removed.
     channels_until_cleanup: usize,
 }
 
 /// The channels of the watches that wait for changes of one key or directory.
 #[derive(Default)]
 struct WatchWakeChannels {
-    /// The channel for the watches that have no tag.
+    /// The channel that wakes the watches without a filter on a JSON field.
     untagged: Option<WakeSender>,
-    /// The channels for the watches that have a tag, by the tag's prefix and then by its value.
+    /// The channels that wake the watches with a filter on a JSON field. The outer key identifies
+    /// the field, and the inner key is the required value.
     tagged: HashMap<String, HashMap<Vec<u8>, WakeSender>>,
 }
 
@@ -56,19 +59,21 @@ impl WaitingWatches {
         }
     }
 
-    /// Returns the revision that all waiting watches have reached, unless they were woken.
+    /// Returns the newest revision whose events were compared with the waiting watches. A watch
+    /// that is still waiting has no unread event up to this revision.
     pub(super) fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Registers a watch that has reached [`Self::revision`], and returns the channel that wakes
-    /// it.
+    /// Registers a watch as waiting, and returns the channel that will wake it. The watch must
+    /// already have read all events up to [`Self::revision`].
     pub(super) fn register_watch(&mut self, path: &Key, tag: Option<&Tag>) -> WakeReceiver {
         if self.channels_until_cleanup == 0 {
             self.remove_unused_channels();
         }
 
-        // Share the channel of the watches with the same path and tag, or create that channel.
+        // Watches with the same path and the same JSON field filter (`tag`) are woken through one
+        // shared channel. Find that channel, or create it.
         let new_channel = || {
             self.channels_until_cleanup -= 1;
             WakeSender::new(None)
@@ -94,7 +99,8 @@ impl WaitingWatches {
             channels.all_wake_up_senders().next().is_some()
         });
 
-        // The more channels remain, the longer a clean-up takes, so do it less often.
+        // Schedule the next clean-up. The more channels of waiting watches remain, the longer a
+        // clean-up takes, so do it less often.
         let remaining =
             self.channels_by_path.values().flat_map(WatchWakeChannels::all_wake_up_senders).count();
         self.channels_until_cleanup = MIN_CHANNELS_BETWEEN_CLEANUPS + remaining;
@@ -106,7 +112,8 @@ impl WaitingWatches {
         let previous_revision = self.revision;
         self.revision = history.newest_revision();
 
-        // If some new events have already left the history, they may affect any watch.
+        // The history may already have dropped some of the events since the last call. It is
+        // unknown which watches those events affect, so wake all watches.
         if history.check_can_resume_from(previous_revision).is_err() {
             let all_channels = std::mem::take(&mut self.channels_by_path);
             for wake_tx in all_channels.values().flat_map(WatchWakeChannels::all_wake_up_senders) {
@@ -115,7 +122,8 @@ impl WaitingWatches {
             return;
         }
 
-        // An event affects the watches of its key and of each directory above the key.
+        // For each new event, wake the watches of its key and of the key's prefixes. For the key
+        // `/a/b`, these prefixes are the empty prefix, `/` and `/a/`.
         for event in history.events_after(previous_revision) {
             for path in paths_containing(event.key()) {
                 if let Some(channels) = self.channels_by_path.get_mut(path) {
@@ -131,8 +139,8 @@ impl WatchWakeChannels {
         self.untagged.iter().chain(self.tagged.values().flat_map(HashMap::values))
     }
 
-    /// Wakes the watches without a tag, and the watches whose tag is in `event`. Removes their
-    /// channels, because each channel is used only once.
+    /// Wakes the watches that have no JSON field filter, and the watches whose filter matches
+    /// `event`. Removes their channels, because each channel is used only once.
     fn wake_watches_matching_event(&mut self, event: &Event, resume_after: Revision) {
         if let Some(wake_tx) = self.untagged.take() {
             wake_tx.send_replace(Some(resume_after));
@@ -147,14 +155,15 @@ impl WatchWakeChannels {
     }
 }
 
-/// Returns the path under which a watch of `range` waits. This is the range's only key, or else the
-/// narrowest directory that contains the whole range.
+/// Returns the key or key prefix by which a waiting watch of `range` is looked up. This is the
+/// range's only key, or else the longest prefix that ends with `/` and covers the whole range.
 pub(super) fn watch_path_for_range(range: &KeyRange) -> Key {
     if *range == KeyRange::one(&range.start) {
         return range.start.clone();
     }
 
-    // The candidates go from wide to narrow. The root, which is the empty path, always fits.
+    // Try the prefixes of the range's first key from short to long, and keep the longest that
+    // covers the whole range. The empty prefix covers every range.
     let mut narrowest = "";
     for path in paths_containing(&range.start) {
         let is_directory = path.ends_with('/');

@@ -20,20 +20,25 @@ use crate::types::{Event, Key, KeyRange, Revision, StoreError};
 /// split.
 const EVENTS_PER_PAGE: usize = 512;
 
-/// Reports every change of some ranges of keys after a revision, once and in order.
+/// A watch on some ranges of keys. It reports each change after a given revision, exactly once and
+/// in order.
 ///
-/// A watch has no queue of events, so it needs only a few bytes even if nobody polls it. If its
-/// position leaves the history window, the watch fails with [`StoreError::Compacted`].
+/// A watch has no queue of events, so it needs only a few bytes even if nobody polls it. It reads
+/// from the store's history of recent events. If that history has already dropped the watch's next
+/// event, the watch fails with [`StoreError::Compacted`].
 pub struct Watch {
     shared: Arc<SharedStoreState>,
     ranges: Vec<KeyRange>,
-    /// If a tag is set, the watch reports only the changes whose old or new value contains it.
+    /// An optional filter on a JSON field. If it is set, the watch reports only the changes whose
+    /// old or new value matches the filter.
     tag: Option<Tag>,
     /// The watch's position: the revision up to which it has examined all events.
     seen: Revision,
-    /// For each range, the key or directory under which the watch waits (see `waiters`).
+    /// For each range, the key or key prefix that covers it. A write to a matching key wakes this
+    /// watch (see `waiters`).
     paths: Vec<Key>,
-    /// For each path, the channel that wakes the watch. Empty until the watch first waits.
+    /// For each watched range of keys, the channel that wakes this watch after a write. Empty until
+    /// the watch first waits.
     wake_rxs: Vec<WakeReceiver>,
     newest_rx: watch::Receiver<Revision>,
     stop_reason_rx: watch::Receiver<Option<StoreError>>,
@@ -54,7 +59,7 @@ impl Watch {
         ranges: Vec<KeyRange>,
         after: Revision,
     ) -> Result<Self, StoreError> {
-        // Fail now if the history cannot serve a watch from this revision.
+        // Fail now if the store's history of recent events does not cover the revision `after`.
         shared.view.read().history.read_page(&ranges, after, 0)?;
 
         let newest_rx = shared.newest_tx.subscribe();
@@ -72,8 +77,8 @@ impl Watch {
         })
     }
 
-    /// Restricts the watch to the changes whose old or new value contains `tag`. Other changes do
-    /// not even wake the watch.
+    /// Restricts the watch to the changes whose old or new value contains the JSON field and value
+    /// that `tag` specifies. Other changes do not even wake the watch.
     #[must_use]
     pub fn tagged(self, tag: Tag) -> Self {
         Self { tag: Some(tag), ..self }
@@ -92,7 +97,8 @@ impl Watch {
                 return Ok(events);
             }
 
-            // Register to be woken. If a write came in between, read its events first.
+            // Ask the store to wake this watch at the next relevant write. If a write has happened
+            // since the read above, read its events first.
             let is_registered = self.register_for_wake_up_if_idle();
             if !is_registered {
                 continue;
@@ -117,9 +123,11 @@ impl Watch {
 
         for (index, path) in self.paths.iter().enumerate() {
             match self.wake_rxs.get_mut(index) {
-                // The channel from the last wait has not fired, so it is still registered.
+                // No write has used this range's wake-up channel since the watch last waited, so
+                // keep the channel.
                 Some(wake_rx) if wake_rx.borrow().is_none() => {}
-                // A channel fires only once, so replace it.
+                // A write has already used this range's wake-up channel. Each channel works only
+                // once, so get a new channel.
                 Some(wake_rx) => *wake_rx = waiters.register_watch(path, self.tag.as_ref()),
                 // The watch waits for the first time.
                 None => self.wake_rxs.push(waiters.register_watch(path, self.tag.as_ref())),
@@ -129,8 +137,10 @@ impl Watch {
     }
 
     /// Waits until [`Watch::revision`] increases, and returns the watch's events up to the new
-    /// revision. The result may be empty even if the watch covers the whole store, because in etcd
-    /// the keys of other applications also use revisions. This method is cancel-safe.
+    /// revision. This method is cancel-safe.
+    ///
+    /// The result is empty if only other keys have changed. On etcd, that can happen even to a
+    /// watch of the whole store, because writes by other users of etcd also increase the revision.
     pub async fn advance(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         let start_revision = self.revision();
         loop {
@@ -180,11 +190,13 @@ impl Watch {
             return self.seen;
         }
 
-        // Take the lock, so that a write is either announced on all channels or on none.
+        // Lock the list of waiting watches. A write wakes watches under this lock, so this watch's
+        // wake-up channels cannot change while they are read below.
         let waiters = self.shared.waiters.lock();
 
-        // A channel that has fired says where the watch must resume. If no channel has fired,
-        // the watch has missed nothing up to the newest announced revision.
+        // If a write has woken this watch, the wake-up channel contains the revision after which
+        // the watch must continue. Otherwise the watch has no unread event up to
+        // `waiters.revision()`.
         let resume_after = self.wake_rxs.iter().filter_map(|wake_rx| *wake_rx.borrow()).min();
         let nothing_missed_through = resume_after.unwrap_or(waiters.revision());
         self.seen.max(nothing_missed_through)

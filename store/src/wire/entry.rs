@@ -1,5 +1,5 @@
-//! Encodes and decodes stored values: the values in etcd, the live entries, and the events in the
-//! watch history.
+//! Encodes and decodes stored values: the values in etcd, the store's current key-value entries,
+//! and the events in the watch history.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use super::frame::{
 use crate::encryption::{Cipher, ENCRYPTION_OVERHEAD_BYTES, EncryptionError};
 use crate::types::{Draft, Entry, Event, Revision};
 
-/// Encodes a value for etcd. The result contains no revisions, because etcd stores the revisions of
-/// each key itself.
+/// Encodes a value for etcd. `draft` is the value as the client has written it, without a revision.
+/// The result contains no revisions either, because etcd stores the revisions of each key itself.
 pub(crate) fn encode_etcd_value(
     key: &str,
     draft: &Draft,
@@ -26,7 +26,8 @@ pub(crate) fn encode_etcd_value(
     result.map(|()| frame)
 }
 
-/// Decodes the result of [`encode_etcd_value`].
+/// Decodes a value that was stored in etcd, and decrypts it if necessary. The result does not
+/// contain the key's revision.
 pub(crate) fn decode_etcd_value(
     key: &str,
     bytes: &[u8],
@@ -50,10 +51,12 @@ pub(crate) fn encode_entry(entry: &Entry, cipher: &Cipher) -> Result<Vec<u8>, En
     result.map(|()| frame)
 }
 
-/// Returns the length that [`encode_entry`] would produce, without encoding the entry.
+/// Computes how many bytes [`encode_entry`] would return for this key-value entry, without encoding
+/// it.
 pub(crate) fn entry_frame_len(entry: &Entry) -> usize {
-    // The version and the kind, then the key's length, two revisions, the flag `encrypted` and
-    // the value's length, and finally the checksum.
+    // Every encoded entry has these parts of fixed size: the version and the kind (2 bytes), the
+    // key's length (4), two revisions (8 each), the flag `encrypted` (1), the value's length (4)
+    // and the checksum (4).
     const FIXED_BYTES: usize = 2 + (4 + 8 + 8 + 1 + 4) + 4;
     let overhead = if entry.encrypted { ENCRYPTION_OVERHEAD_BYTES } else { 0 };
     FIXED_BYTES + entry.key.len() + entry.value.len() + overhead
@@ -80,8 +83,8 @@ pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireErro
     Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
 }
 
-/// Encodes one event of the watch history. The event's revision has `count` events, and `index` is
-/// this event's position among them.
+/// Encodes one event of the watch history. One revision can have several events. `count` is their
+/// number, and `index` is this event's position among them.
 pub(crate) fn encode_event(
     event: &Event,
     index: u32,

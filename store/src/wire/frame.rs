@@ -6,8 +6,8 @@ use bytes::Bytes;
 use crate::encryption::{Cipher, EncryptionError};
 use crate::types::Key;
 
-/// The format version of all frames. It must be increased whenever the layout of any record
-/// changes.
+/// The version of the binary format that the store uses in its files and in messages between
+/// members. It must be increased whenever any part of that format changes.
 const VERSION: u8 = 1;
 
 /// The type of the record that a frame contains.

@@ -10,8 +10,8 @@ use crate::types::{Compare, Draft, Revision, Txn, Write};
 /// The transactions of one log entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct TransactionBatch {
-    /// Identifies the process that proposed the batch. Each process chooses a random number when it
-    /// starts.
+    /// Identifies the process that proposed this log entry's transactions. Each process chooses a
+    /// random number when it starts.
     pub(crate) origin: u64,
     /// The sequence number that the proposing process gave to this batch.
     pub(crate) seq: u64,

@@ -19,8 +19,9 @@ impl SimulatedWorld {
     pub(super) fn send_next_request(&mut self, caller: usize) -> Result<(), String> {
         let mut active_ids = self.active_member_ids();
         if self.are_faults_over {
-            // A removed member may still run, because it does not know about its removal. Such a
-            // member cannot answer, so send no requests to it.
+            // After the faults have stopped, send requests only to members that the leader still
+            // lists. A removed member may still be running because it does not know about its
+            // removal, but it cannot answer.
             let group = self
                 .leader_process()
                 .map(|process| process.shared.view.read().applied.members.clone());
@@ -66,8 +67,9 @@ impl SimulatedWorld {
         self.run_or_schedule_member_work(id)
     }
 
-    /// Handles the answer that member `id` gave to a request. Records the outcome of a client's
-    /// call, or starts the member that a membership change has added.
+    /// Handles the answer to a request that was sent to the simulated member `id`. For a client's
+    /// read or write, records the outcome. For a request that has added a member, starts that new
+    /// member.
     pub(super) fn handle_answer(
         &mut self,
         id: u64,
@@ -120,19 +122,20 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Records the outcome of a call, and schedules the client's next request.
+    /// Records the outcome of the request `call` of the simulated client `caller`, and schedules
+    /// that client's next request.
     pub(super) fn finish_client_request(&mut self, caller: usize, call: usize, outcome: Outcome) {
         self.callers[caller].update_known_revisions(&outcome);
         self.history.complete(call, outcome);
         self.schedule_within(250, SimEvent::SendRequest { caller });
     }
 
-    /// Returns whether the member `through` has recorded the new member `new_id` with an address
-    /// that belongs to a different id.
+    /// Returns whether the new member `new_id` was registered with an address that belongs to
+    /// another member id. `through` is the id of the member that has handled the request to add it.
     ///
-    /// The simulation derives a new member's address from the id that it expects. If `through` was
-    /// behind, the expected id is already used, so the address does not match. Nobody starts such a
-    /// learner, just as if the answer to the join request had been lost.
+    /// The simulation derives a new member's address from the id that it expects. If `through` had
+    /// an outdated list of members, the new member gets a different id, so its address does not
+    /// match. Nobody starts such a member, just as if the answer to its join request had been lost.
     fn has_new_member_wrong_address(&self, through: u64, new_id: u64) -> bool {
         let process = self.members.get(&through).and_then(|member| member.process.as_ref());
         let recorded = process.and_then(|process| process.core.members().contacts.get(&new_id));

@@ -21,7 +21,8 @@ impl SimulatedWorld {
                 self.schedule_within(4_000, SimEvent::Restart { member: id });
             }
             SimulatedFaultKind::Pause => {
-                // The pause can be very short, or longer than an election takes.
+                // Suspend the member's process for a random time, which can be very short, or
+                // longer than an election takes.
                 let until = self.now + self.rng.random_range(50..4_000);
                 if let Some(member) = self.members.get_mut(&id) {
                     member.paused_until = member.paused_until.max(until);
@@ -62,9 +63,9 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Restarts the last of the initial members with a different address. The same member moves
-    /// every time, because several members that move at once could not find each other without an
-    /// administrator.
+    /// Restarts the last of the initial members with a different network address. Only this one
+    /// member ever changes its address. If several members did so at once, they could not find each
+    /// other without an administrator.
     fn change_address(&mut self) {
         let id = self.plan.member_count;
         self.crash_member(id);
@@ -79,8 +80,9 @@ impl SimulatedWorld {
     /// group, with `survivor` as its first member. Some of the lost members return later, and still
     /// belong to the old group.
     fn simulate_quorum_loss(&mut self, survivor: u64) -> Result<(), String> {
-        // Writes that the survivor does not have would be lost, and the checks would report that
-        // loss. So postpone this fault unless the survivor has applied every write.
+        // Only the member `survivor` keeps its data, so any write that it lacks would be lost, and
+        // the checks would fail. Therefore postpone the loss of the other members until `survivor`
+        // has applied every write.
         let Some(member) = self.members.get(&survivor) else { return Ok(()) };
         let applied = member.process.as_ref().map(|process| {
             let view = process.shared.view.read();
@@ -92,8 +94,8 @@ impl SimulatedWorld {
         }
         let ids: Vec<u64> = self.members.keys().copied().collect();
         ids.iter().for_each(|id| self.crash_member(*id));
-        // Fewer than half of the members may return. Otherwise they could form a majority of the
-        // old group.
+        // Some of the crashed members start again later. Keep them fewer than half of all members,
+        // because they could otherwise form a majority of the old Raft group.
         let max_returning = (self.plan.member_count as usize - 1) / 2;
         for (index, id) in ids.into_iter().filter(|id| *id != survivor).enumerate() {
             if let Some(member) = self.members.get_mut(&id) {
@@ -123,16 +125,16 @@ impl SimulatedWorld {
         let members = Members { group, contacts, ..Members::with_single_voter(id) };
         let mut member = SimulatedRaftMember::new(id, &mut self.rng, &self.plan, Some(&members));
         member.is_in_other_group = true;
-        // Continue the count of process starts, so that events that were scheduled for the old
-        // process do not reach the new process.
+        // Keep the old member's `incarnation`, which counts how often its process has started.
+        // Scheduled events contain this number, so events for the old process do not reach the new
+        // process.
         member.incarnation = self.members.get(&id).map_or(0, |old| old.incarnation);
         self.members.insert(id, member);
         self.schedule_within(4_000, SimEvent::Restart { member: id });
     }
 
-    /// Damages the disk of a crashed member, with the probability that the plan specifies. Only a
-    /// minority of the members may lose their disks permanently, because Raft cannot survive the
-    /// loss of more.
+    /// Damages the disk of a crashed member, with the probability `damage_probability`. Raft needs
+    /// a majority of its members, so the damage never makes more than a minority unable to start.
     fn maybe_damage_disk(&mut self, id: u64) {
         if !self.rng.random_bool(self.plan.damage_probability) {
             return;
@@ -149,7 +151,8 @@ impl SimulatedWorld {
         if member.disk.can_start_without(part) || part == DiskPart::Log && can_lose {
             member.disk.damage(part);
         } else if can_lose {
-            // With this damage, a real member would report an error and refuse to start.
+            // The member would be left without a usable copy of its data, and a real member would
+            // then refuse to start. So keep it stopped permanently.
             member.is_permanently_stopped = true;
         }
     }

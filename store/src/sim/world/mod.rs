@@ -67,7 +67,7 @@ enum SimEvent {
     SendRequest {
         caller: usize,
     },
-    /// A watcher receives its new events.
+    /// The time has come for a simulated watch client to fetch and check its new events.
     PollWatch {
         watcher: usize,
     },
@@ -96,7 +96,8 @@ enum SimulatedFaultKind {
     AddressChange,
     /// Most members are lost, and a surviving member starts a new group.
     NewGroup,
-    /// The first member loses its store, and then bootstraps a separate group.
+    /// Member 1 loses all its data. When it restarts, it creates a new Raft group of its own,
+    /// separate from the other members.
     VanishedStore,
 }
 
@@ -116,11 +117,12 @@ pub(super) struct SimulatedWorld {
     /// The time until which each slow network link is busy with earlier messages, by (sender,
     /// receiver).
     busy_until: BTreeMap<(u64, u64), u64>,
-    /// Whether the phase with faults is over.
+    /// Whether the simulation has stopped injecting faults, and now checks that the cluster
+    /// recovers.
     are_faults_over: bool,
     cipher: Arc<Cipher>,
     next_run: u64,
-    /// The requests that wait for an answer, by (member, ticket).
+    /// The requests that wait for an answer, by (member id, request id).
     pending_requests: BTreeMap<(u64, Ticket), PendingRequest>,
     next_ticket: Ticket,
     callers: Vec<Caller>,
@@ -178,8 +180,9 @@ impl SimulatedWorld {
         }
     }
 
-    /// Runs the phase with faults, lets the group recover, and checks the history. The error
-    /// describes the first check that failed.
+    /// Runs the simulation: injects faults for a while, lets the Raft group recover, and then
+    /// checks the results that the clients have seen. The error describes the first check that
+    /// failed.
     pub(super) fn run(mut self) -> Result<SimulationStatistics, String> {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.start_member(id)?;
@@ -320,8 +323,8 @@ impl SimulatedWorld {
         }
     }
 
-    /// Returns the ids of the members that are running, are not paused, and belong to the main
-    /// group.
+    /// Returns the ids of the members that are running and not paused. Leaves out members that a
+    /// fault has put into a different Raft group than the one under test.
     fn active_member_ids(&self) -> Vec<u64> {
         let active = self.members.iter().filter(|(_, member)| {
             member.process.is_some() && !member.is_in_other_group && member.paused_until <= self.now
@@ -373,8 +376,9 @@ impl SimulatedWorld {
     /// Queues a message on its network link, behind all earlier messages. Returns the time at which
     /// the link has transmitted the message.
     ///
-    /// Only stored values take time to transmit. The simulation treats them as large, so a Raft
-    /// message counts as at most three values.
+    /// The transmission time depends only on how many of the store's values the message carries.
+    /// The simulation pretends that values are large. A real Raft message has room for only a few
+    /// large values, so at most three are counted.
     fn queue_message_on_link(&mut self, from: u64, to: u64, message: &PeerMessage) -> u64 {
         let values = match message {
             PeerMessage::Raft(message) if message.msg_type == MessageType::MsgAppend => {

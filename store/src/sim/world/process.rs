@@ -37,7 +37,8 @@ pub(super) struct SimulatedRaftMember {
     /// Whether the member will never start again, because its disk is lost or because it was
     /// removed.
     pub(super) is_permanently_stopped: bool,
-    /// Whether the member belongs to a different group than the group that the simulation checks.
+    /// Whether a simulated fault has put this member into a different Raft group than the one under
+    /// test.
     pub(super) is_in_other_group: bool,
     pub(super) address: String,
 }
@@ -48,30 +49,33 @@ pub(super) struct MemberProcess {
     pub(super) shared: Arc<SharedStoreState>,
     pub(super) outbox: Outbox,
     pub(super) addresses: AddressBook,
-    /// The member list from which the address book was last updated.
+    /// The list of members from which `addresses` was last updated.
     members: Arc<Members>,
-    /// The messages and answers that are delayed until a slow sync has finished.
+    /// The messages and answers that wait until the member's slow disk has finished syncing a
+    /// write.
     delayed_output: Option<MessagesAndAnswers>,
-    /// The newest published revision of this process that the simulation has checked.
+    /// The store revision up to which the simulation has checked this member's changes.
     checked_revision: u64,
-    /// Whether a call of `Core::turn` is already scheduled. That call handles all messages and
-    /// requests that arrive until then.
+    /// Whether the member's next round of work is already scheduled. That round handles all
+    /// messages and requests that arrive until then.
     is_turn_scheduled: bool,
 }
 
-/// Collects the messages and answers that a core produces during one call of `Core::turn`, and
-/// provides the core's clock.
+/// Collects the messages and answers that a simulated Raft member produces during one round of
+/// work, and provides the member's clock.
 pub(super) struct Outbox {
     now: Duration,
-    /// The time that a sync takes during the current call of `Core::turn`, if the sync is slow.
+    /// How long a disk sync takes in the member's current round of work, if the simulated disk
+    /// decides to be slow.
     slow_sync_duration: Duration,
     disk: Disk,
-    /// The number of messages that the core sent before a slow sync began.
+    /// The number of messages that the member sent before it began to wait for a slow disk sync.
+    /// These messages are not delayed.
     sent_before_sync: usize,
     pub(super) output: MessagesAndAnswers,
 }
 
-/// The messages that a core sends to other members, and the core's answers to clients.
+/// The messages that a simulated Raft member sends to other members, and its answers to clients.
 #[derive(Default)]
 pub(super) struct MessagesAndAnswers {
     messages: Vec<(u64, PeerMessage)>,
@@ -228,7 +232,7 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Lets a member do all its pending work now, by calling `Core::turn`, and handles the results.
+    /// Lets a member do all its pending work now, and handles the results.
     pub(super) fn run_member_work(&mut self, id: u64) -> Result<(), String> {
         let now = Duration::from_millis(self.now);
         let Some(process) = self.members.get_mut(&id).and_then(|member| member.process.as_mut())
@@ -245,11 +249,12 @@ impl SimulatedWorld {
         self.handle_member_work_result(id, turn_result)
     }
 
-    /// Handles the results of a call of `Core::turn`. Checks the state that the member has
-    /// published, and forwards its messages and answers. If the call has failed, stops the member's
+    /// Handles the results after a simulated member has done its pending work. Checks the member's
+    /// data, and forwards its messages and answers. If the work has failed, stops the member's
     /// process.
     ///
-    /// If the call included a slow sync, only the messages from before the sync are sent at once.
+    /// If the member had to wait for a slow disk sync, only its messages from before the sync are
+    /// sent at once.
     pub(super) fn handle_member_work_result(
         &mut self,
         id: u64,
@@ -296,18 +301,20 @@ impl SimulatedWorld {
         }
     }
 
-    /// Pauses a member until its slow sync has finished.
+    /// Pauses a member for `sync_duration`, to simulate that it waits for a slow disk to sync a
+    /// write.
     fn pause_member_for_disk_sync(&mut self, id: u64, sync_duration: Duration) {
         let until = self.now + sync_duration.as_millis() as u64;
         let Some(member) = self.members.get_mut(&id) else { return };
-        // Pause for one more millisecond, so that the member sends its delayed output before it
-        // handles anything that arrives during the sync.
+        // Pause the member for one millisecond longer than the disk takes. The member then sends
+        // the messages that were waiting for the disk before it handles any new input.
         member.paused_until = member.paused_until.max(until + 1);
         let incarnation = member.incarnation;
         self.schedule_at(until, SimEvent::SyncFinished { member: id, incarnation });
     }
 
-    /// Sends the messages and answers that were delayed by a slow sync.
+    /// Sends the messages and answers that had to wait until the member's slow disk had synced a
+    /// write.
     pub(super) fn send_delayed_output(&mut self, id: u64) -> Result<(), String> {
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
         let delayed = process.and_then(|process| process.delayed_output.take());
@@ -330,8 +337,9 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Checks that the state that a member has published agrees with the other members, and records
-    /// the member's new events in the history.
+    /// Checks that a member's data and leadership agree with those of the other members. Also adds
+    /// the member's new watch events to `self.history`, against which the clients' results are
+    /// checked.
     fn check_member_agrees_with_others(&mut self, id: u64) -> Result<(), String> {
         let member_of_main_group =
             self.members.get_mut(&id).filter(|member| !member.is_in_other_group);
@@ -345,8 +353,8 @@ impl SimulatedWorld {
         self.oracle.record_removed_members(&view.applied.members);
         let from = process.checked_revision.max(view.history.oldest_resumable_revision().0);
         let mut events = Vec::new();
-        // Search the history only if there is a new revision, because usually the member has
-        // published nothing.
+        // Collect the new watch events. Search for them only if the member has a new revision,
+        // because usually nothing has changed.
         if view.snapshot.revision().0 > from {
             let new = view.history.events_after(crate::types::Revision(from));
             events.extend(new.map(|event| (**event).clone()));

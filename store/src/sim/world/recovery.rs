@@ -1,4 +1,5 @@
-//! Checks that the group works again after the faults.
+//! Checks that the simulated Raft group works again after the simulation has stopped injecting
+//! faults, such as crashes and network partitions.
 
 use super::{PendingRequest, SimEvent, SimulatedRaftMember, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
@@ -6,8 +7,9 @@ use crate::sim::callers::Workload;
 /// The time after the last fault within which the group must work again, in milliseconds.
 const RECOVERY_TIMEOUT_MS: u64 = 40_000;
 
-/// The time in milliseconds within which a request from the phase with faults must be answered. The
-/// request's member may first be paused for a while, and may then wait for the request's timeout.
+/// When the simulation stops injecting faults, the requests that are still open must be answered
+/// within this many milliseconds. The limit allows for a paused member, followed by a request
+/// timeout.
 const OLD_REQUEST_TIMEOUT_MS: u64 = 10_000;
 
 impl SimulatedWorld {
@@ -95,14 +97,16 @@ impl SimulatedWorld {
         Ok(())
     }
 
-    /// Checks that the recovered group accepts writes. Then allows only reads for a while, and
-    /// finally checks that all members have reached the same state.
+    /// Checks that the simulated Raft group accepts writes after the faults have stopped. Then
+    /// allows only reads for a while, and finally checks that all members have the same data.
     fn check_writes_reach_all_members(&mut self) -> Result<(), String> {
-        // First wait until all requests from the phase with faults are answered. A client sends no
-        // new request while it waits, and a run may have only one client.
+        // First wait until all requests that were sent during the faults are answered. A client
+        // sends one request at a time, so an unanswered request could keep the only client from
+        // sending the test writes below.
         let old_requests: Vec<_> = self.pending_requests.keys().copied().collect();
-        // On a slow disk, a request waits for more ticks, and each tick also takes longer.
-        // Therefore the timeout factor is squared.
+        // `timeout_factor` extends the deadline in runs with slow disks. It is squared here,
+        // because a request then waits for more ticks of Raft's clock, and each tick also takes
+        // longer.
         let deadline = self.now + OLD_REQUEST_TIMEOUT_MS * self.plan.timeout_factor().pow(2);
         while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
@@ -137,8 +141,9 @@ impl SimulatedWorld {
             let Some(process) = &member.process else { continue };
             let view = process.shared.view.read();
             if !members.contains(*id) {
-                // A removed member must learn about its removal by asking the remaining members.
-                // This is impossible only if it knows none of the remaining members.
+                // A removed member must find out about its removal by asking the remaining members,
+                // and must then stop. It may keep running only if it knows none of the remaining
+                // members.
                 let knows_remaining_member =
                     view.applied.members.ids().iter().any(|id| members.contains(*id));
                 if knows_remaining_member {
