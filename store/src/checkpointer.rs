@@ -464,7 +464,8 @@ impl CheckpointWorker {
             // snapshot file and the Raft log contain the same data.
             tracing::warn!(
                 %error,
-                "cannot save the state tree; removing it until the next checkpoint rebuilds it"
+                "cannot save the state tree (the store's database on disk); removing it until \
+                 the next checkpoint rebuilds it"
             );
             self.delete_database()?;
         }

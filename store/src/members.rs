@@ -324,7 +324,10 @@ impl Members {
         let learners_next = read_ids()?;
         let flags = reader.u8()?;
         if flags > EXTRA_FIELDS_FLAG | 1 {
-            return Err(WireError::Invalid("the list of members has unknown flags"));
+            return Err(WireError::Invalid(
+                "the list of members has unknown flags, so the members of the store's Raft \
+                 group cannot be decoded",
+            ));
         }
         let auto_leave = flags & 1 != 0;
         let mut members = Self {

@@ -223,7 +223,10 @@ impl Event {
 pub enum StoreError {
     /// A condition of the transaction, such as "this key is unchanged", was not met, because
     /// another client wrote first. The caller should read the key again and repeat its change.
-    #[error("the key {key} is not in the state that the write expected")]
+    #[error(
+        "the key {key} is not in the state that the write expected, because another client has \
+         created, changed or deleted it"
+    )]
     Conflict {
         /// The key that was not in the state that the transaction required.
         key: Key,
@@ -242,10 +245,10 @@ pub enum StoreError {
     Membership(String),
     /// The members cannot be changed now, because another change or a transfer of the leadership is
     /// in progress. The same change may succeed a little later.
-    #[error("the members cannot be changed now: {0}; try again")]
+    #[error("in the store's Raft group, the members cannot be changed now: {0}; try again")]
     MembershipBusy(String),
     /// This member has been removed from its group. The process must stop.
-    #[error("this member was removed from the group")]
+    #[error("this member was removed from the group of masters that share the store")]
     Removed,
     /// The revision is older than the history window. The client must list the keys again.
     #[error("revision {wanted} has been compacted, the oldest one kept is {oldest}")]

@@ -229,7 +229,8 @@ impl History {
             for (revision, expected) in self.changes.keys().zip(1..) {
                 if *revision != expected {
                     return Err(format!(
-                        "revision {expected} is missing from the published changes"
+                        "revision {expected} is missing from the published changes, which are \
+                         the changes that the store's members have shown to watches"
                     ));
                 }
             }
@@ -348,14 +349,15 @@ impl History {
         if !terms.clone().is_sorted() {
             return Err(format!(
                 "a deposed leader has written, because the terms of successive writes decrease: \
-                 {:?}",
+                 {:?}; a leader must not write after it has been replaced",
                 terms.by_ref().collect::<Vec<_>>()
             ));
         }
         acknowledged_deletes.sort_unstable();
         if let Some(duplicate) = acknowledged_deletes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!(
-                "two calls both reported that they made the deletion at revision {}",
+                "two calls both reported that they made the deletion at revision {}, but only \
+                 one client request can have deleted keys at one revision",
                 duplicate[0]
             ));
         }
@@ -421,8 +423,9 @@ impl History {
                             && before != *revision
                         {
                             return Err(format!(
-                                "call {call} took effect twice, at revisions {before} and \
-                                 {revision}"
+                                "the client's call {call} took effect twice, at revisions \
+                                 {before} and {revision}; a write request must be applied at \
+                                 most once"
                             ));
                         }
                     }
@@ -445,8 +448,9 @@ impl History {
             let requests = self.calls.iter().filter(may_have_deleted_key).count();
             if count > requests {
                 return Err(format!(
-                    "{key} was deleted {count} times without an acknowledgement, but only \
-                     {requests} unanswered calls tried to delete it"
+                    "some deletions were never requested: {key} was deleted {count} times \
+                     without an acknowledgement, but only {requests} unanswered calls tried to \
+                     delete it"
                 ));
             }
         }
@@ -484,8 +488,9 @@ impl History {
             Ok(number)
         } else {
             Err(format!(
-                "call {number} had the outcome {:?}, so it cannot have written revision \
-                 {revision}, but that revision contains its value",
+                "a stored write contradicts the client's record: call {number} had the outcome \
+                 {:?}, so it cannot have written revision {revision}, but that revision \
+                 contains its value",
                 call.outcome
             ))
         }

@@ -129,8 +129,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         {
             self.propose_membership_change(None, Change::Remove { id });
             return Err(Refusal::transient(format!(
-                "member {id} has the same address but never connected, so it is being removed \
-                 first"
+                "cannot add the new member yet: member {id} has the same address but never \
+                 connected, so it is being removed first"
             )));
         }
 

@@ -362,7 +362,10 @@ impl<L: LogStore> RaftMemberCore<L> {
                 Ok(()) => self.proposals.handled_forwards.mark_message_handled(run, number),
                 // Raft has not appended the forwarded transactions. Do not mark the message as
                 // handled, so that the leader tries again when the follower resends it.
-                Err(error) => tracing::debug!(%error, from, "cannot propose a forwarded batch"),
+                Err(error) => {
+                    tracing::debug!(%error, from, "cannot propose a forwarded batch, so the writes that a follower has sent \
+                         are not added to the Raft log now")
+                }
             },
             ProposalPayload::Change(data) => {
                 // Mark the message as handled, even if its membership change is refused. The sender

@@ -402,7 +402,11 @@ fn load_backup(file: &Path, cipher: &Cipher) -> Result<StateMachine, BackupError
     let mut machine = StateMachine::restore(entries, header.contents.revision);
     let count = machine.entries().len() as u64;
     if (count, machine.digest()) != (header.contents.keys, header.digest) {
-        return Err(BackupError::Damaged("its entries do not match its header".into()));
+        return Err(BackupError::Damaged(
+            "its entries do not match its header, which records the number and the checksum of \
+             the backup's entries"
+                .into(),
+        ));
     }
     machine.set_or_delete_entry(recovery::ENTRY_KEY, None, header.contents.revision);
     Ok(machine)
@@ -482,7 +486,9 @@ impl RecordReader {
         reader.expect_end()?;
         match self.file.read(&mut [0]) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(BackupError::Damaged("there is data after its end".into())),
+            Ok(_) => Err(BackupError::Damaged(
+                "the backup file is too long: there is data after its end".into(),
+            )),
             Err(error) => Err(BackupError::Disk(error.to_string())),
         }
     }

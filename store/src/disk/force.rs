@@ -60,8 +60,9 @@ pub(super) fn recover_from_lost_quorum_once(
         }
         (true, true) => {
             tracing::warn!(
-                "a new group was already forced at an earlier start, so this member continues \
-                 with that group; to force another new group, first start once without the flag"
+                "skipping the recovery from a lost quorum: a new group was already forced at an \
+                 earlier start, so this member continues with that group; to force another new \
+                 group, first start once without the flag"
             );
             Ok(())
         }
@@ -118,7 +119,8 @@ pub(crate) fn replay_into_new_group(
     let old_members = &old.members;
     if !old_members.contains(member) {
         return Err(StoreError::Membership(format!(
-            "member {member} has not received any data from its group yet; use another member"
+            "this master's store is still empty: member {member} has not received any data from \
+             its group yet; use another member"
         )));
     }
     replay_log(log, cipher, machine, &mut position, |_| {})?;

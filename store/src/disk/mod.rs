@@ -342,7 +342,8 @@ fn load_state_from_database(
     };
     tracing::warn!(
         %reason,
-        "the state tree cannot be used; rebuilding it from the snapshot and the log"
+        "the state tree cannot be used; rebuilding it from the snapshot and the log (the state \
+         tree is a copy of the store's data that allows a fast start)"
     );
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     Ok(None)
@@ -376,7 +377,7 @@ fn load_snapshot(
         }),
         Ok(_) => Err(StoreError::Damaged(format!(
             "{} has no snapshot that includes entry {}, although the log was deleted up to that \
-             entry",
+             entry, so the store's older writes cannot be loaded",
             dir.display(),
             truncated.index
         ))),

@@ -168,7 +168,7 @@ impl EngineLog {
             return self.check_commit_index();
         }
         if self.engine.first_index(RAFT_GROUP_ID).is_none_or(|first| first > next) {
-            return Err(LogError::Damaged(format!("entry {next} is missing")));
+            return Err(LogError::Damaged(format!("the Raft log's entry {next} is missing")));
         }
         while next <= self.last_index {
             let high = (next + 1024).min(self.last_index + 1);
@@ -427,7 +427,10 @@ impl LogWriteMetadata {
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = wire::verify_frame_and_read_body(Kind::HardState, bytes)?;
         if reader.u64()?.to_le_bytes() != *tail::MAGIC {
-            return Err(WireError::Invalid("it is not a batch marker"));
+            return Err(WireError::Invalid(
+                "the record does not begin with the magic bytes that mark each write to the \
+                 log, so it is not a batch marker",
+            ));
         }
         let batch_number = reader.u64()?;
         let term = reader.u64()?;

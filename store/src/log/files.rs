@@ -48,7 +48,8 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(
                     %error,
-                    "no space to rewrite the newest log file, syncing it instead"
+                    "no space to rewrite the newest log file, syncing it instead; syncing is \
+                     less safe, because it does not save data whose earlier sync has failed"
                 );
                 let _ = std::fs::remove_file(newest.with_extension("tmp"));
                 std::fs::File::open(&newest)?.sync_all()?;
@@ -158,7 +159,10 @@ impl LogFile {
     fn check_truncation(&self, offset: usize) -> io::Result<()> {
         if !self.is_newest {
             let name = self.path.display();
-            return Err(io::Error::other(LogDamage(format!("{name} is damaged before its end"))));
+            return Err(io::Error::other(LogDamage(format!(
+                "{name} is damaged before its end; a crash cannot have caused this, because it \
+                 is not the newest log file"
+            ))));
         }
         // Allow the truncation of a `.rewrite` file. Such a file contains only copies, and
         // `raft-engine` keeps the originals until the copies are durable.

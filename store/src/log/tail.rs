@@ -43,7 +43,7 @@ pub(super) fn check_truncation(
     }
     match newest_removed {
         Some(newest) if newest != last_kept + 1 => Err(LogDamage(format!(
-            "batch {} is unreadable, although batch {newest} was written after it",
+            "the log's write batch {} is unreadable, although batch {newest} was written after it",
             last_kept + 1
         ))),
         _ => Ok(()),
@@ -61,7 +61,7 @@ pub(super) fn check_complete_after_close(
     }
     Err(LogDamage(format!(
         "the log was closed after batch {closed_after_batch}, but batch {last_readable} is the \
-         last readable batch"
+         last readable batch (a batch is one numbered write to the store's Raft log)"
     )))
 }
 

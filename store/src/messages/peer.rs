@@ -126,7 +126,8 @@ impl PeerMessage {
                     2 => ProposalPayload::Change(read_owned_bytes(&mut reader)?),
                     _ => {
                         return Err(WireError::Invalid(
-                            "the forwarded proposal has an unknown type",
+                            "the forwarded proposal has an unknown type; a follower may forward \
+                             only transactions or a membership change to the leader",
                         ));
                     }
                 };

@@ -83,7 +83,10 @@ pub enum PeerError {
     #[error("{0}")]
     Greeting(String),
     /// The same peer has opened a newer stream, or the store has been closed.
-    #[error("the stream from another member is not needed any more")]
+    #[error(
+        "the stream from another member is not needed any more, because that store member has \
+         opened a newer connection or the store was closed"
+    )]
     Replaced,
 }
 

@@ -251,8 +251,9 @@ impl<L: LogStore> RaftNode<L> {
         let has_lost_entries = message.term == term && message.commit > last_index;
         if has_lost_term || has_lost_entries {
             return Err(StoreError::Damaged(format!(
-                "the store is an earlier copy, or its disk has lost writes: it ends at entry \
-                 {last_index} in term {term}, but had acknowledged entry {} in term {}",
+                "this member has less data than it has confirmed to the leader, so the store is \
+                 an earlier copy, or its disk has lost writes: it ends at entry {last_index} in \
+                 term {term}, but had acknowledged entry {} in term {}",
                 message.commit, message.term
             )));
         }
@@ -303,7 +304,9 @@ impl<L: LogStore> RaftNode<L> {
         // Refuse the proposal on a follower. Raft would forward it to the leader, but nobody would
         // notice if that message were lost. So Skiff forwards proposals itself, with retries.
         if !self.is_raft_leader() {
-            return Err(ProposalDropped("this member is not the leader".into()));
+            return Err(ProposalDropped(
+                "this member is not the leader of the store's Raft group".into(),
+            ));
         }
 
         let mut message = Message::default();

@@ -310,7 +310,8 @@ impl Disk {
             },
             None => {
                 return Err(format!(
-                    "the log is truncated up to entry {}, but no saved state covers that entry",
+                    "the simulated disk has lost data: the log is truncated up to entry {}, but \
+                     no saved state covers that entry",
                     truncated.index
                 ));
             }

@@ -100,7 +100,11 @@ impl InvariantChecker {
         }
         let newest = self.terms.entry(from).or_default();
         if message.term < *newest {
-            return Err(format!("member {from} went back from term {newest} to {}", message.term));
+            return Err(format!(
+                "a Raft term must never decrease, but member {from} went back from term \
+                 {newest} to {}",
+                message.term
+            ));
         }
         *newest = message.term;
         let candidate = match message.get_msg_type() {

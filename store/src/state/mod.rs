@@ -28,10 +28,13 @@ use crate::wire::{self, Kind, WireError, put_u64, put_u128};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
     /// The state on disk differs from what was saved. The caller should delete it and rebuild it.
-    #[error("the state tree is damaged: {0}")]
+    #[error("the state tree is damaged: {0} (the state tree is the store's database on disk)")]
     Damaged(String),
     /// A disk operation failed.
-    #[error("the state tree cannot be {doing}: {reason}")]
+    #[error(
+        "the state tree cannot be {doing}: {reason} (the state tree is the store's database on \
+         disk)"
+    )]
     Io { doing: &'static str, reason: String },
 }
 
@@ -124,7 +127,9 @@ pub(crate) fn verify_loaded_state(
         if unverified.entries.is_empty() && unverified.events.is_empty() {
             return Ok(None);
         }
-        return Err(StateError::Damaged("its summary is missing".into()));
+        return Err(StateError::Damaged(
+            "the database has data, but its summary is missing".into(),
+        ));
     };
     let machine = StateMachine::restore(unverified.entries, meta.revision);
     let count = machine.entries().len() as u64;
@@ -137,7 +142,9 @@ pub(crate) fn verify_loaded_state(
     }
     if machine.entries().values().any(|entry| entry.modified > meta.revision) {
         return Err(StateError::Damaged(
-            "an entry has a newer revision than the saved state itself".into(),
+            "the store's data on disk is inconsistent: an entry has a newer revision than the \
+             saved state itself"
+                .into(),
         ));
     }
     check_watch_history_has_no_gaps(&unverified.events, meta.floor, meta.revision)?;

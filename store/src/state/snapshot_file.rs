@@ -239,7 +239,9 @@ pub(crate) fn read_record(file: &mut impl Read) -> Result<Vec<u8>, SnapshotError
     file.read_exact(&mut len).map_err(to_snapshot_error)?;
     let len = u32::from_le_bytes(len);
     if len > MAX_RECORD_BYTES {
-        return Err(SnapshotError::Damaged("a record is longer than the size limit"));
+        return Err(SnapshotError::Damaged(
+            "a record is longer than the size limit for one stored key and value",
+        ));
     }
     // Let the buffer grow as data is read, so that a wrong length cannot cause a large allocation.
     let mut record = Vec::new();

@@ -173,7 +173,8 @@ impl SledStateDatabase {
             );
             if entry.key.as_bytes() != name {
                 return Err(StateError::Damaged(format!(
-                    "the entry {} is stored under a different key",
+                    "the entry {} is stored under a different key than the key that the entry \
+                     itself contains",
                     entry.key
                 )));
             }
@@ -231,7 +232,9 @@ impl StateStore for SledStateDatabase {
         let marker = self.in_use_marker_file_path();
         if marker.exists() {
             return Err(StateError::Damaged(
-                "the tree was in use when the previous process exited".into(),
+                "the store's database may be only partly written, because the tree was in use \
+                 when the previous process exited"
+                    .into(),
             ));
         }
         if !self.dir.exists() {
@@ -240,7 +243,10 @@ impl StateStore for SledStateDatabase {
         if !checksums::verify_checksums(&self.dir, &self.checksums_path())
             .map_err(|error| database_io_error("read", &error))?
         {
-            return Err(StateError::Damaged("its files do not match their checksums".into()));
+            return Err(StateError::Damaged(
+                "the store's database has changed on disk: its files do not match their checksums"
+                    .into(),
+            ));
         }
         // Create the file that marks the database as in use. The file needs no sync here. It
         // survives a crash of the process anyway. If a power failure loses it, the checksums still

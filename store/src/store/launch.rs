@@ -355,7 +355,10 @@ impl StoreExitReporter {
 impl Drop for StoreExitReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.publish_exit_reason(&Err(StoreError::Disk("the store's driver panicked".into())));
+            self.publish_exit_reason(&Err(StoreError::Disk(
+                "the store's driver panicked (the driver is the thread that does all writes)"
+                    .into(),
+            )));
         }
     }
 }

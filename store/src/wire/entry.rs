@@ -39,7 +39,10 @@ pub(crate) fn decode_etcd_value(
     let bytes = reader.read_entry_value(key, encrypted, cipher)?;
     reader.expect_end()?;
     if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
-        return Err(WireError::Invalid("the offset for the revision is outside the value"));
+        return Err(WireError::Invalid(
+            "a stored value names the place at which its resourceVersion is inserted, but the \
+             offset for the revision is outside the value",
+        ));
     }
     Ok(Draft { bytes, revision_at, encrypted })
 }

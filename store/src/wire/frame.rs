@@ -34,10 +34,10 @@ pub(crate) enum Kind {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum WireError {
     /// The frame is shorter or longer than its fields require.
-    #[error("a record is cut short or too long")]
+    #[error("in the store's data, a record is cut short or too long")]
     Length,
     /// The checksum does not match.
-    #[error("a record's checksum does not match")]
+    #[error("in the store's data, a record's checksum does not match")]
     Checksum,
     /// The frame has an unknown version, so a newer release of Skiff wrote it.
     #[error(
@@ -45,7 +45,7 @@ pub(crate) enum WireError {
     )]
     Version(u8),
     /// The frame's checksum is valid, but the frame contains an impossible value.
-    #[error("a record is invalid ({0})")]
+    #[error("in the store's data, a record is invalid ({0})")]
     Invalid(&'static str),
     /// A value cannot be decrypted.
     #[error(transparent)]
@@ -165,7 +165,9 @@ impl<'a> Reader<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(WireError::Invalid("a boolean is neither 0 nor 1")),
+            _ => Err(WireError::Invalid(
+                "a boolean is neither 0 nor 1 in the record's binary encoding",
+            )),
         }
     }
 

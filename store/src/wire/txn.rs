@@ -119,7 +119,8 @@ pub(crate) fn decode_txn(bytes: &[u8], cipher: &Cipher) -> Result<Txn, WireError
                 let bytes = reader.read_entry_value(&key, encrypted, cipher)?;
                 if revision_at.is_some_and(|offset| offset as usize > bytes.len()) {
                     return Err(WireError::Invalid(
-                        "the offset for the revision is outside the value",
+                        "a write names the place at which its resourceVersion is inserted, but \
+                         the offset for the revision is outside the value",
                     ));
                 }
                 Write::Put(key, Draft { bytes, revision_at, encrypted })

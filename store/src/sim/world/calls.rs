@@ -77,7 +77,10 @@ impl SimulatedWorld {
         answer: Result<RequestOutcome, StoreError>,
     ) -> Result<(), String> {
         let Some(request) = self.pending_requests.remove(&(id, ticket)) else {
-            return Err(format!("member {id} answered the request with ticket {ticket} twice"));
+            return Err(format!(
+                "member {id} answered the request with ticket {ticket} twice; a ticket is a \
+                 request's id, and each request must get only one answer"
+            ));
         };
         let (caller, call) = match request {
             PendingRequest::Call { caller, call } => (caller, call),
@@ -116,7 +119,11 @@ impl SimulatedWorld {
             },
             Err(StoreError::Deposed { .. }) => Outcome::Deposed,
             Err(StoreError::Unavailable(_)) => Outcome::Unknown,
-            other => return Err(format!("call {call} received an unexpected answer: {other:?}")),
+            other => {
+                return Err(format!(
+                    "the simulated client's call {call} received an unexpected answer: {other:?}"
+                ));
+            }
         };
         self.finish_client_request(caller, call, outcome);
         Ok(())

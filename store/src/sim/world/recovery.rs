@@ -39,7 +39,7 @@ impl SimulatedWorld {
             }
         }
         Err(format!(
-            "the group did not recover after the faults: {why}\n{}",
+            "in the Raft simulation, the group did not recover after the faults: {why}\n{}",
             self.describe_members_and_requests()
         ))
     }
@@ -84,7 +84,10 @@ impl SimulatedWorld {
             .filter(|(_, process)| process.shared.leadership_tx.borrow().is_leader)
             .collect();
         let [(leader, process)] = leaders[..] else {
-            return Err(format!("the group has {} leaders instead of one", leaders.len()));
+            return Err(format!(
+                "in the Raft simulation, the group has {} leaders instead of one",
+                leaders.len()
+            ));
         };
         let members = process.shared.view.read().applied.members.clone();
         for (id, other) in running_members().filter(|(id, _)| members.contains(*id)) {
@@ -111,7 +114,8 @@ impl SimulatedWorld {
         while old_requests.iter().any(|ticket| self.pending_requests.contains_key(ticket)) {
             if self.now > deadline {
                 return Err(format!(
-                    "a request from the phase with faults was never answered\n{}",
+                    "a request from the phase with faults was never answered, even after the \
+                     simulation stopped injecting faults\n{}",
                     self.describe_members_and_requests()
                 ));
             }
@@ -122,7 +126,8 @@ impl SimulatedWorld {
         self.run_until(self.now + 5_000 * self.plan.timeout_factor())?;
         if self.history.acknowledged() == before {
             return Err(format!(
-                "the recovered group accepts no writes\n{}",
+                "the simulated Raft group has a leader again after the faults, but the \
+                 recovered group accepts no writes\n{}",
                 self.describe_members_and_requests()
             ));
         }
@@ -131,7 +136,9 @@ impl SimulatedWorld {
         self.run_until(self.now + 6_000 * self.plan.timeout_factor())?;
         let newest = self.history.newest();
         let Some(leader) = self.leader_process() else {
-            return Err("the recovered group has lost its leader again".into());
+            return Err("the simulated Raft group had a leader after the faults stopped, but the \
+                 recovered group has lost its leader again"
+                .into());
         };
         let (members, position, digest) = {
             let view = leader.shared.view.read();
@@ -156,7 +163,8 @@ impl SimulatedWorld {
             let recorded = members.contacts.get(id).map(|contact| &contact.address);
             if recorded != Some(&member.address) {
                 return Err(format!(
-                    "member {id} has the address {}, but the group has recorded {recorded:?}",
+                    "member {id} has the address {}, but the group has recorded {recorded:?} in \
+                     Raft's list of members",
                     member.address
                 ));
             }
@@ -170,7 +178,7 @@ impl SimulatedWorld {
             if view.snapshot.revision().0 != newest {
                 return Err(format!(
                     "member {id} has only reached revision {}, but revision {newest} was \
-                     published",
+                     published, which means that another member has shown it to clients",
                     view.snapshot.revision()
                 ));
             }
