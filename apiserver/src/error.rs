@@ -52,12 +52,12 @@ pub struct ApiError {
 /// A response extension that identifies an error as created by this API server, and not forwarded
 /// from a pod or node.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct GeneratedByApiServer;
+pub(crate) struct ErrorResponseFromApiServer;
 
 /// Serializes a `Status` as Kubernetes does, with the same order of keys and a final newline,
 /// because some clients compare the exact text.
 pub(crate) fn serialize_status(status: &Value) -> String {
-    match serde_json::to_string(&OrderedStatusPart(status, 0)) {
+    match serde_json::to_string(&StatusJsonInKubernetesKeyOrder(status, 0)) {
         Ok(text) => text + "\n",
         Err(_) => status.to_string(),
     }
@@ -73,9 +73,9 @@ const KEY_ORDER_BY_DEPTH: [&[&str]; 3] = [
 
 /// A JSON value inside a `Status`, with its nesting depth. Serializing this wrapper writes the keys
 /// in the same order as Kubernetes.
-struct OrderedStatusPart<'a>(&'a Value, usize);
+struct StatusJsonInKubernetesKeyOrder<'a>(&'a Value, usize);
 
-impl Serialize for OrderedStatusPart<'_> {
+impl Serialize for StatusJsonInKubernetesKeyOrder<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let &Self(value, depth) = self;
         match value {
@@ -380,7 +380,7 @@ impl ApiError {
     pub fn into_response(self) -> Response<Body> {
         let mut response = Response::new(Body::from(serialize_status(&self.to_value())));
         *response.status_mut() = self.code;
-        response.extensions_mut().insert(GeneratedByApiServer);
+        response.extensions_mut().insert(ErrorResponseFromApiServer);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(seconds) = self.retry_after_seconds {

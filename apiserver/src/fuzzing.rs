@@ -58,7 +58,7 @@ fn select_resource(high: u8, low: u8) -> &'static Resource {
 
 /// Decodes an object and fills in its defaults, as every write request does. Returns `false` if the
 /// object cannot be decoded.
-fn decode_and_default(resource: &'static Resource, object: &mut Value) -> bool {
+fn decode_and_set_defaults(resource: &'static Resource, object: &mut Value) -> bool {
     if resource.decode(object).is_err() || !object.is_object() {
         return false;
     }
@@ -79,7 +79,7 @@ pub fn body(data: &[u8]) {
         "a decoder accepted a value that is nested too deeply"
     );
     let resource = select_resource(*high, *low);
-    if decode_and_default(resource, &mut object) {
+    if decode_and_set_defaults(resource, &mut object) {
         simulate_create_and_read(resource, object);
     }
 }
@@ -117,7 +117,8 @@ pub fn update(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
     let resource = select_resource(*high, *low);
     let Some((mut old, mut new)) = parse_two_objects(bytes) else { return };
-    if !decode_and_default(resource, &mut old) || !decode_and_default(resource, &mut new) {
+    if !decode_and_set_defaults(resource, &mut old) || !decode_and_set_defaults(resource, &mut new)
+    {
         return;
     }
     let behaviour = resource.stored().behaviour;
@@ -190,11 +191,13 @@ pub fn admission_answer(data: &[u8]) {
     if let Some(patch) = parts.next() {
         answer.put(&["response", "patch"], patch);
     }
-    let Some(patch) = webhook::fuzzing::parse_response_in_all_modes(&answer) else { return };
+    let Some(patch) = webhook::fuzzing::parse_response_for_all_webhook_types(&answer) else {
+        return;
+    };
     let Some(pods) = catalogue::find("", "v1", "pods") else { return };
     let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}});
     let is_patched = skiff_api::patch::apply_json(&mut pod, &patch).is_ok();
-    if is_patched && check_depth_and_size(&pod).is_ok() && decode_and_default(pods, &mut pod) {
+    if is_patched && check_depth_and_size(&pod).is_ok() && decode_and_set_defaults(pods, &mut pod) {
         simulate_create_and_read(pods, pod);
     }
 }

@@ -130,7 +130,7 @@ impl MasterReports {
     }
 
     /// Returns the reports of this master and of all other masters that respond.
-    pub(crate) async fn collect_all_reports(&self) -> Vec<Report> {
+    pub(crate) async fn collect_reports_from_all_masters(&self) -> Vec<Report> {
         let local_id = self.store.stats().member;
         let other_masters =
             masters::known_masters(&self.store).into_iter().filter(|(id, ..)| *id != local_id);

@@ -168,7 +168,7 @@ pub struct MasterJoin {
 
 impl MasterJoin {
     /// Creates the join request of a master that remains a learner until it calls
-    /// [`crate::ApiServer::obtain_vote`].
+    /// [`crate::ApiServer::request_promotion_to_voter`].
     pub fn new(join: NodeJoin) -> Self {
         Self { join, asks_for_vote: true, takes_address: false }
     }
@@ -247,10 +247,10 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
     }
 }
 
-/// Requests a vote for this member, and waits as [`crate::ApiServer::obtain_vote`] describes. To
+/// Requests a vote for this member, and waits as [`crate::ApiServer::request_promotion_to_voter`] describes. To
 /// request the vote, the member sets the flag `promote` in its `Contact`. Leaders of all releases
 /// follow this flag.
-pub(crate) async fn obtain_vote(store: &Store) -> Result<(), StoreError> {
+pub(crate) async fn request_promotion_to_voter(store: &Store) -> Result<(), StoreError> {
     let id = store.stats().member;
     let mut members_changed_rx = store.members_changed();
     while !store.is_etcd() {
@@ -532,7 +532,7 @@ mod tests {
         let id = leadership.leader.unwrap();
         let leader = &stores[id as usize - 1];
         let other = &stores[id as usize % 2];
-        obtain_vote(other).await.unwrap();
+        request_promotion_to_voter(other).await.unwrap();
         for _ in 0..2 {
             remove(leader, id).await.unwrap();
         }

@@ -37,7 +37,11 @@ pub fn is_just_restored(store: &Store) -> bool {
 /// served.
 pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
     let plan = |volume: Value| {
-        if volume["metadata"]["name"] == name { plan_transfer_reset(volume, true) } else { None }
+        if volume["metadata"]["name"] == name {
+            plan_cancelling_volume_data_transfer(volume, true)
+        } else {
+            None
+        }
     };
     let snapshot = store.snapshot_latest().await?;
     commit_in_batches(store, plan_object_writes(&snapshot, "", VOLUMES, &plan)?).await
@@ -54,7 +58,7 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
         Some(plan_restored_volume(&snapshot, &saved, held))
     })?;
     writes.extend(plan_object_writes(&snapshot, "", CLAIMS, &|claim| {
-        (claim["status"]["phase"] != "Bound").then(|| with_held_by_annotation(claim))
+        (claim["status"]["phase"] != "Bound").then(|| annotate_to_block_pod_starts(claim))
     })?);
     // Make the CSI drivers attach each volume again. Since the backup, a volume may have been
     // detached from its node, or may have become another device.
@@ -125,7 +129,8 @@ fn plan_restored_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> 
     let claim = snapshot.get(&object_keys::object("", CLAIMS, namespace, name));
     let claim = claim.and_then(|entry| object::decode_entry(&entry).ok());
     let is_held = held.iter().any(|held_name| held_name == volume_name);
-    let mut volume = plan_transfer_reset(saved.clone(), is_held).unwrap_or_else(|| saved.clone());
+    let mut volume = plan_cancelling_volume_data_transfer(saved.clone(), is_held)
+        .unwrap_or_else(|| saved.clone());
     if awaits_deletion(saved, &claim.unwrap_or_default()) {
         volume.put(&["spec", RECLAIM_POLICY], "Retain");
         tracing::warn!(
@@ -135,13 +140,13 @@ fn plan_restored_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> 
         );
     }
     if skiff_codec::decode(saved).ok().is_none_or(|typed| needs_hold(&typed)) {
-        with_held_by_annotation(volume)
+        annotate_to_block_pod_starts(volume)
     } else {
         volume
     }
 }
 
-fn with_held_by_annotation(mut object: Value) -> Value {
+fn annotate_to_block_pod_starts(mut object: Value) -> Value {
     object.put(&["metadata", "annotations", HELD_BY], "");
     object
 }
@@ -157,7 +162,7 @@ fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
 
 /// Returns the volume without the annotations of its earlier transfers, or `None` if nothing needs
 /// to change. If `is_held` is true, the volume is also marked as waiting for a restore.
-fn plan_transfer_reset(mut volume: Value, is_held: bool) -> Option<Value> {
+fn plan_cancelling_volume_data_transfer(mut volume: Value, is_held: bool) -> Option<Value> {
     // An unfinished clone needs no reset, because a controller continues it.
     let has_interrupted_transfer =
         annotation(&volume, TRANSFER).is_some_and(|transfer| !transfer.starts_with("clone:"));
@@ -230,15 +235,18 @@ mod tests {
         for transfer in ["move:b:1", "import:1", "restore"] {
             let saved = volume(json!({TRANSFER: transfer, COPIES: "b", RESTORE_ON: "a"}));
             assert_eq!(
-                plan_transfer_reset(saved.clone(), false),
+                plan_cancelling_volume_data_transfer(saved.clone(), false),
                 Some(volume(json!({CREATED: "true"})))
             );
             assert_eq!(
-                plan_transfer_reset(saved, true),
+                plan_cancelling_volume_data_transfer(saved, true),
                 Some(volume(json!({TRANSFER: "restore"})))
             );
         }
-        assert_eq!(plan_transfer_reset(volume(json!({TRANSFER: "clone:a"})), false), None);
-        assert_eq!(plan_transfer_reset(volume(json!({})), false), None);
+        assert_eq!(
+            plan_cancelling_volume_data_transfer(volume(json!({TRANSFER: "clone:a"})), false),
+            None
+        );
+        assert_eq!(plan_cancelling_volume_data_transfer(volume(json!({})), false), None);
     }
 }

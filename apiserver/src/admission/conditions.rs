@@ -55,7 +55,7 @@ impl MatchConditions {
         let scope = Scope::new(data, MATCH_CONDITIONS_LIMIT);
         let mut errors = Vec::new();
         for condition in &self.0 {
-            match condition.evaluate(&scope) {
+            match condition.evaluate_cel(&scope) {
                 Ok(skiff_cel::Value::Bool(false)) => return Ok(false),
                 Ok(_) => {}
                 Err(EvaluationError::Expression(error)) => errors.push(error),

@@ -28,7 +28,7 @@ pub(super) struct ConvertedObjects {
 impl ConvertedObjects {
     /// Returns a copy of `request` whose old object is replaced by the converted old object, if
     /// there is one.
-    pub(super) fn request_with_converted_old<'a>(
+    pub(super) fn request_with_converted_old_object<'a>(
         &'a self,
         request: &Attributes<'a>,
     ) -> Attributes<'a> {

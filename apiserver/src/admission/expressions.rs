@@ -60,7 +60,7 @@ impl Expression {
         Self { source, program }
     }
 
-    pub(super) fn evaluate<'a>(
+    pub(super) fn evaluate_cel<'a>(
         &'a self,
         scope: &Scope<'a>,
     ) -> Result<skiff_cel::Value<'a>, EvaluationError> {
@@ -84,7 +84,7 @@ pub(super) struct ExpressionInput {
     pub(super) object: Option<Value>,
     old: Option<Value>,
     request: Value,
-    authorizer: Permissions,
+    authorizer: CelAuthorizer,
     access: Access,
 }
 
@@ -107,7 +107,7 @@ impl ExpressionInput {
             name: info.name.clone(),
             ..Access::default()
         };
-        let authorizer = Permissions {
+        let authorizer = CelAuthorizer {
             cache: Arc::clone(request.policy_cache),
             user: Arc::new(request.user.clone()),
         };
@@ -135,18 +135,18 @@ impl ExpressionInput {
 /// Implements the CEL variable `authorizer`, with which an expression can check the permissions of
 /// the request's user or of a ServiceAccount.
 #[derive(Clone)]
-struct Permissions {
+struct CelAuthorizer {
     cache: Arc<PolicyCache>,
     user: Arc<UserInfo>,
 }
 
-impl fmt::Debug for Permissions {
+impl fmt::Debug for CelAuthorizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Permissions").field(&self.user.name).finish()
     }
 }
 
-impl Authorizer for Permissions {
+impl Authorizer for CelAuthorizer {
     fn decide(&self, access: &Access) -> Result<(bool, String), String> {
         let account = access.service_account.as_ref();
         let account = account.map(|(namespace, name)| service_account_user(namespace, name, ""));

@@ -94,11 +94,11 @@ impl RequestMatcher {
         }
         let selected = self.matches_object(request, object);
         if matches!(selected, Ok(false))
-            || self.version_matched_by_rules(&self.exclude_rules, request).is_some()
+            || self.find_api_version_matching_rules(&self.exclude_rules, request).is_some()
         {
             return Ok(None);
         }
-        let Some(version) = self.version_matched_by_rules(&self.rules, request) else {
+        let Some(version) = self.find_api_version_matching_rules(&self.rules, request) else {
             return Ok(None);
         };
         in_namespace?;
@@ -108,7 +108,7 @@ impl RequestMatcher {
 
     /// Returns the API version in which one of `rules` matches the request, or `None` if no rule
     /// matches. The request's own version is preferred to equivalent versions.
-    fn version_matched_by_rules(
+    fn find_api_version_matching_rules(
         &self,
         rules: &[Rule],
         request: &Attributes<'_>,

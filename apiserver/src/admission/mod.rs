@@ -51,7 +51,7 @@ use crate::stored::Objects;
 
 pub(crate) use plugins::node_restriction::check_pod_belongs_to_node;
 pub use recorder::Recorder;
-use reinvocation::MutationRounds;
+use reinvocation::MutatingAdmissionState;
 
 /// The plug-ins in the order in which they run.
 static PLUGINS: &[&dyn Plugin] = &[
@@ -74,7 +74,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::certificates::CertificateRequester,
     &plugins::limit_ranger::LimitRanger,
     &plugins::certificates::CertificateApproval,
-    &plugins::rbac_escalation::RbacEscalation,
+    &plugins::rbac_escalation::PreventRbacEscalation,
     &cel_policy::ParamAccess,
     &plugins::storage::PersistentVolumeClaimResize,
     &plugins::pem_fields::PemFields,
@@ -207,7 +207,7 @@ impl Attributes<'_> {
     }
 
     /// Returns the error 403 Forbidden with the explanation `why`, unless `is_allowed` is true.
-    fn forbid_unless(
+    fn reject_request_unless_allowed(
         &self,
         is_allowed: bool,
         why: impl FnOnce() -> String,
@@ -280,7 +280,7 @@ pub struct Chain {
     /// An additional plug-in that runs last. It is set only if the cluster is a lab.
     lab_plugin: OnceLock<&'static dyn Plugin>,
     mode: ServerMode,
-    policies: cel_policy::Policies,
+    policies: cel_policy::AdmissionPolicies,
     webhooks: webhook::Webhooks,
 }
 
@@ -292,8 +292,9 @@ impl Chain {
         policy_cache: Arc<PolicyCache>,
         services: Arc<ServiceClient>,
     ) -> Self {
-        let policies =
-            cel_policy::Policies::new(conversion::WebhookConversions(Arc::clone(&services)));
+        let policies = cel_policy::AdmissionPolicies::new(conversion::WebhookConversions(
+            Arc::clone(&services),
+        ));
         let webhooks = webhook::Webhooks::new(services);
         Self {
             objects,
@@ -321,7 +322,7 @@ impl Chain {
         self
     }
 
-    pub(crate) fn add_lab_plugin(&self) {
+    pub(crate) fn enable_warnings_about_host_paths(&self) {
         self.lab_plugin.get_or_init(|| &plugins::lab_host_paths::LabHostPaths);
     }
 
@@ -337,13 +338,13 @@ impl Chain {
         if request.creates("", "pods") && self.mode == ServerMode::Cluster {
             self.await_service_account(&request.info.namespace, object).await;
         }
-        let mut rounds = MutationRounds::default();
-        self.run_mutation_round(request, object, &mut rounds).await?;
+        let mut rounds = MutatingAdmissionState::default();
+        self.run_mutating_admission_once(request, object, &mut rounds).await?;
         if rounds.has_changed_object() {
             // A policy or a webhook has changed the object. Run a second round, so that the
             // plug-ins see these changes.
-            rounds.begin_second_round();
-            self.run_mutation_round(request, object, &mut rounds).await?;
+            rounds.begin_second_mutation_run();
+            self.run_mutating_admission_once(request, object, &mut rounds).await?;
             // Certificate signers trust the requester that a CertificateSigningRequest records. Set
             // the requester again, in case a webhook has changed it.
             plugins::certificates::CertificateRequester.mutate(request, object)?;
@@ -353,14 +354,14 @@ impl Chain {
         Ok(rounds.has_changed_object())
     }
 
-    async fn run_mutation_round(
+    async fn run_mutating_admission_once(
         &self,
         request: &Attributes<'_>,
         object: &mut Value,
-        rounds: &mut MutationRounds,
+        rounds: &mut MutatingAdmissionState,
     ) -> Result<(), ApiError> {
         self.enabled_plugins().try_for_each(|plugin| plugin.mutate(request, object))?;
-        self.policies.mutate(request, object, &mut rounds.policies).await?;
+        self.policies.mutate_object(request, object, &mut rounds.policies).await?;
         self.webhooks.mutate(request, Some(object), &mut rounds.webhooks).await
     }
 
@@ -379,7 +380,9 @@ impl Chain {
             self.policies.validate(request, Some(object)).await?;
             return self.webhooks.validate(request, Some(object)).await;
         }
-        self.webhooks.mutate(request, None, &mut MutationRounds::default().webhooks).await?;
+        self.webhooks
+            .mutate(request, None, &mut MutatingAdmissionState::default().webhooks)
+            .await?;
         self.policies.validate(request, None).await?;
         self.webhooks.validate(request, None).await
     }
@@ -404,14 +407,14 @@ impl Chain {
         request: &Attributes<'_>,
         mut object: Value,
     ) -> Result<Value, ApiError> {
-        let mut rounds = MutationRounds::default();
+        let mut rounds = MutatingAdmissionState::default();
         loop {
-            self.policies.mutate(request, &mut object, &mut rounds.policies).await?;
+            self.policies.mutate_object(request, &mut object, &mut rounds.policies).await?;
             self.webhooks.mutate(request, Some(&mut object), &mut rounds.webhooks).await?;
             if !rounds.has_changed_object() || rounds.webhooks.is_second_round {
                 break;
             }
-            rounds.begin_second_round();
+            rounds.begin_second_mutation_run();
         }
         self.policies.validate(request, Some(&object)).await?;
         self.webhooks.validate(request, Some(&object)).await?;

@@ -13,14 +13,14 @@ const MAX_WARNING_BYTES: usize = 1 << 20;
 /// Records warnings for the client and annotations for the audit log. All code that handles a
 /// request shares one recorder.
 #[derive(Debug, Default)]
-pub struct Recorder(Mutex<RecordedData>);
+pub struct Recorder(Mutex<WarningsAndAuditAnnotations>);
 
 // `Recorder` is unwind safe in Skiff's released API, but the mutex of `parking_lot` is not. This
 // impl keeps the API compatible.
 impl std::panic::RefUnwindSafe for Recorder {}
 
 #[derive(Debug, Default)]
-struct RecordedData {
+struct WarningsAndAuditAnnotations {
     warnings: Vec<String>,
     warning_bytes: usize,
     /// The total time that admission policies have spent computing for this request.
@@ -57,7 +57,7 @@ impl Recorder {
 
     /// Adds `time` to the total time that admission policies have spent on this request, and
     /// returns the new total.
-    pub(super) fn add_policy_time(&self, time: Duration) -> Duration {
+    pub(super) fn add_time_spent_on_policies(&self, time: Duration) -> Duration {
         let mut records = self.0.lock();
         records.policy_time = records.policy_time.saturating_add(time);
         records.policy_time
@@ -74,7 +74,7 @@ impl Recorder {
     }
 
     /// Returns the audit annotations that contain parts of the request's object.
-    pub(crate) fn content_annotations(&self) -> BTreeMap<String, String> {
+    pub(crate) fn audit_annotations_with_object_content(&self) -> BTreeMap<String, String> {
         self.0.lock().content_annotations.clone()
     }
 }

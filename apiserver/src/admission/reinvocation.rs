@@ -10,12 +10,12 @@ use serde_json::Value;
 
 /// The reinvocation state of the mutating policies and of the mutating webhooks for one request.
 #[derive(Debug, Default)]
-pub(crate) struct MutationRounds {
+pub(crate) struct MutatingAdmissionState {
     pub(crate) policies: ReinvocationState,
     pub(crate) webhooks: ReinvocationState,
 }
 
-impl MutationRounds {
+impl MutatingAdmissionState {
     /// Whether a policy or webhook has changed the object.
     pub(crate) fn has_changed_object(&self) -> bool {
         self.policies.has_changed_object || self.webhooks.has_changed_object
@@ -23,7 +23,7 @@ impl MutationRounds {
 
     /// Switches to the second round of mutation, in which only some policies and webhooks are
     /// called again.
-    pub(crate) fn begin_second_round(&mut self) {
+    pub(crate) fn begin_second_mutation_run(&mut self) {
         self.policies.is_second_round = true;
         self.webhooks.is_second_round = true;
     }
@@ -50,7 +50,7 @@ impl ReinvocationState {
     /// Starts a round of calls. In the second round, the plug-ins may have changed the object since
     /// the first round ended. In that case, all webhooks or policies that allow reinvocation must
     /// be called again.
-    pub(crate) fn begin_calls(&mut self, object: Option<&Value>) {
+    pub(crate) fn before_mutating_webhooks_or_policies(&mut self, object: Option<&Value>) {
         if self.is_second_round && self.first_round_object.as_ref() != object {
             self.outdated.extend(self.up_to_date.drain());
         }
@@ -58,7 +58,7 @@ impl ReinvocationState {
 
     /// Whether the policy or webhook `id` is skipped, because this is the second round and it needs
     /// no reinvocation.
-    pub(crate) fn should_skip(&self, id: &str) -> bool {
+    pub(crate) fn should_skip_webhook_or_policy(&self, id: &str) -> bool {
         self.is_second_round && !self.outdated.contains(id)
     }
 
@@ -77,7 +77,7 @@ impl ReinvocationState {
 
     /// Finishes a round of calls. After the first round, saves the object so that later changes can
     /// be detected.
-    pub(crate) fn end_calls(&mut self, object: Option<&Value>) {
+    pub(crate) fn after_mutating_webhooks_or_policies(&mut self, object: Option<&Value>) {
         if !self.is_second_round {
             self.first_round_object = object.cloned();
         }

@@ -14,7 +14,7 @@ use crate::stored::{object, scale};
 
 /// How the object that webhooks and policies review relates to the stored object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ObjectForm {
+enum AdmissionObjectType {
     /// The reviewed object has the type of the stored object. This includes subresources such as
     /// `status`.
     Stored,
@@ -25,14 +25,14 @@ enum ObjectForm {
     Sent,
 }
 
-fn object_form(request: &Attributes<'_>) -> ObjectForm {
+fn object_type_sent_to_webhooks(request: &Attributes<'_>) -> AdmissionObjectType {
     let subresource = request.info.subresource.as_str();
     match request.operation {
-        Operation::Connect => ObjectForm::Sent,
-        Operation::Create if !subresource.is_empty() => ObjectForm::Sent,
-        _ if !request.resource.is_stored() => ObjectForm::Sent,
-        _ if subresource == "scale" => ObjectForm::Scale,
-        _ => ObjectForm::Stored,
+        Operation::Connect => AdmissionObjectType::Sent,
+        Operation::Create if !subresource.is_empty() => AdmissionObjectType::Sent,
+        _ if !request.resource.is_stored() => AdmissionObjectType::Sent,
+        _ if subresource == "scale" => AdmissionObjectType::Scale,
+        _ => AdmissionObjectType::Stored,
     }
 }
 
@@ -144,18 +144,18 @@ pub(crate) fn object_for_review(
     version: &'static Resource,
     object: &Value,
 ) -> Result<Value, ApiError> {
-    match object_form(request) {
-        ObjectForm::Sent => Ok(object.clone()),
-        ObjectForm::Scale => match scale::scale_paths(version) {
+    match object_type_sent_to_webhooks(request) {
+        AdmissionObjectType::Sent => Ok(object.clone()),
+        AdmissionObjectType::Scale => match scale::scale_paths(version) {
             Some(paths) => Ok(scale::scale_of(version.stored(), paths, object)),
             None => Err(ApiError::no_such_resource()),
         },
-        ObjectForm::Stored if version.behaviour.custom().is_some() => {
+        AdmissionObjectType::Stored if version.behaviour.custom().is_some() => {
             let mut shown = object.clone();
             set_api_version(version, &mut shown);
             Ok(shown)
         }
-        ObjectForm::Stored => {
+        AdmissionObjectType::Stored => {
             let full = object::with_empty_fields(version.stored(), object)?;
             Ok(object::convert_to_version(version, full))
         }
@@ -170,20 +170,20 @@ fn set_api_version(version: &Resource, object: &mut Value) {
 
 /// Converts `shown`, which a webhook or policy has changed, back to the form of the request's
 /// object, and writes the result to `object`. This is the reverse of [`object_for_review`].
-pub(crate) fn write_back_reviewed_object(
+pub(crate) fn replace_object_with_admission_result(
     request: &Attributes<'_>,
     version: &'static Resource,
     mut shown: Value,
     object: &mut Value,
 ) -> Result<(), ApiError> {
     object::check_depth_and_size(&shown)?;
-    match object_form(request) {
-        ObjectForm::Sent => *object = shown,
-        ObjectForm::Scale => {
+    match object_type_sent_to_webhooks(request) {
+        AdmissionObjectType::Sent => *object = shown,
+        AdmissionObjectType::Scale => {
             let Some(paths) = scale::scale_paths(version) else { return Ok(()) };
             scale::apply_scale_to(&shown, paths, object)?;
         }
-        ObjectForm::Stored => {
+        AdmissionObjectType::Stored => {
             let mut version = version;
             if version.behaviour.custom().is_some() {
                 set_api_version(request.resource, &mut shown);
@@ -238,7 +238,7 @@ pub(crate) fn write_back_mutated_object(
     object: &mut Value,
 ) -> Result<(), ApiError> {
     let original_metadata = object["metadata"].clone();
-    write_back_reviewed_object(request, version, shown, object)?;
+    replace_object_with_admission_result(request, version, shown, object)?;
     if request.operation != Operation::Create {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 
 impl<'a> Attributes<'a> {
     /// Returns the currently stored object, or JSON `null` if the request creates a new object.
-    pub(super) fn old_or_null(&self) -> &'a Value {
+    pub(super) fn old_object_or_null(&self) -> &'a Value {
         self.old.unwrap_or(&Value::Null)
     }
 

@@ -37,7 +37,7 @@ const PORT_RANGE_FULL: &str = "failed to allocate a nodePort: range is full";
 
 /// Allocates cluster IPs and node ports to Services.
 #[derive(Debug, Clone)]
-pub(crate) struct Allocator {
+pub(crate) struct ClusterIpAndNodePortAllocator {
     networks: Cidrs,
     ports: PortRange,
 }
@@ -58,7 +58,7 @@ impl AllocationPlan {
     }
 }
 
-impl Allocator {
+impl ClusterIpAndNodePortAllocator {
     /// Creates an allocator that takes cluster IPs from `networks` (one network for each IP family)
     /// and node ports from `ports`.
     pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
@@ -66,22 +66,22 @@ impl Allocator {
     }
 
     /// Returns whether objects of this resource need allocations. Only Services do.
-    pub(crate) fn needs_allocations(resource: &Resource) -> bool {
+    pub(crate) fn needs_cluster_ips_or_node_ports(resource: &Resource) -> bool {
         resource.group.is_empty() && resource.plural == "services"
     }
 
     /// Fills in the cluster IPs and node ports of a new Service, and returns the writes that
     /// allocate them.
-    pub(crate) fn plan_create(
+    pub(crate) fn plan_ips_and_ports_for_new_service(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
     ) -> Result<AllocationPlan, ApiError> {
-        self.plan_update(snapshot, service, &Value::Null)
+        self.plan_ips_and_ports_for_updated_service(snapshot, service, &Value::Null)
     }
 
     /// Returns the writes that release the cluster IPs and node ports of a Service.
-    fn plan_release_allocations(service: &Value) -> AllocationPlan {
+    fn plan_freeing_ips_and_ports(service: &Value) -> AllocationPlan {
         let writes =
             allocation_keys(service).into_iter().map(|key| Write::Delete(Arc::from(key))).collect();
         AllocationPlan { compares: Vec::new(), writes }
@@ -94,7 +94,7 @@ impl Allocator {
     /// too, unless it has finalizers, because a later Service with the same name would inherit it.
     /// The Endpoints of a Service with a selector are left to their controller.
     pub(crate) fn plan_service_removal(snapshot: &Snapshot, service: &Value) -> AllocationPlan {
-        let mut plan = Self::plan_release_allocations(service);
+        let mut plan = Self::plan_freeing_ips_and_ports(service);
         let namespace = object::meta(service, "namespace");
         let name = object::meta(service, "name");
         if service["spec"]["selector"].as_object().is_none_or(|labels| labels.is_empty())
@@ -125,8 +125,8 @@ impl Allocator {
     }
 
     /// Fills in the cluster IPs and node ports of an updated Service, and returns the writes that
-    /// allocate and release them. Call [`carry_over`] on the Service first.
-    pub(crate) fn plan_update(
+    /// allocate and release them. Call [`copy_ips_and_ports_from_old_service`] on the Service first.
+    pub(crate) fn plan_ips_and_ports_for_updated_service(
         &self,
         snapshot: &Snapshot,
         service: &mut Value,
@@ -337,7 +337,7 @@ fn node_port(port: &Value) -> i64 {
 /// Completes the update of a Service before it is validated. Copies the cluster IPs and node ports
 /// that the update omits from the old version, and removes the fields that the Service's new type
 /// does not use.
-pub(crate) fn carry_over(service: &mut Value, old: &Value) {
+pub(crate) fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Value) {
     let old_type = string_at(old, "/spec/type").to_owned();
     let new_type = string_at(service, "/spec/type").to_owned();
     let new_type = if new_type.is_empty() { "ClusterIP".to_owned() } else { new_type };

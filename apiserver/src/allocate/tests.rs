@@ -1,8 +1,8 @@
 use super::*;
 use skiff_store::{Store, Txn};
 
-fn allocator() -> Allocator {
-    Allocator::new("10.96.0.0/16".parse().unwrap(), 30000..=32767)
+fn allocator() -> ClusterIpAndNodePortAllocator {
+    ClusterIpAndNodePortAllocator::new("10.96.0.0/16".parse().unwrap(), 30000..=32767)
 }
 
 fn service_with_spec(spec: Value) -> Value {
@@ -38,7 +38,9 @@ async fn services_get_the_allocations_of_their_type() {
     ];
     for (name, spec, address, node_port, health) in cases {
         let mut service = service_with_spec(spec);
-        let plan = allocator().plan_create(&store.snapshot(), &mut service).unwrap();
+        let plan = allocator()
+            .plan_ips_and_ports_for_new_service(&store.snapshot(), &mut service)
+            .unwrap();
         assert_eq!(
             plan.writes.len(),
             [address, node_port, health].iter().filter(|b| **b).count(),
@@ -59,46 +61,55 @@ async fn taken_numbers_are_refused_until_released() {
     let store = Store::memory().await.unwrap();
     let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30007}]});
     let mut first = service_with_spec(spec);
-    let plan = allocator().plan_create(&store.snapshot(), &mut first).unwrap();
+    let plan =
+        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first).unwrap();
     commit_plan(&store, plan).await;
-    let error = allocator().plan_create(&store.snapshot(), &mut first.clone()).unwrap_err();
+    let error = allocator()
+        .plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first.clone())
+        .unwrap_err();
     assert_eq!(
         error.message,
         "Service \"s\" is invalid: [spec.clusterIPs: Invalid value: [\"10.96.0.7\"]: failed to allocate IP 10.96.0.7: \
          provided IP is already allocated, spec.ports[0].nodePort: Invalid value: 30007: provided port is already \
          allocated]"
     );
-    commit_plan(&store, Allocator::plan_release_allocations(&first)).await;
-    assert!(allocator().plan_create(&store.snapshot(), &mut first).is_ok());
+    commit_plan(&store, ClusterIpAndNodePortAllocator::plan_freeing_ips_and_ports(&first)).await;
+    assert!(allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut first).is_ok());
 }
 
 #[tokio::test]
 async fn updates_keep_and_release_allocations() {
     let store = Store::memory().await.unwrap();
     let mut old = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    let plan = allocator().plan_create(&store.snapshot(), &mut old).unwrap();
+    let plan = allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut old).unwrap();
     commit_plan(&store, plan).await;
 
     // An update that specifies neither a cluster IP nor a node port keeps both.
     let mut same = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    carry_over(&mut same, &old);
-    let plan = allocator().plan_update(&store.snapshot(), &mut same, &old).unwrap();
+    copy_ips_and_ports_from_old_service(&mut same, &old);
+    let plan = allocator()
+        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut same, &old)
+        .unwrap();
     assert_eq!(plan, AllocationPlan::default());
     assert_eq!(same["spec"]["clusterIP"], old["spec"]["clusterIP"]);
 
     // Changing the type to ClusterIP releases the node port and keeps the cluster IP.
     let mut plain = old.clone();
     plain["spec"]["type"] = json!("ClusterIP");
-    carry_over(&mut plain, &old);
+    copy_ips_and_ports_from_old_service(&mut plain, &old);
     assert!(plain.pointer("/spec/ports/0/nodePort").is_none());
-    let plan = allocator().plan_update(&store.snapshot(), &mut plain, &old).unwrap();
+    let plan = allocator()
+        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut plain, &old)
+        .unwrap();
     assert_eq!((plan.compares.len(), plan.writes.len()), (0, 1));
 
     // Changing the type to ExternalName releases the cluster IP and the node port.
     let mut external = old.clone();
     external["spec"]["type"] = json!("ExternalName");
-    carry_over(&mut external, &old);
-    let plan = allocator().plan_update(&store.snapshot(), &mut external, &old).unwrap();
+    copy_ips_and_ports_from_old_service(&mut external, &old);
+    let plan = allocator()
+        .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut external, &old)
+        .unwrap();
     assert_eq!(plan.writes.len(), 2);
     assert!(external.pointer("/spec/clusterIP").is_none());
 }
@@ -130,8 +141,10 @@ async fn node_ports_are_kept_by_port_name() {
     for (name, before, after, expected) in cases {
         let old = ports(before);
         let mut new = ports(after);
-        carry_over(&mut new, &old);
-        allocator().plan_update(&store.snapshot(), &mut new, &old).unwrap();
+        copy_ips_and_ports_from_old_service(&mut new, &old);
+        allocator()
+            .plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut new, &old)
+            .unwrap();
         let given: Vec<i64> =
             new["spec"]["ports"].as_array().unwrap().iter().map(node_port).collect();
         for (index, number) in given.iter().enumerate() {
@@ -157,7 +170,7 @@ async fn two_protocols_of_a_port_share_a_node_port() {
     ];
     for (name, ports, same) in cases {
         let mut created = service_with_spec(json!({"type": "NodePort", "ports": ports}));
-        allocator().plan_create(&store.snapshot(), &mut created).unwrap();
+        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created).unwrap();
         let given = [0, 1].map(|index| node_port(&created["spec"]["ports"][index]));
         assert!(!given.contains(&0), "{name}");
         assert_eq!(given[0] == given[1], same, "{name}: {given:?}");
@@ -168,14 +181,16 @@ async fn two_protocols_of_a_port_share_a_node_port() {
 async fn release_finds_allocations_by_owner() {
     let store = Store::memory().await.unwrap();
     let mut created = service_with_spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
-    let plan = allocator().plan_create(&store.snapshot(), &mut created).unwrap();
+    let plan =
+        allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created).unwrap();
     commit_plan(&store, plan).await;
     assert_eq!(
-        Allocator::plan_release_by_owner(&store.snapshot(), "n/other"),
+        ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/other"),
         AllocationPlan::default()
     );
-    let mut released = Allocator::plan_release_by_owner(&store.snapshot(), "n/s").writes;
-    let mut expected = Allocator::plan_release_allocations(&created).writes;
+    let mut released =
+        ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/s").writes;
+    let mut expected = ClusterIpAndNodePortAllocator::plan_freeing_ips_and_ports(&created).writes;
     for writes in [&mut released, &mut expected] {
         writes.sort_by_key(|write| format!("{write:?}"));
     }
@@ -204,7 +219,8 @@ async fn dual_stack_is_allowed_as_preference_only() {
     for (mut spec, refused) in cases {
         spec["type"] = json!("ClusterIP");
         let mut service = service_with_spec(spec.clone());
-        let planned = allocator().plan_create(&store.snapshot(), &mut service);
+        let planned =
+            allocator().plan_ips_and_ports_for_new_service(&store.snapshot(), &mut service);
         let fields: Vec<String> = match &planned {
             Ok(_) => {
                 assert_eq!(service["spec"]["ipFamilyPolicy"], spec["ipFamilyPolicy"]);
@@ -270,8 +286,8 @@ async fn families_follow_the_policy_and_the_cluster() {
     for (cluster, policy, mut spec, expected) in cases {
         spec["ipFamilyPolicy"] = json!(policy);
         let mut created = service_with_spec(spec.clone());
-        let allocator = Allocator::new(cluster.parse().unwrap(), 30000..=32767);
-        let planned = allocator.plan_create(&store.snapshot(), &mut created);
+        let allocator = ClusterIpAndNodePortAllocator::new(cluster.parse().unwrap(), 30000..=32767);
+        let planned = allocator.plan_ips_and_ports_for_new_service(&store.snapshot(), &mut created);
         assert_eq!(families_or_error_fields(&planned, &created), expected, "{cluster} {spec}");
         if let Ok(plan) = planned {
             assert_eq!(plan.writes.len(), expected.split(' ').count(), "{cluster} {spec}");
@@ -282,9 +298,14 @@ async fn families_follow_the_policy_and_the_cluster() {
 #[tokio::test]
 async fn the_policy_adds_and_removes_the_second_address() {
     let store = Store::memory().await.unwrap();
-    let allocator = Allocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 30000..=32767);
+    let allocator =
+        ClusterIpAndNodePortAllocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 30000..=32767);
     let mut old = service_with_spec(json!({"clusterIP": "10.96.0.7"}));
-    commit_plan(&store, allocator.plan_create(&store.snapshot(), &mut old).unwrap()).await;
+    commit_plan(
+        &store,
+        allocator.plan_ips_and_ports_for_new_service(&store.snapshot(), &mut old).unwrap(),
+    )
+    .await;
     // Each step lists an update, its expected outcome, and the number of allocations afterwards.
     let steps = [
         (json!({"ipFamilyPolicy": "PreferDualStack"}), "IPv4 IPv6", 2),
@@ -295,15 +316,18 @@ async fn the_policy_adds_and_removes_the_second_address() {
     ];
     for (spec, expected, allocations) in steps {
         let mut new = service_with_spec(spec.clone());
-        carry_over(&mut new, &old);
-        let planned = allocator.plan_update(&store.snapshot(), &mut new, &old);
+        copy_ips_and_ports_from_old_service(&mut new, &old);
+        let planned =
+            allocator.plan_ips_and_ports_for_updated_service(&store.snapshot(), &mut new, &old);
         assert_eq!(families_or_error_fields(&planned, &new), expected, "{spec}");
         if let Ok(plan) = planned {
             commit_plan(&store, plan).await;
             old = new;
         }
         assert_eq!(
-            Allocator::plan_release_by_owner(&store.snapshot(), "n/s").writes.len(),
+            ClusterIpAndNodePortAllocator::plan_release_by_owner(&store.snapshot(), "n/s")
+                .writes
+                .len(),
             allocations
         );
         assert_eq!(old["spec"]["clusterIP"], "10.96.0.7");
@@ -326,7 +350,7 @@ fn updates_drop_the_fields_that_lose_their_use() {
     ] {
         let mut new = service_with_spec(old.clone());
         new["spec"].as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-        carry_over(&mut new, &service_with_spec(old.clone()));
+        copy_ips_and_ports_from_old_service(&mut new, &service_with_spec(old.clone()));
         assert_eq!(new["spec"].pointer(field).is_some(), is_kept, "{change}");
     }
 }
@@ -334,15 +358,16 @@ fn updates_drop_the_fields_that_lose_their_use() {
 #[tokio::test]
 async fn a_small_port_range_limits_only_new_ports() {
     let snapshot = Store::memory().await.unwrap().snapshot();
-    let small = Allocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 20000..=20000);
+    let small =
+        ClusterIpAndNodePortAllocator::new(DUAL_STACK_CIDRS.parse().unwrap(), 20000..=20000);
     let mut old = service_with_spec(
         json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}),
     );
-    let planned = small.plan_create(&snapshot, &mut old.clone());
+    let planned = small.plan_ips_and_ports_for_new_service(&snapshot, &mut old.clone());
     assert_eq!(families_or_error_fields(&planned, &old), "spec.healthCheckNodePort");
-    allocator().plan_create(&snapshot, &mut old).unwrap();
+    allocator().plan_ips_and_ports_for_new_service(&snapshot, &mut old).unwrap();
     assert_eq!(
-        small.plan_update(&snapshot, &mut old.clone(), &old).unwrap(),
+        small.plan_ips_and_ports_for_updated_service(&snapshot, &mut old.clone(), &old).unwrap(),
         AllocationPlan::default()
     );
 }

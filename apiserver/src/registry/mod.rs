@@ -38,7 +38,7 @@ use skiff_store::{Snapshot, Store};
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::{Attributes, Chain, Operation, Recorder};
-use crate::allocate::Allocator;
+use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::error::ApiError;
@@ -106,7 +106,7 @@ pub(crate) struct Registry {
     /// All kinds that the API server currently serves, both built-in and custom.
     pub(crate) kinds: Arc<KindRegistry>,
     /// Assigns cluster IPs and node ports to Services.
-    pub(crate) allocator: Allocator,
+    pub(crate) allocator: ClusterIpAndNodePortAllocator,
     /// Caches the values of object fields, so that watches can evaluate field selectors quickly.
     pub(crate) field_cache: field_cache::FieldCache,
     /// Records when each recent revision was written, and by which request. `skiffctl trace` shows

@@ -8,10 +8,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::StartError;
 use crate::additions::master_reports::MasterReports;
-use crate::additions::observability::Observability;
+use crate::additions::observability::TraceAndDashboardService;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::admission::Chain;
-use crate::allocate::Allocator;
+use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::authn::Authenticator;
 use crate::authz::Authorizer;
 use crate::authz::policy_cache::PolicyCache;
@@ -64,7 +64,10 @@ pub(super) fn build_registry(
         admission: Chain::new(objects, roles, Arc::clone(&services))
             .with_optional_plugins(config, mode),
         service_client: services,
-        allocator: Allocator::new(config.service_cidr, config.node_port_range.clone()),
+        allocator: ClusterIpAndNodePortAllocator::new(
+            config.service_cidr,
+            config.node_port_range.clone(),
+        ),
         field_cache: FieldCache::default(),
         marks: RevisionRecorder::default(),
         gateway_routes: gateway::RouteReferences::new(),
@@ -85,8 +88,12 @@ pub(super) fn build_service(
     let Registry { store, kinds, service_client: services, admission, .. } = &*registry;
     let large = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_BODIES));
     let scheduling = Arc::new(SchedulingExplainer::new(Arc::clone(pki)));
-    let observability =
-        Observability::new(registry.clone(), scheduling.clone(), pki.clone(), large.clone());
+    let observability = TraceAndDashboardService::new(
+        registry.clone(),
+        scheduling.clone(),
+        pki.clone(),
+        large.clone(),
+    );
     let additions = Additions {
         reports: MasterReports::new(store.clone(), Arc::clone(pki), advertise),
         observability: Arc::new(observability),

@@ -10,7 +10,7 @@ use skiff_panics::keep_running;
 use super::ApiServer;
 use crate::additions::scheduled_backups::{self, Nodes, Settings};
 use crate::additions::scheduling::Explain;
-use crate::additions::slow_motion::{CurrentPass, SlowMotion};
+use crate::additions::slow_motion::{ComponentPauser, CurrentPass};
 use crate::bootstrap;
 use crate::masters::cluster_settings;
 use crate::pki::Pki;
@@ -60,14 +60,15 @@ impl ApiServer {
     pub fn allow_slow_motion(&self, current_pass: CurrentPass) {
         let ServerState { registry, additions, .. } = &*self.service.0;
         let Additions { scheduling, slow_motion, .. } = additions;
-        slow_motion
-            .get_or_init(|| SlowMotion::new(registry.clone(), scheduling.clone(), current_pass));
+        slow_motion.get_or_init(|| {
+            ComponentPauser::new(registry.clone(), scheduling.clone(), current_pass)
+        });
     }
 
     /// Makes the server warn clients that use `hostPath` volumes. This is meant for labs, where
     /// such a path is on the disk of the one computer that runs all nodes.
     pub fn warn_of_host_paths(&self) {
-        self.service.0.registry.admission.add_lab_plugin();
+        self.service.0.registry.admission.enable_warnings_about_host_paths();
     }
 
     /// Tells the server the name of the node that runs in this process, whose agent can be reached
@@ -121,7 +122,7 @@ impl ApiServer {
     /// If the group already has five voters, this function only records the request. The leader
     /// grants it when a voter leaves.
     pub async fn obtain_vote(&self) -> Result<(), skiff_store::StoreError> {
-        crate::additions::members::obtain_vote(&self.masters.store).await
+        crate::additions::members::request_promotion_to_voter(&self.masters.store).await
     }
 
     /// Registers this master in etcd, so that the other masters that use the same etcd know about

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::ApiServer;
-use crate::additions::key_rotation::master::RotationParticipant;
+use crate::additions::key_rotation::master::KeyRotationParticipant;
 use crate::additions::observability;
 use crate::authz::aggregation as role_aggregation;
 use crate::config::ServerMode;
@@ -104,7 +104,7 @@ impl ApiServer {
     pub(super) fn start_key_rotation_and_renewal(&self) {
         let Masters { store, local_address: own_address, pki, .. } = self.masters.clone();
         let dir = self.service.0.config.data_dir.clone();
-        let rotate = move || RotationParticipant::new(store.clone(), &dir, own_address).run();
+        let rotate = move || KeyRotationParticipant::new(store.clone(), &dir, own_address).run();
         self.spawn(keep_running("key rotation", rotate));
         let address = self.local_addr;
         let cancel = self.cancel.clone();

@@ -13,7 +13,7 @@ use skiff_client::chain;
 use skiff_store::{Store, StoreError, key_id};
 
 use super::exchange::OneTimeKey;
-use super::record::{self, ObservedRotation, Rotation, Step};
+use super::record::{self, ObservedKeyRotation, Rotation, Step};
 use crate::pki::{self, PkiError, encryption_key};
 
 /// The pause before a failed step is tried again. The pause doubles with each further failure.
@@ -21,7 +21,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 
 /// The task on each master that takes part in key rotations.
-pub(crate) struct RotationParticipant {
+pub(crate) struct KeyRotationParticipant {
     store: Store,
     /// The directory that contains the key files.
     pki_dir: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct RotationParticipant {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum RotationStepError {
+enum KeyRotationStepError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -45,7 +45,7 @@ enum RotationStepError {
     KeyLost { path: PathBuf, id: String },
 }
 
-impl RotationParticipant {
+impl KeyRotationParticipant {
     pub(crate) fn new(store: Store, data_dir: &Path, address: SocketAddr) -> Self {
         Self {
             store,
@@ -64,7 +64,7 @@ impl RotationParticipant {
         loop {
             let revision = self.store.revision();
             let is_rotating = self.store.snapshot().get(record::KEY).is_some();
-            if is_rotating && let Err(error) = self.take_next_step().await {
+            if is_rotating && let Err(error) = self.take_next_key_rotation_step().await {
                 tracing::warn!(
                     error = chain(&error),
                     "a step of the key rotation has failed, will try again"
@@ -75,7 +75,7 @@ impl RotationParticipant {
             }
             pause = FIRST_PAUSE;
             tokio::select! {
-                changed = record::wait_for_record_change(&self.store, revision) => {
+                changed = record::wait_for_key_rotation_change(&self.store, revision) => {
                     if changed.is_err() {
                         return;
                     }
@@ -89,19 +89,19 @@ impl RotationParticipant {
 
     /// Takes one step of the rotation, and reports it in the record. The next pass starts when the
     /// record changes, either through this report or through the write of a faster master.
-    async fn take_next_step(&mut self) -> Result<(), RotationStepError> {
+    async fn take_next_key_rotation_step(&mut self) -> Result<(), KeyRotationStepError> {
         let store = self.store.clone();
-        let observed = ObservedRotation::read_latest(&store).await?;
+        let observed = ObservedKeyRotation::read_latest(&store).await?;
         let Some(mut rotation) = observed.rotation.clone() else { return Ok(()) };
         let master_id = match observed.members.is_empty() {
             true => self.address.to_string(),
             false => store.stats().member.to_string(),
         };
-        if let Some(step) = rotation.plan_step(&master_id, &observed.members) {
+        if let Some(step) = rotation.plan_next_key_rotation_step(&master_id, &observed.members) {
             let this_step = Some((rotation.id, step));
             if self.last_step == this_step || self.apply_step(step, &rotation, &master_id).await? {
                 self.last_step = this_step;
-                let part = rotation.ensure_master_entry(&master_id);
+                let part = rotation.ensure_master_takes_part_in_key_rotation(&master_id);
                 part.step = step;
                 part.public_key =
                     self.one_time_key.as_ref().map_or(Vec::new(), |key| key.public.clone());
@@ -121,7 +121,7 @@ impl RotationParticipant {
         step: Step,
         rotation: &Rotation,
         master_id: &str,
-    ) -> Result<bool, RotationStepError> {
+    ) -> Result<bool, KeyRotationStepError> {
         match step {
             Step::Answered => self.one_time_key = OneTimeKey::generate(),
             Step::Saved => {
@@ -147,7 +147,11 @@ impl RotationParticipant {
 
     /// Switches this master to the encryption key with the fingerprint `id`. Fails if the key is
     /// lost here while other masters may use it.
-    async fn switch_to_key(&mut self, id: &str, masters: usize) -> Result<(), RotationStepError> {
+    async fn switch_to_key(
+        &mut self,
+        id: &str,
+        masters: usize,
+    ) -> Result<(), KeyRotationStepError> {
         if let Some(key) = self.saved_key.filter(|key| key_id(key) == id) {
             encryption_key::add_key_to_history(&self.pki_dir, &key)?;
         }
@@ -163,7 +167,7 @@ impl RotationParticipant {
             );
         } else {
             let path = self.pki_dir.join(encryption_key::HISTORY);
-            return Err(RotationStepError::KeyLost { path, id: id.to_owned() });
+            return Err(KeyRotationStepError::KeyLost { path, id: id.to_owned() });
         }
         Ok(())
     }
@@ -182,7 +186,7 @@ mod tests {
         let new = [2_u8; 32];
         let store = Store::open(StoreConfig::new(data.path().join("store"), old)).await.unwrap();
         let mut master =
-            RotationParticipant::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
+            KeyRotationParticipant::new(store.clone(), data.path(), "127.0.0.1:1".parse().unwrap());
         for (name, saved, decided, masters, goes_on, current) in [
             ("the history is lost", None, new, 3, false, old),
             ("restored with older keys", None, new, 1, true, old),

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::request::response::json_response;
-use record::{ObservedRotation, Rotation, Step};
+use record::{ObservedKeyRotation, Rotation, Step};
 
 /// The URL path for rotating the encryption key and reading its status. RBAC treats it as a
 /// non-resource URL.
@@ -75,7 +75,7 @@ pub(crate) async fn handle_request(
         Method::GET => {}
         Method::POST => {
             let master_count = query_parameter("masters").and_then(|(_, value)| value.parse().ok());
-            coordinate_rotation(store, master_count.unwrap_or(0)).await?;
+            coordinate_encryption_key_rotation(store, master_count.unwrap_or(0)).await?;
         }
         _ => return Err(ApiError::method_not_allowed()),
     }
@@ -89,7 +89,7 @@ pub(crate) async fn handle_request(
 async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStatus, ApiError> {
     let deadline = skiff_clock::after(Instant::now(), timeout);
     loop {
-        let observed = ObservedRotation::read_latest(store).await?;
+        let observed = ObservedKeyRotation::read_latest(store).await?;
         let Some(rotation @ Rotation { decided: Some(key), .. }) = &observed.rotation else {
             return Ok(KeyStatus { key: store.key_id(), waiting_for: None });
         };
@@ -103,7 +103,7 @@ async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStat
 
 /// Coordinates a rotation up to the decision to use the new key. `count` is the number of masters,
 /// which is needed only on etcd.
-async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError> {
+async fn coordinate_encryption_key_rotation(store: &Store, count: usize) -> Result<(), ApiError> {
     let is_on_etcd = store.members().is_empty();
     if is_on_etcd && count == 0 {
         return Err(ApiError::bad_request(
@@ -116,13 +116,13 @@ async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError
         tokio::time::sleep(WAIT_FOR_UNCOUNTED_MASTERS).await;
     }
     let key: [u8; 32] = rand::random();
-    update_record_after_step(store, id, Step::Answered, |rotation| {
+    advance_key_rotation_when_masters_are_ready(store, id, Step::Answered, |rotation| {
         for part in rotation.masters.values_mut() {
             part.wrapped_key = exchange::wrap_key(&key, &part.public_key);
         }
     })
     .await?;
-    update_record_after_step(store, id, Step::Saved, |rotation| {
+    advance_key_rotation_when_masters_are_ready(store, id, Step::Saved, |rotation| {
         rotation.decided = Some(key_id(&key))
     })
     .await
@@ -134,7 +134,7 @@ async fn coordinate_rotation(store: &Store, count: usize) -> Result<(), ApiError
 async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiError> {
     let id = rand::random();
     loop {
-        let observed = ObservedRotation::read_latest(store).await?;
+        let observed = ObservedKeyRotation::read_latest(store).await?;
         match observed.rotation.clone().filter(|earlier| earlier.decided.is_some()) {
             None => {
                 if observed
@@ -151,7 +151,7 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
             }
             Some(_) => {
                 if let Some(missing) =
-                    wait_for_key_status(store, step_timeout(store)).await?.waiting_for
+                    wait_for_key_status(store, key_rotation_step_timeout(store)).await?.waiting_for
                 {
                     return Err(conflict_error(format!(
                         "the previous rotation still waits for {missing}; start every master, \
@@ -165,14 +165,14 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
 
 /// Waits until all masters have taken `step`, and then applies `change` to the record. Aborts the
 /// rotation if the masters do not take the step in time.
-async fn update_record_after_step(
+async fn advance_key_rotation_when_masters_are_ready(
     store: &Store,
     id: u64,
     step: Step,
     change: impl Fn(&mut Rotation),
 ) -> Result<(), ApiError> {
     loop {
-        let observed = ObservedRotation::read_latest(store).await?;
+        let observed = ObservedKeyRotation::read_latest(store).await?;
         let Some(mut rotation) = observed.rotation.clone().filter(|rotation| rotation.id == id)
         else {
             return Err(conflict_error(
@@ -187,7 +187,9 @@ async fn update_record_after_step(
             continue;
         };
         let is_late =
-            tokio::time::timeout(step_timeout(store), observed.wait_for_change()).await.is_err();
+            tokio::time::timeout(key_rotation_step_timeout(store), observed.wait_for_change())
+                .await
+                .is_err();
         if is_late && observed.replace_if_unchanged(None).await? {
             return Err(conflict_error(format!(
                 "the key is unchanged, because {missing} did not answer; every master must run \
@@ -198,7 +200,7 @@ async fn update_record_after_step(
     }
 }
 
-fn step_timeout(store: &Store) -> Duration {
+fn key_rotation_step_timeout(store: &Store) -> Duration {
     store.election_timeout().saturating_mul(ELECTION_TIMEOUTS_PER_STEP)
 }
 

@@ -72,7 +72,11 @@ impl Rotation {
 
     /// Returns the step that the given master can take now, or `None` if that master must wait or
     /// has finished.
-    pub(super) fn plan_step(&self, master_id: &str, members: &MemberNames) -> Option<Step> {
+    pub(super) fn plan_next_key_rotation_step(
+        &self,
+        master_id: &str,
+        members: &MemberNames,
+    ) -> Option<Step> {
         let part = self.masters.get(master_id);
         match (self.decided.is_some(), part.map(|part| part.step)) {
             (false, None) => Some(Step::Answered),
@@ -92,7 +96,10 @@ impl Rotation {
 
     /// Returns the given master's entry in the record, and creates it if necessary. On etcd,
     /// `count` grows if there are more masters than expected.
-    pub(super) fn ensure_master_entry(&mut self, master_id: &str) -> &mut Part {
+    pub(super) fn ensure_master_takes_part_in_key_rotation(
+        &mut self,
+        master_id: &str,
+    ) -> &mut Part {
         if self.count > 0 && !self.masters.contains_key(master_id) {
             self.count = self.count.max(self.masters.len() + 1);
         }
@@ -102,7 +109,7 @@ impl Rotation {
 
 /// The newest record of a rotation, as read from the store, together with the members of the Raft
 /// group. The list of members is at least as new as the record.
-pub(super) struct ObservedRotation<'a> {
+pub(super) struct ObservedKeyRotation<'a> {
     pub(super) rotation: Option<Rotation>,
     pub(super) members: MemberNames,
     store: &'a Store,
@@ -110,7 +117,7 @@ pub(super) struct ObservedRotation<'a> {
     unchanged: Compare,
 }
 
-impl<'a> ObservedRotation<'a> {
+impl<'a> ObservedKeyRotation<'a> {
     pub(super) async fn read_latest(store: &'a Store) -> Result<Self, StoreError> {
         let snapshot = store.snapshot_latest().await?;
         let entry = snapshot.get(KEY);
@@ -151,12 +158,12 @@ impl<'a> ObservedRotation<'a> {
     /// Waits until the record may have changed.
     pub(super) async fn wait_for_change(&self) {
         // Ignore an error here, because the next read of the record reports it.
-        let _ = wait_for_record_change(self.store, self.revision).await;
+        let _ = wait_for_key_rotation_change(self.store, self.revision).await;
     }
 }
 
 /// Waits until the record may have changed after `revision`.
-pub(super) async fn wait_for_record_change(
+pub(super) async fn wait_for_key_rotation_change(
     store: &Store,
     revision: Revision,
 ) -> Result<(), StoreError> {
@@ -189,18 +196,24 @@ mod tests {
             let mut rotation =
                 Rotation { count: 2, decided: decided.then(String::new), ..Rotation::default() };
             for (id, step) in members.keys().zip(steps) {
-                step.into_iter().for_each(|step| rotation.ensure_master_entry(id).step = step);
+                step.into_iter().for_each(|step| {
+                    rotation.ensure_master_takes_part_in_key_rotation(id).step = step
+                });
             }
-            assert_eq!(rotation.plan_step("1", &members), expected, "{name}");
-            assert_eq!(rotation.plan_step("1", &MemberNames::new()), expected, "{name}, on etcd");
+            assert_eq!(rotation.plan_next_key_rotation_step("1", &members), expected, "{name}");
+            assert_eq!(
+                rotation.plan_next_key_rotation_step("1", &MemberNames::new()),
+                expected,
+                "{name}, on etcd"
+            );
         }
     }
 
     #[test]
     fn an_uncounted_master_is_waited_for() {
         let mut rotation = Rotation { count: 1, ..Rotation::default() };
-        rotation.ensure_master_entry("a").step = Saved;
-        rotation.ensure_master_entry("b").step = Answered;
+        rotation.ensure_master_takes_part_in_key_rotation("a").step = Saved;
+        rotation.ensure_master_takes_part_in_key_rotation("b").step = Answered;
         assert_eq!(
             rotation.describe_missing_masters(Saved, &MemberNames::new()).unwrap(),
             "1 of 2 masters"

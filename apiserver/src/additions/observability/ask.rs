@@ -21,7 +21,7 @@ use skiff_observability::trace::{Answers, Elsewhere, PodQuestion, Questions};
 use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
-use super::{Observability, ObservationRequest, logs};
+use super::{TraceAndDashboardService, TraceOrDashboardRequest, logs};
 use crate::registry::Registry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
@@ -61,15 +61,15 @@ pub(super) enum AgentRequestError {
 
 impl AgentRequestError {
     /// Returns an error with the same message, for another observer that shares the failed request.
-    fn copy_for_observer(&self) -> Self {
+    fn copy_with_same_message(&self) -> Self {
         Self::Refused(self.to_string())
     }
 }
 
 /// Collects the facts for one observer from the scheduler, the agents and the store.
 #[derive(Clone, Copy)]
-pub(super) struct FactCollector<'a> {
-    state: &'a Observability,
+pub(super) struct DiagnosticDataFetcher<'a> {
+    state: &'a TraceAndDashboardService,
     /// The user for whom the facts are collected. It is `None` for the export of spans, which gets
     /// no packet counts, no logs and no search in other namespaces.
     user: Option<&'a UserInfo>,
@@ -82,8 +82,8 @@ pub(super) struct FactCollector<'a> {
     client: Option<&'a kube::Client>,
 }
 
-impl<'a> FactCollector<'a> {
-    pub(super) fn for_request(request: ObservationRequest<'a>) -> Self {
+impl<'a> DiagnosticDataFetcher<'a> {
+    pub(super) fn for_request(request: TraceOrDashboardRequest<'a>) -> Self {
         Self {
             state: request.state,
             user: Some(request.user),
@@ -93,11 +93,11 @@ impl<'a> FactCollector<'a> {
         }
     }
 
-    pub(super) fn for_stream(state: &'a Observability, user: &'a UserInfo) -> Self {
+    pub(super) fn for_stream(state: &'a TraceAndDashboardService, user: &'a UserInfo) -> Self {
         Self { state, user: Some(user), timeout: LONG_TIMEOUT, is_stream: true, client: None }
     }
 
-    pub(super) fn for_export(state: &'a Observability) -> Self {
+    pub(super) fn for_opentelemetry_export(state: &'a TraceAndDashboardService) -> Self {
         Self { state, user: None, timeout: LONG_TIMEOUT, is_stream: false, client: None }
     }
 
@@ -105,7 +105,7 @@ impl<'a> FactCollector<'a> {
         Self { client: Some(client), ..self }
     }
 
-    pub(super) fn answer_questions(
+    pub(super) fn fetch_data_for_trace(
         self,
         namespace: &'a str,
         questions: Questions,
@@ -114,7 +114,7 @@ impl<'a> FactCollector<'a> {
             let (explanations, reports, facts, logs, elsewhere) = tokio::join!(
                 self.scheduler_explanations(namespace, &questions.pods),
                 self.fetch_traffic_reports(&questions.nodes, questions.revisions),
-                self.fetch_pod_facts(&questions.facts),
+                self.fetch_pod_sockets_and_images(&questions.facts),
                 self.read_log_tails(namespace, &questions.logs),
                 timeout(self.timeout, self.find_in_other_namespaces(namespace, &questions.missing)),
             );
@@ -180,33 +180,36 @@ impl<'a> FactCollector<'a> {
                 });
             async move { agents.get_traffic_report(&node, newest, true).await }.boxed()
         };
-        let answer = self.state.shared_questions.reports.ask_in_batch(node, wanted, send).await;
-        (*answer).as_ref().cloned().map_err(AgentRequestError::copy_for_observer)
+        let answer =
+            self.state.shared_questions.reports.query_agent_in_batch(node, wanted, send).await;
+        (*answer).as_ref().cloned().map_err(AgentRequestError::copy_with_same_message)
     }
 
-    pub(super) async fn fetch_pod_facts(self, wanted: &Wanted) -> Facts {
+    pub(super) async fn fetch_pod_sockets_and_images(self, wanted: &Wanted) -> Facts {
         let requests = join_all(wanted.iter().map(|(node, pods)| async move {
-            let facts = self.fetch_pod_facts_from_node(node, pods.keys().cloned().collect()).await;
+            let facts =
+                self.fetch_sockets_and_images_from_node(node, pods.keys().cloned().collect()).await;
             (node.clone(), facts.map_err(|error| error.to_string()))
         }));
         Facts::answering(wanted, requests.await.into_iter().collect())
     }
 
-    async fn fetch_pod_facts_from_node(
+    async fn fetch_sockets_and_images_from_node(
         self,
         node: &str,
         uids: Vec<String>,
     ) -> Result<NodeFacts, AgentRequestError> {
         let agents = self.agent_client();
         if !self.is_stream {
-            return agents.get_pod_facts(node, uids).await;
+            return agents.get_pod_sockets_and_images(node, uids).await;
         }
         let send = |node: String, uid_lists: Vec<Vec<String>>| {
             let distinct: BTreeSet<String> = uid_lists.into_iter().flatten().collect();
-            async move { agents.get_pod_facts(&node, distinct.into_iter().collect()).await }.boxed()
+            async move { agents.get_pod_sockets_and_images(&node, distinct.into_iter().collect()).await }.boxed()
         };
-        let answer = self.state.shared_questions.facts.ask_in_batch(node, uids.clone(), send).await;
-        let batch_facts = (*answer).as_ref().map_err(AgentRequestError::copy_for_observer)?;
+        let answer =
+            self.state.shared_questions.facts.query_agent_in_batch(node, uids.clone(), send).await;
+        let batch_facts = (*answer).as_ref().map_err(AgentRequestError::copy_with_same_message)?;
         let requested_facts = uids
             .into_iter()
             .filter_map(|uid| batch_facts.get(&uid).map(|facts| (uid, facts.clone())));
@@ -330,7 +333,7 @@ impl AgentClient {
         Ok(report)
     }
 
-    async fn get_pod_facts(
+    async fn get_pod_sockets_and_images(
         &self,
         node: &str,
         uids: Vec<String>,

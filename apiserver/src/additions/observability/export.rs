@@ -17,10 +17,10 @@ use skiff_observability::kind::Kind;
 use skiff_observability::otlp;
 use skiff_observability::trace::{Diagnosis, Stage, State as StepState, Step};
 
-use super::Observability;
-use super::ask::FactCollector;
-use super::mirror::{ObjectSelection, StoreMirror};
-use super::trace::{MAX_PODS, TraceSubject};
+use super::TraceAndDashboardService;
+use super::ask::DiagnosticDataFetcher;
+use super::mirror::{ObjectSelection, WatchedObjectCache};
+use super::trace::{MAX_PODS, ObjectToTrace};
 use crate::error::ApiError;
 
 /// The pause between two exports while objects keep changing.
@@ -37,7 +37,7 @@ const MAX_REMEMBERED_OLD_SPANS: usize = 1000;
 const RULE_RETRIES: u8 = 10;
 
 /// Exports spans to the collector whose base URL is `endpoint`. Restarts the export after an error.
-pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
+pub(crate) async fn run(state: Arc<TraceAndDashboardService>, endpoint: Uri) {
     let client = match kube::Client::try_from(kube::Config::new(endpoint)) {
         Ok(client) => client,
         Err(error) => return tracing::error!(error = chain(&error), "cannot use --otlp-endpoint"),
@@ -50,7 +50,7 @@ pub(crate) async fn run(state: Arc<Observability>, endpoint: Uri) {
 }
 
 async fn export_until_error(
-    state: &Observability,
+    state: &TraceAndDashboardService,
     collector: &mut OtlpClient,
 ) -> Result<(), ApiError> {
     let since = Timestamp::now();
@@ -58,7 +58,7 @@ async fn export_until_error(
     // content of these objects.
     let kinds = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap));
     let selection = ObjectSelection { kinds: kinds.copied().collect(), namespace: String::new() };
-    let mut mirror = StoreMirror::load(&state.registry, selection, 0, None).await?;
+    let mut mirror = WatchedObjectCache::load(&state.registry, selection, 0, None).await?;
     let mut exported = BTreeMap::<Key, BTreeSet<String>>::new();
     let mut retries = BTreeMap::<Key, u8>::new();
     loop {
@@ -74,9 +74,10 @@ async fn export_until_error(
         affected.extend(changed.map(|key| (key, RULE_RETRIES)));
         let mut batch = Vec::new();
         for (key, retries_left) in affected {
-            let subject = TraceSubject { key, max_pods: MAX_PODS, may_explain: true };
-            let fact_collector = FactCollector::for_export(state);
-            let Some(Diagnosis { trace, .. }) = subject.trace_once(fact_collector, &mirror).await
+            let subject = ObjectToTrace { key, max_pods: MAX_PODS, may_explain: true };
+            let fact_collector = DiagnosticDataFetcher::for_opentelemetry_export(state);
+            let Some(Diagnosis { trace, .. }) =
+                subject.compute_trace_of_object(fact_collector, &mirror).await
             else {
                 continue;
             };

@@ -73,7 +73,7 @@ impl LastLogRead {
 impl LogReadSchedule {
     /// Begins a round, and returns the `wanted` logs that must be read in this round. `revision`
     /// returns the current revision of a pod.
-    pub(super) fn begin_round(
+    pub(super) fn choose_logs_to_read(
         &mut self,
         wanted: &[LogId],
         revision: &dyn Fn(&str) -> Option<u64>,
@@ -144,7 +144,7 @@ mod tests {
             let mut schedule = LogReadSchedule::default();
             let mut reads = Vec::new();
             for second in (0..100).step_by(3) {
-                if !schedule.begin_round(&wanted, &|_| Some(1), &known).is_empty() {
+                if !schedule.choose_logs_to_read(&wanted, &|_| Some(1), &known).is_empty() {
                     reads.push(second);
                 }
                 tokio::time::advance(PACKET_POLL_PERIOD).await;
@@ -157,9 +157,9 @@ mod tests {
     async fn a_change_of_one_pod_leaves_the_logs_of_the_others() {
         let (wanted, known) = wanted_and_known_logs(&["a", "b", "c"], false);
         let mut schedule = LogReadSchedule::default();
-        assert_eq!(schedule.begin_round(&wanted, &|_| Some(1), &LogTails::new()), wanted);
+        assert_eq!(schedule.choose_logs_to_read(&wanted, &|_| Some(1), &LogTails::new()), wanted);
         let revision = |pod: &str| Some(if pod == "a" { 2 } else { 1 });
-        assert_eq!(schedule.begin_round(&wanted[..2], &revision, &known), wanted[..1]);
+        assert_eq!(schedule.choose_logs_to_read(&wanted[..2], &revision, &known), wanted[..1]);
         assert_eq!(schedule.logs_to_carry_over(known), wanted_and_known_logs(&["b"], false).1);
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::{Observability, ObservationRequest};
+use super::{TraceAndDashboardService, TraceOrDashboardRequest};
 use crate::error::{ApiError, internal};
 use crate::request::response::ok_json_response;
 use crate::stored::Objects;
@@ -38,7 +38,7 @@ const MAX_LINE_BYTES: usize = 128 << 10;
 
 /// One query that is sent to the mesh proxies on all nodes.
 struct MeshProxyQuery {
-    state: Arc<Observability>,
+    state: Arc<TraceAndDashboardService>,
     tls: Arc<rustls::ClientConfig>,
     path: String,
 }
@@ -52,7 +52,7 @@ struct MeshProxyPod {
 }
 
 pub(super) async fn serve_stats(
-    request: ObservationRequest<'_>,
+    request: TraceOrDashboardRequest<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let namespace = request.query_parameter("namespace");
     request.require_read_access(Kind::Pod, &namespace, false).await?;
@@ -65,7 +65,7 @@ pub(super) async fn serve_stats(
             "the window must be between 10 and {MAX_WINDOW_SECONDS} seconds"
         ))
     })?;
-    let _permit = request.acquire_permit(false, 1).await?;
+    let _permit = request.acquire_concurrency_permit(false, 1).await?;
     let query = MeshProxyQuery::new(request, &format!("/stats?window={window}&"))?;
     let fetch_from_node = |(node, MeshProxyPod { pod, is_terminating }): (String, MeshProxyPod)| {
         async { (query.fetch_series(&node, pod).await, node) }
@@ -87,13 +87,15 @@ pub(super) async fn serve_stats(
     ok_json_response(&Summary { warnings, ..Summary::of(&all_series, &namespace) })
 }
 
-pub(super) async fn serve_tap(request: ObservationRequest<'_>) -> Result<Response<Body>, ApiError> {
+pub(super) async fn serve_tap(
+    request: TraceOrDashboardRequest<'_>,
+) -> Result<Response<Body>, ApiError> {
     request
         .state
         .authorize(request.user, "get", Kind::Pod, "tap", &request.query_parameter("namespace"))
         .await?;
     mesh_proxy_pods(request.state)?;
-    let permit = request.acquire_permit(true, 1).await?;
+    let permit = request.acquire_concurrency_permit(true, 1).await?;
     let query = MeshProxyQuery::new(request, "/tap?")?;
     Ok(request.respond_with_lines(|lines_tx| {
         query.tap_all_nodes(lines_tx).inspect(|_| drop(permit)).boxed()
@@ -102,7 +104,9 @@ pub(super) async fn serve_tap(request: ObservationRequest<'_>) -> Result<Respons
 
 /// Returns one running pod of the mesh proxy for each node, by node name. One pod is enough,
 /// because the proxy pods on a node share the same port.
-fn mesh_proxy_pods(state: &Observability) -> Result<BTreeMap<String, MeshProxyPod>, ApiError> {
+fn mesh_proxy_pods(
+    state: &TraceAndDashboardService,
+) -> Result<BTreeMap<String, MeshProxyPod>, ApiError> {
     let mut pods = Objects::new(state.registry.store.clone()).list("", "pods", NAMESPACE);
     pods.retain(|pod| {
         pod["spec"]["serviceAccountName"] == NAME && pod["status"]["phase"] == "Running"
@@ -131,7 +135,7 @@ fn missing_traffic_warning(node: &str, error: &ApiError) -> String {
 impl MeshProxyQuery {
     /// Creates a query that passes the user's query string on to the mesh proxies. If the string
     /// has several `namespace` parameters, a proxy uses the first, as the authorization check does.
-    fn new(request: ObservationRequest<'_>, path_prefix: &str) -> Result<Self, ApiError> {
+    fn new(request: TraceOrDashboardRequest<'_>, path_prefix: &str) -> Result<Self, ApiError> {
         let tls = request.state.pki.mesh_client_config().map_err(internal)?;
         Ok(Self {
             state: Arc::clone(request.state),
@@ -160,7 +164,7 @@ impl MeshProxyQuery {
                         let MeshProxyPod { pod, is_terminating } = proxy_pod;
                         if tapped.insert(node.clone()) {
                             let is_reported = failing.remove(&node) || is_terminating;
-                            taps.push(self.tap_node(node, pod, is_reported, &lines_tx));
+                            taps.push(self.relay_request_log_from_node(node, pod, is_reported, &lines_tx));
                         }
                     }
                 }
@@ -171,7 +175,7 @@ impl MeshProxyQuery {
 
     /// Relays the tap's lines from one mesh proxy until the proxy stops, and then returns the
     /// node's name. Each outage of the proxy is reported to the client only once.
-    async fn tap_node(
+    async fn relay_request_log_from_node(
         &self,
         node: String,
         pod: String,

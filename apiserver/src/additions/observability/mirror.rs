@@ -10,7 +10,7 @@ use skiff_observability::kind::Kind;
 use skiff_panics::{Work, spawn_blocking};
 use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 
-use super::places::{self, ObserverPermit};
+use super::places::{self, TraceOrDashboardPermit};
 use crate::error::{ApiError, internal};
 use crate::registry::Registry;
 use crate::stored::object_keys;
@@ -36,7 +36,7 @@ pub(super) struct ObjectSelection {
 impl ObjectSelection {
     /// Estimates the memory that a mirror of these objects needs, as a weight for the limit on
     /// observers.
-    pub(super) fn mirror_weight(&self, registry: &Registry) -> usize {
+    pub(super) fn estimate_cache_size_mib(&self, registry: &Registry) -> usize {
         let snapshot = registry.store.snapshot();
         let entries = self.store_key_ranges().into_iter().flat_map(|range| snapshot.range(&range));
         places::weight_of_objects(&mut entries.map(|entry| entry.value.len()))
@@ -52,7 +52,7 @@ impl ObjectSelection {
 }
 
 /// One observer's copy of the selected objects, which a watch on the store keeps up to date.
-pub(super) struct StoreMirror {
+pub(super) struct WatchedObjectCache {
     pub(super) cluster: Cluster,
     /// The objects that were added, changed or removed. The observer empties this set when it has
     /// handled them.
@@ -65,10 +65,10 @@ pub(super) struct StoreMirror {
     pause: Duration,
     /// The observer's permit. The mirror owns the permit, because loading the objects continues
     /// even if the client disconnects.
-    _permit: Option<ObserverPermit>,
+    _permit: Option<TraceOrDashboardPermit>,
 }
 
-impl Drop for StoreMirror {
+impl Drop for WatchedObjectCache {
     fn drop(&mut self) {
         if std::mem::take(&mut self.cluster).size() >= MIN_OBJECTS_FOR_TRIM {
             skiff_malloc::trim();
@@ -76,14 +76,14 @@ impl Drop for StoreMirror {
     }
 }
 
-impl StoreMirror {
+impl WatchedObjectCache {
     /// Loads the selected objects, including their earlier versions from the last
     /// `replayed_revisions` revisions.
     pub(super) async fn load(
         registry: &Arc<Registry>,
         selection: ObjectSelection,
         replayed_revisions: u64,
-        permit: Option<ObserverPermit>,
+        permit: Option<TraceOrDashboardPermit>,
     ) -> Result<Self, ApiError> {
         let newest = registry.store.snapshot_latest().await?;
         let registry = Arc::clone(registry);
@@ -137,7 +137,7 @@ impl StoreMirror {
 
     /// Sets the pause before the next update, so that the observer uses only a limited share of a
     /// CPU core. `began` is the time at which the last update began.
-    pub(super) fn adjust_pause(&mut self, began: Instant) {
+    pub(super) fn adjust_pause_between_cache_updates(&mut self, began: Instant) {
         self.pause = began
             .elapsed()
             .saturating_mul(PAUSE_FACTOR)

@@ -42,8 +42,8 @@ use crate::request::info::param;
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
-use places::{ObserverLimiter, ObserverPermit};
-use shared::SharedQuestions;
+use places::{TraceAndDashboardLimiter, TraceOrDashboardPermit};
+use shared::SharedAgentQueries;
 
 /// A stream is closed after this time, so that the client must reconnect and is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
@@ -52,29 +52,30 @@ const STREAM_LIFETIME: Duration = Duration::from_secs(600);
 const PACKET_POLL_PERIOD: Duration = Duration::from_secs(3);
 
 /// The state that all requests for traces, the dashboard and state metrics share.
-pub(crate) struct Observability {
+pub(crate) struct TraceAndDashboardService {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
     /// Limits concurrent work on large amounts of data. Requests with large bodies take permits
     /// from the same semaphore.
     large_work_permits: Arc<Semaphore>,
-    stream_limiter: ObserverLimiter,
-    one_shot_limiter: ObserverLimiter,
-    shared_questions: SharedQuestions,
+    stream_limiter: TraceAndDashboardLimiter,
+    one_shot_limiter: TraceAndDashboardLimiter,
+    shared_questions: SharedAgentQueries,
 }
 
-impl Observability {
+impl TraceAndDashboardService {
     pub(crate) fn new(
         registry: Arc<Registry>,
         scheduling: Arc<SchedulingExplainer>,
         pki: Arc<Pki>,
         large_work_permits: Arc<Semaphore>,
     ) -> Self {
-        let stream_limiter = ObserverLimiter::new("open dashboards, watched traces and taps");
+        let stream_limiter =
+            TraceAndDashboardLimiter::new("open dashboards, watched traces and taps");
         let one_shot_limiter =
-            ObserverLimiter::new("unanswered requests for traces and statistics");
-        let shared_questions = SharedQuestions::new();
+            TraceAndDashboardLimiter::new("unanswered requests for traces and statistics");
+        let shared_questions = SharedAgentQueries::new();
         Self {
             registry,
             scheduling,
@@ -107,11 +108,11 @@ impl Observability {
         path: &str,
         query: &str,
     ) -> Option<Result<Response<Body>, ApiError>> {
-        let request = ObservationRequest { state: self, user, query };
+        let request = TraceOrDashboardRequest { state: self, user, query };
         Some(match path {
             "/skiff/trace" => trace::serve_trace(request, client()).await,
-            "/skiff/socket" => Box::pin(sockets::serve_socket_check(request)).await,
-            "/skiff/picture" => picture::serve_picture(request).await,
+            "/skiff/socket" => Box::pin(sockets::serve_whether_pod_listens(request)).await,
+            "/skiff/picture" => picture::serve_dashboard_data(request).await,
             "/skiff/mesh/stats" => Box::pin(mesh::serve_stats(request)).await,
             "/skiff/mesh/tap" => mesh::serve_tap(request).await,
             "/metrics/state" => serve_state_metrics(self).await,
@@ -127,13 +128,13 @@ impl Observability {
 
 /// One user's request for a trace, for the dashboard's data or for data from the mesh.
 #[derive(Clone, Copy)]
-struct ObservationRequest<'a> {
-    state: &'a Arc<Observability>,
+struct TraceOrDashboardRequest<'a> {
+    state: &'a Arc<TraceAndDashboardService>,
     user: &'a UserInfo,
     query: &'a str,
 }
 
-impl ObservationRequest<'_> {
+impl TraceOrDashboardRequest<'_> {
     fn query_parameter(&self, name: &str) -> String {
         param(self.query, name).unwrap_or_default()
     }
@@ -155,11 +156,11 @@ impl ObservationRequest<'_> {
     /// Takes a permit for a stream or for a single response. Returns `None` for administrators, who
     /// may do everything in the cluster. They need no permit, so that they can still observe the
     /// cluster when all permits are taken.
-    async fn acquire_permit(
+    async fn acquire_concurrency_permit(
         &self,
         is_stream: bool,
         weight: usize,
-    ) -> Result<Option<ObserverPermit>, ApiError> {
+    ) -> Result<Option<TraceOrDashboardPermit>, ApiError> {
         let everything = Attributes {
             group: "*",
             resource: "*",
@@ -234,7 +235,7 @@ fn static_file_response(file: page::File) -> Response<Body> {
     response_with_headers(file.text.into(), &headers)
 }
 
-async fn serve_state_metrics(state: &Observability) -> Result<Response<Body>, ApiError> {
+async fn serve_state_metrics(state: &TraceAndDashboardService) -> Result<Response<Body>, ApiError> {
     let snapshot = state.registry.store.snapshot();
     let permit = Arc::clone(&state.large_work_permits).acquire_owned().await;
     let render = move || {

@@ -25,15 +25,15 @@ use skiff_observability::trace::Answers;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::ask::FactCollector;
-use super::mirror::{ObjectSelection, StoreMirror};
-use super::verdicts::VerdictTracker;
-use super::{Observability, ObservationRequest};
+use super::ask::DiagnosticDataFetcher;
+use super::mirror::{ObjectSelection, WatchedObjectCache};
+use super::verdicts::DashboardDiagnosisTracker;
+use super::{TraceAndDashboardService, TraceOrDashboardRequest};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 
-pub(super) async fn serve_picture(
-    request: ObservationRequest<'_>,
+pub(super) async fn serve_dashboard_data(
+    request: TraceOrDashboardRequest<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let namespace = request.query_parameter("namespace");
     request.require_read_access(Kind::Pod, &namespace, true).await?;
@@ -50,42 +50,44 @@ pub(super) async fn serve_picture(
     }
     let selection = ObjectSelection { kinds, namespace };
     let state = Arc::clone(request.state);
-    let permit = request.acquire_permit(true, selection.mirror_weight(&state.registry)).await?;
-    let mirror = StoreMirror::load(&state.registry, selection, 0, permit).await?;
+    let permit = request
+        .acquire_concurrency_permit(true, selection.estimate_cache_size_mib(&state.registry))
+        .await?;
+    let mirror = WatchedObjectCache::load(&state.registry, selection, 0, permit).await?;
     Ok(request.respond_with_lines(|lines_tx| {
         stream_dashboard_updates(state, request.user.clone(), mirror, lines_tx).boxed()
     }))
 }
 
 async fn stream_dashboard_updates(
-    state: Arc<Observability>,
+    state: Arc<TraceAndDashboardService>,
     user: UserInfo,
-    mut mirror: StoreMirror,
+    mut mirror: WatchedObjectCache,
     lines_tx: mpsc::Sender<String>,
 ) -> Option<()> {
     mirror.changed.retain(|key| key.kind.is_drawn());
     lines_tx.send(take_changed_items_as_json(&mut mirror)?).await.ok()?;
-    let fact_collector = FactCollector::for_stream(&state, &user);
+    let fact_collector = DiagnosticDataFetcher::for_stream(&state, &user);
     let mut pending_answers = Fuse::terminated();
     let mut next_round_at = Instant::now();
-    let mut verdicts = VerdictTracker::default();
+    let mut verdicts = DashboardDiagnosisTracker::default();
     loop {
         let is_idle = pending_answers.is_terminated();
         tokio::select! {
             advanced = mirror.apply_next_changes() => advanced.ok()?,
             () = sleep_until(next_round_at), if is_idle => {
-                let questions = verdicts.begin_round(&mirror.cluster);
-                pending_answers = fact_collector.answer_questions("", questions).fuse();
+                let questions = verdicts.choose_next_objects_to_diagnose(&mirror.cluster);
+                pending_answers = fact_collector.fetch_data_for_trace("", questions).fuse();
             }
             answers = &mut pending_answers => {
                 let answers: Answers = answers;
                 let packets = picture::packets(&mirror.cluster, &answers.reports);
                 lines_tx.send(json!({"packets": packets}).to_string()).await.ok()?;
-                let changed = verdicts.finish_round(&mirror.cluster, &answers).await;
+                let changed = verdicts.diagnose_chosen_objects(&mirror.cluster, &answers).await;
                 if !changed.is_empty() {
                     lines_tx.send(json!({"verdicts": changed}).to_string()).await.ok()?;
                 }
-                next_round_at = state.shared_questions.next_round_time();
+                next_round_at = state.shared_questions.next_node_poll_time();
             }
         }
         mirror.changed.retain(|key| key.kind.is_drawn());
@@ -95,7 +97,7 @@ async fn stream_dashboard_updates(
     }
 }
 
-fn take_changed_items_as_json(mirror: &mut StoreMirror) -> Option<String> {
+fn take_changed_items_as_json(mirror: &mut WatchedObjectCache) -> Option<String> {
     let changed = std::mem::take(&mut mirror.changed);
     let items: BTreeMap<_, _> =
         changed.iter().map(|key| (picture::id(key), picture::item(&mirror.cluster, key))).collect();

@@ -26,7 +26,7 @@ const BYTES_PER_WEIGHT_UNIT: usize = 1 << 20;
 const OVERHEAD_BYTES_PER_OBJECT: usize = 2 << 10;
 
 /// Limits the total weight of one group of observers: either the streams or the one-shot requests.
-pub(super) struct ObserverLimiter {
+pub(super) struct TraceAndDashboardLimiter {
     /// The plural noun with which error messages describe the limited requests.
     noun: &'static str,
     all_users: Arc<CapacityPool>,
@@ -35,11 +35,11 @@ pub(super) struct ObserverLimiter {
 
 /// The permission for one observer to run. Dropping the permit frees its weight for other
 /// observers.
-pub(super) struct ObserverPermit {
+pub(super) struct TraceOrDashboardPermit {
     _permits: [Permit; 2],
 }
 
-impl ObserverLimiter {
+impl TraceAndDashboardLimiter {
     pub(super) fn new(noun: &'static str) -> Self {
         Self {
             noun,
@@ -54,7 +54,7 @@ impl ObserverLimiter {
         &self,
         user: &UserInfo,
         weight: usize,
-    ) -> Result<ObserverPermit, ApiError> {
+    ) -> Result<TraceOrDashboardPermit, ApiError> {
         let mut user_permit = self.by_user.empty_permit(user);
         let mut total_permit = self.all_users.empty_permit(user);
         let noun = self.noun;
@@ -66,7 +66,7 @@ impl ObserverLimiter {
         } else if !total_permit.try_reserve(weight) {
             format!("this master has too many {noun}, counting those of all users; try again later")
         } else {
-            return Ok(ObserverPermit { _permits: [user_permit, total_permit] });
+            return Ok(TraceOrDashboardPermit { _permits: [user_permit, total_permit] });
         };
         Err(ApiError::too_many(message, 5))
     }
@@ -90,10 +90,10 @@ mod tests {
 
     /// Takes permits until the limiter refuses one. Returns the permits and the error message.
     fn acquire_until_refused(
-        limiter: &ObserverLimiter,
+        limiter: &TraceAndDashboardLimiter,
         user: &str,
         weight: usize,
-    ) -> (Vec<ObserverPermit>, String) {
+    ) -> (Vec<TraceOrDashboardPermit>, String) {
         let mut taken = Vec::new();
         loop {
             match limiter.try_acquire(&UserInfo::new(user, []), weight) {
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_refusal_names_the_limit_that_is_reached() {
-        let limiter = ObserverLimiter::new("traces");
+        let limiter = TraceAndDashboardLimiter::new("traces");
         let [a, b, c] =
             ["a", "b", "c"].map(|user| acquire_until_refused(&limiter, user, MAX_WEIGHT));
         assert_eq!([a.0.len(), b.0.len(), c.0.len()], [16, 16, 0]);

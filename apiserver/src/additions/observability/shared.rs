@@ -34,35 +34,35 @@ const MIN_TIME_BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
 const BATCHING_DELAY: Duration = Duration::from_millis(25);
 
 /// The clock that all streams share, and their questions to nodes that are not yet sent.
-pub(super) struct SharedQuestions {
+pub(super) struct SharedAgentQueries {
     start: Instant,
-    pub(super) reports: QuestionBatches<Revisions, Report>,
+    pub(super) reports: AgentQueryBatches<Revisions, Report>,
     /// The pending questions for facts about pods. Each question lists the UIDs of pods.
-    pub(super) facts: QuestionBatches<Vec<String>, NodeFacts>,
+    pub(super) facts: AgentQueryBatches<Vec<String>, NodeFacts>,
 }
 
 /// The pending questions of one type, in one batch for each node.
-pub(super) struct QuestionBatches<Q, A>(Arc<Mutex<HashMap<String, QuestionBatch<Q, A>>>>);
+pub(super) struct AgentQueryBatches<Q, A>(Arc<Mutex<HashMap<String, QuestionBatch<Q, A>>>>);
 
 type QuestionBatch<Q, A> = Vec<(Q, oneshot::Sender<SharedAnswer<A>>)>;
 type SharedAnswer<A> = Arc<Result<A, AgentRequestError>>;
 
-impl SharedQuestions {
+impl SharedAgentQueries {
     pub(super) fn new() -> Self {
-        let reports = QuestionBatches(Arc::default());
-        let facts = QuestionBatches(Arc::default());
+        let reports = AgentQueryBatches(Arc::default());
+        let facts = AgentQueryBatches(Arc::default());
         Self { start: Instant::now(), reports, facts }
     }
 
     /// Returns the time of the next round of questions, for a stream that has just received its
     /// answers.
-    pub(super) fn next_round_time(&self) -> Instant {
+    pub(super) fn next_node_poll_time(&self) -> Instant {
         self.next_tick(PACKET_POLL_PERIOD, MIN_TIME_BETWEEN_ROUNDS)
     }
 
     /// Returns the time at which a stream should ask the nodes about an object that has just
     /// changed.
-    pub(super) fn next_time_after_change(&self) -> Instant {
+    pub(super) fn node_poll_time_after_object_change(&self) -> Instant {
         self.next_tick(CHANGE_PERIOD, Duration::ZERO)
     }
 
@@ -75,12 +75,12 @@ impl SharedQuestions {
     }
 }
 
-impl<Q: Send + 'static, A: Send + Sync + 'static> QuestionBatches<Q, A> {
+impl<Q: Send + 'static, A: Send + Sync + 'static> AgentQueryBatches<Q, A> {
     /// Adds a question to the next batch for `node`, and returns the answer to the whole batch.
     ///
     /// The batch is sent by the `send` function that came with its first question. This happens in
     /// a separate task, so that a slow client cannot stall the other streams.
-    pub(super) async fn ask_in_batch(
+    pub(super) async fn query_agent_in_batch(
         &self,
         node: &str,
         question: Q,
@@ -137,13 +137,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn streams_that_ask_within_one_period_send_one_question_to_each_node() {
-        let shared = SharedQuestions::new();
-        let batches = QuestionBatches(Arc::default());
+        let shared = SharedAgentQueries::new();
+        let batches = AgentQueryBatches(Arc::default());
         let ask = async |node: &str, changed_at_millis: u64| {
             sleep(Duration::from_millis(changed_at_millis)).await;
-            sleep_until(shared.next_time_after_change()).await;
+            sleep_until(shared.node_poll_time_after_object_change()).await;
             let echo = |_, all: Vec<u64>| async move { Ok(all) }.boxed();
-            let answer = batches.ask_in_batch(node, changed_at_millis, echo).await;
+            let answer = batches.query_agent_in_batch(node, changed_at_millis, echo).await;
             let mut all: Vec<u64> = answer.as_ref().as_ref().unwrap().clone();
             all.sort_unstable();
             all
@@ -155,10 +155,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rounds_follow_one_clock() {
-        let shared = SharedQuestions::new();
+        let shared = SharedAgentQueries::new();
         for (answered_at_millis, next_seconds) in [(100, 3), (1900, 3), (2100, 6), (3050, 6)] {
             sleep_until(shared.start + Duration::from_millis(answered_at_millis)).await;
-            assert_eq!(shared.next_round_time() - shared.start, Duration::from_secs(next_seconds));
+            assert_eq!(
+                shared.next_node_poll_time() - shared.start,
+                Duration::from_secs(next_seconds)
+            );
         }
     }
 }

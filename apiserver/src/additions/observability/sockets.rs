@@ -11,13 +11,13 @@ use skiff_api::untyped::text;
 use skiff_observability::facts::{Listening, Wanted};
 use skiff_observability::kind::Kind;
 
-use super::ObservationRequest;
-use super::ask::FactCollector;
+use super::TraceOrDashboardRequest;
+use super::ask::DiagnosticDataFetcher;
 use crate::error::ApiError;
 use crate::request::response::ok_json_response;
 
-pub(super) async fn serve_socket_check(
-    request: ObservationRequest<'_>,
+pub(super) async fn serve_whether_pod_listens(
+    request: TraceOrDashboardRequest<'_>,
 ) -> Result<Response<Body>, ApiError> {
     let namespace = request.query_parameter("namespace");
     let name = request.query_parameter("name");
@@ -30,14 +30,14 @@ pub(super) async fn serve_socket_check(
             "the request must specify an address as IP:PORT, and the protocol TCP or UDP",
         ));
     };
-    let _permit = request.acquire_permit(false, 1).await?;
-    let fact_collector = FactCollector::for_request(request);
+    let _permit = request.acquire_concurrency_permit(false, 1).await?;
+    let fact_collector = DiagnosticDataFetcher::for_request(request);
     let pod = fact_collector.read_stored_object(Kind::Pod, &namespace, &name);
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", &name))?;
     let node = text(&pod["spec"]["nodeName"]);
     let uid = meta::uid(&pod);
     let facts = fact_collector
-        .fetch_pod_facts(&Wanted::from([(node.into(), [(uid.into(), 0)].into())]))
+        .fetch_pod_sockets_and_images(&Wanted::from([(node.into(), [(uid.into(), 0)].into())]))
         .await;
     ok_json_response(&Listening::new(facts.sockets_of(node, uid), &protocol, address))
 }

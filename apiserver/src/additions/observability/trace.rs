@@ -17,10 +17,10 @@ use skiff_observability::trace::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::ask::FactCollector;
+use super::ask::DiagnosticDataFetcher;
 use super::logs::LogReadSchedule;
-use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, StoreMirror};
-use super::{Observability, ObservationRequest};
+use super::mirror::{ObjectSelection, REPLAYED_REVISIONS, WatchedObjectCache};
+use super::{TraceAndDashboardService, TraceOrDashboardRequest};
 use crate::error::ApiError;
 use crate::request::response::ok_json_response;
 use crate::request::user::UserInfo;
@@ -28,7 +28,7 @@ use crate::request::user::UserInfo;
 pub(super) const MAX_PODS: usize = 100;
 
 pub(super) async fn serve_trace(
-    request: ObservationRequest<'_>,
+    request: TraceOrDashboardRequest<'_>,
     client: Client,
 ) -> Result<Response<Body>, ApiError> {
     let Some(kind) =
@@ -48,8 +48,12 @@ pub(super) async fn serve_trace(
     }
     let watch = request.query_parameter("watch") == "true";
     let selection = select_readable_kinds(request, &key, watch).await?;
-    let permit =
-        request.acquire_permit(watch, selection.mirror_weight(&request.state.registry)).await?;
+    let permit = request
+        .acquire_concurrency_permit(
+            watch,
+            selection.estimate_cache_size_mib(&request.state.registry),
+        )
+        .await?;
     let max_pods =
         request.query_parameter("pods").parse().unwrap_or(DEFAULT_PODS).clamp(1, MAX_PODS);
     let may_explain = request
@@ -57,9 +61,10 @@ pub(super) async fn serve_trace(
         .authorize(request.user, "get", Kind::Pod, "scheduling", &key.namespace)
         .await
         .is_ok();
-    let subject = TraceSubject { key, max_pods, may_explain };
+    let subject = ObjectToTrace { key, max_pods, may_explain };
     let mirror =
-        StoreMirror::load(&request.state.registry, selection, REPLAYED_REVISIONS, permit).await?;
+        WatchedObjectCache::load(&request.state.registry, selection, REPLAYED_REVISIONS, permit)
+            .await?;
     if watch {
         let state = Arc::clone(request.state);
         let user = request.user.clone();
@@ -67,8 +72,8 @@ pub(super) async fn serve_trace(
             subject.stream_trace_updates(state, user, client, mirror, lines_tx).boxed()
         }));
     }
-    let fact_collector = FactCollector::for_request(request).with_logs(&client);
-    let trace = subject.trace_once(fact_collector, &mirror).await;
+    let fact_collector = DiagnosticDataFetcher::for_request(request).with_logs(&client);
+    let trace = subject.compute_trace_of_object(fact_collector, &mirror).await;
     let trace =
         trace.ok_or_else(|| ApiError::not_found(kind.group(), kind.plural(), &subject.key.name))?;
     ok_json_response(&trace)
@@ -77,7 +82,7 @@ pub(super) async fn serve_trace(
 /// Selects the kinds of objects that a trace reads. Fails if the user may not read a kind without
 /// which the trace would be misleading.
 async fn select_readable_kinds(
-    request: ObservationRequest<'_>,
+    request: TraceOrDashboardRequest<'_>,
     key: &Key,
     watch: bool,
 ) -> Result<ObjectSelection, ApiError> {
@@ -106,23 +111,23 @@ async fn select_readable_kinds(
 }
 
 /// The object to trace, and the options of the trace.
-pub(super) struct TraceSubject {
+pub(super) struct ObjectToTrace {
     pub(super) key: Key,
     pub(super) max_pods: usize,
     /// Whether the user may read the scheduler's explanations.
     pub(super) may_explain: bool,
 }
 
-impl TraceSubject {
+impl ObjectToTrace {
     /// Computes the current trace. Returns `None` if the object does not exist.
-    pub(super) async fn trace_once(
+    pub(super) async fn compute_trace_of_object(
         &self,
-        fact_collector: FactCollector<'_>,
-        mirror: &StoreMirror,
+        fact_collector: DiagnosticDataFetcher<'_>,
+        mirror: &WatchedObjectCache,
     ) -> Option<Diagnosis> {
         let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods)?;
-        let questions = self.permitted_questions(&scope);
-        let answers = fact_collector.answer_questions(&self.key.namespace, questions).await;
+        let questions = self.plan_queries_permitted_for_user(&scope);
+        let answers = fact_collector.fetch_data_for_trace(&self.key.namespace, questions).await;
         Some(scope.diagnosis(&answers))
     }
 
@@ -130,13 +135,13 @@ impl TraceSubject {
     /// background, so that an unresponsive node does not delay the other steps of the trace.
     async fn stream_trace_updates(
         self,
-        state: Arc<Observability>,
+        state: Arc<TraceAndDashboardService>,
         user: UserInfo,
         client: Client,
-        mut mirror: StoreMirror,
+        mut mirror: WatchedObjectCache,
         lines_tx: mpsc::Sender<String>,
     ) -> Option<()> {
-        let fact_collector = FactCollector::for_stream(&state, &user);
+        let fact_collector = DiagnosticDataFetcher::for_stream(&state, &user);
         let namespace = &self.key.namespace;
         let fact_collector = fact_collector.with_logs(&client);
         let mut questions_in_flight = Questions::default();
@@ -153,8 +158,10 @@ impl TraceSubject {
             // Find the questions that the objects alone cannot answer.
             mirror.changed.clear();
             let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
-            let mut wanted =
-                scope.as_ref().map(|scope| self.permitted_questions(scope)).unwrap_or_default();
+            let mut wanted = scope
+                .as_ref()
+                .map(|scope| self.plan_queries_permitted_for_user(scope))
+                .unwrap_or_default();
             let sources = scope.as_ref().map(Scope::log_sources).unwrap_or_default();
             // Drop a log that was read before its container exited, because it would suggest a
             // wrong cause for the exit.
@@ -168,7 +175,8 @@ impl TraceSubject {
             answers.now = Some(jiff::Timestamp::now());
             answers.is_pending = wanted != answered_questions || sources != log_sources_read;
             if answers.is_pending {
-                next_round_at = next_round_at.min(state.shared_questions.next_time_after_change());
+                next_round_at =
+                    next_round_at.min(state.shared_questions.node_poll_time_after_object_change());
             }
 
             // Send the trace, using the answers that have arrived so far.
@@ -177,7 +185,7 @@ impl TraceSubject {
             let trace = scope.map_or_else(absent, |scope| scope.diagnosis(&answers));
             let line = serde_json::to_string(&trace).ok()?;
             drop(trace);
-            mirror.adjust_pause(began.into_std());
+            mirror.adjust_pause_between_cache_updates(began.into_std());
             if line != last_sent_line {
                 last_sent_line.clone_from(&line);
                 lines_tx.send(line).await.ok()?;
@@ -194,10 +202,10 @@ impl TraceSubject {
                         let revision = |pod: &str| {
                             mirror.cluster.revision(&Key::new(Kind::Pod, namespace, pod))
                         };
-                        let logs = schedule.begin_round(&wanted.logs, &revision, &answers.logs);
+                        let logs = schedule.choose_logs_to_read(&wanted.logs, &revision, &answers.logs);
                         let questions = Questions { logs, ..wanted.clone() };
                         pending_answers =
-                            fact_collector.answer_questions(namespace, questions).fuse();
+                            fact_collector.fetch_data_for_trace(namespace, questions).fuse();
                         questions_in_flight = wanted.clone();
                         log_sources_in_flight = sources.clone();
                     }
@@ -208,7 +216,7 @@ impl TraceSubject {
                         answers.update(new_answers);
                         answered_questions = std::mem::take(&mut questions_in_flight);
                         log_sources_read = std::mem::take(&mut log_sources_in_flight);
-                        next_round_at = state.shared_questions.next_round_time();
+                        next_round_at = state.shared_questions.next_node_poll_time();
                         break;
                     }
                 }
@@ -216,7 +224,7 @@ impl TraceSubject {
         }
     }
 
-    fn permitted_questions(&self, scope: &Scope<'_>) -> Questions {
+    fn plan_queries_permitted_for_user(&self, scope: &Scope<'_>) -> Questions {
         let mut questions = scope.questions();
         questions.pods.retain(|_| self.may_explain);
         questions

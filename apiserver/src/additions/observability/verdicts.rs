@@ -21,7 +21,7 @@ const MAX_PODS_PER_ROUND: usize = 400;
 const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 
 #[derive(Default)]
-pub(super) struct VerdictTracker {
+pub(super) struct DashboardDiagnosisTracker {
     waiting: Vec<Key>,
     round: BTreeSet<Key>,
     /// The verdicts from the latest traces. Each entry contains the traced object, the object that
@@ -31,9 +31,9 @@ pub(super) struct VerdictTracker {
     sent: BTreeMap<Key, Verdict>,
 }
 
-impl VerdictTracker {
+impl DashboardDiagnosisTracker {
     /// Chooses the objects for the next round, and returns the questions that their traces need.
-    pub(super) fn begin_round(&mut self, cluster: &Cluster) -> Questions {
+    pub(super) fn choose_next_objects_to_diagnose(&mut self, cluster: &Cluster) -> Questions {
         if self.waiting.is_empty() {
             self.waiting = verdicts::subjects(cluster);
         }
@@ -66,7 +66,7 @@ impl VerdictTracker {
 
     /// Finishes the round, and returns the verdicts that have changed, by object id. `None` means
     /// that an object no longer has a verdict.
-    pub(super) async fn finish_round(
+    pub(super) async fn diagnose_chosen_objects(
         &mut self,
         cluster: &Cluster,
         answers: &Answers,

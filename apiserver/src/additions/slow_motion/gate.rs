@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
 use skiff_observability::slow::{AGENTS, CONTROLLERS, SCHEDULER, diff, seen};
 
-use super::SlowMotion;
+use super::ComponentPauser;
 use super::queue::Outcome;
 use super::write::DelayedWrite;
 use crate::error::{ApiError, internal};
@@ -30,10 +30,10 @@ enum DryRunResult {
     Stale(Response<Body>),
 }
 
-impl SlowMotion {
+impl ComponentPauser {
     /// Returns the paused part that has sent this request, if the request must wait. Returns `None`
     /// if the request may run at once.
-    pub(crate) fn paused_sender(
+    pub(crate) fn paused_component_of_request(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
@@ -74,7 +74,9 @@ impl SlowMotion {
         let write = DelayedWrite::new(part, user, info, body, self.objects());
         let mut changed = self.wait_for_store_change(write.affected_keys());
         let step = match evaluate_dry_run(&write, send(true)).await? {
-            DryRunResult::NeedsStep(result) => write.describe_as_step(self.current_pass, &result),
+            DryRunResult::NeedsStep(result) => {
+                write.describe_write_for_user(self.current_pass, &result)
+            }
             DryRunResult::Unchanged => return Ok(send(false).await),
             DryRunResult::Stale(response) => return Ok(response),
         };
@@ -91,7 +93,7 @@ impl SlowMotion {
         };
         let ticket = tokio::select! {
             biased;
-            ticket = self.wait_for_release(&step) => ticket?,
+            ticket = self.wait_until_user_allows_action(&step) => ticket?,
             // An agent's write remains in the queue even if it becomes stale, because the leader
             // may already have sent its ticket.
             response = becomes_stale, if part != AGENTS => return Ok(response),

@@ -43,20 +43,20 @@ const CONFIG_MAP_NAME: &str = "skiff-slow-motion";
 pub type CurrentPass = fn() -> Option<(&'static str, String, Arc<OnceLock<Vec<String>>>)>;
 
 /// The state of slow motion on one master. Only the masters of a lab have it.
-pub(crate) struct SlowMotion {
+pub(crate) struct ComponentPauser {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
     current_pass: CurrentPass,
-    queue: queue::ActionQueue,
+    queue: queue::PausedActionQueue,
 }
 
-impl SlowMotion {
+impl ComponentPauser {
     pub(crate) fn new(
         registry: Arc<Registry>,
         scheduling: Arc<SchedulingExplainer>,
         current_pass: CurrentPass,
     ) -> Self {
-        Self { registry, scheduling, current_pass, queue: queue::ActionQueue::default() }
+        Self { registry, scheduling, current_pass, queue: queue::PausedActionQueue::default() }
     }
 
     /// Whether the request is a slow-motion operation that this node or master needs. No RBAC role
@@ -171,7 +171,7 @@ mod tests {
         for (group, method, path, expected) in cases {
             let info = RequestInfo::parse(&method, &path.parse().unwrap());
             assert_eq!(
-                SlowMotion::is_allowed_for_lab_machine(&UserInfo::new("a", [group]), &info),
+                ComponentPauser::is_allowed_for_lab_machine(&UserInfo::new("a", [group]), &info),
                 expected,
                 "{path}"
             );

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skiff_observability::slow::{AGENTS, PATH, Progress, Step, seen, sources};
 
-use super::SlowMotion;
+use super::ComponentPauser;
 use super::queue::ActionTicket;
 use super::write::agent_display_name;
 use crate::error::{ApiError, internal};
@@ -42,9 +42,9 @@ struct Act {
     saw: Vec<String>,
 }
 
-impl SlowMotion {
+impl ComponentPauser {
     /// Runs a slow-motion operation, such as `step`. The caller must have authorized the request.
-    pub(crate) async fn handle_operation(
+    pub(crate) async fn handle_slow_motion_request(
         &self,
         user: &UserInfo,
         operation: &str,
@@ -64,12 +64,12 @@ impl SlowMotion {
             saw: pod.iter().map(seen::summary).chain(saw).collect(),
             ..sources::decided_by("agent", &work)
         };
-        Ok(json!(self.wait_for_release(&step).await?))
+        Ok(json!(self.wait_until_user_allows_action(&step).await?))
     }
 
     /// Waits until the user releases the action, and returns its ticket. Returns `None` if the
     /// paused part is resumed first. Fails if this master stops or loses its quorum.
-    pub(super) async fn wait_for_release(
+    pub(super) async fn wait_until_user_allows_action(
         &self,
         step: &Step,
     ) -> Result<Option<ActionTicket>, ApiError> {
@@ -143,10 +143,12 @@ impl SlowMotion {
             "step" => return Ok(json!(self.queue.release_next_step().await)),
             "progress" => return Ok(json!(self.wait_for_progress(&input).await)),
             "turn" => {
-                return Ok(json!(self.queue.wait_for_release(parse_json_value(input)?).await));
+                return Ok(json!(
+                    self.queue.enqueue_and_wait_for_permission(parse_json_value(input)?).await
+                ));
             }
             "finish" => self.queue.record_outcome(parse_json_value(input)?),
-            "forget" => self.queue.clear_taken_steps(),
+            "forget" => self.queue.clear_action_history(),
             _ => return Err(ApiError::no_such_resource()),
         }
         Ok(Value::Null)
@@ -154,7 +156,7 @@ impl SlowMotion {
 
     async fn wait_for_progress(&self, known_version: &Value) -> Progress {
         let changed = self.queue.wait_for_change();
-        let current = self.queue.current_progress(self.paused_parts());
+        let current = self.queue.describe_past_and_waiting_actions(self.paused_parts());
         if *known_version != current.version {
             return current;
         }
@@ -163,7 +165,7 @@ impl SlowMotion {
             () = self.wait_for_pause_state(|| self.paused_parts() != current.paused) => {}
             () = tokio::time::sleep(LONG_POLL_TIMEOUT) => {}
         }
-        self.queue.current_progress(self.paused_parts())
+        self.queue.describe_past_and_waiting_actions(self.paused_parts())
     }
 
     async fn forward_to_leader(&self, operation: &str, input: &Value) -> Result<Value, ApiError> {

@@ -42,7 +42,7 @@ pub(super) struct Outcome {
 }
 
 #[derive(Default)]
-pub(super) struct ActionQueue {
+pub(super) struct PausedActionQueue {
     state_tx: watch::Sender<QueueState>,
     /// This lock is held during a step, so that two clients that step at the same time release two
     /// different actions.
@@ -58,21 +58,21 @@ struct QueueState {
 
 /// Removes an action from the queue when it is dropped, that is, when the action's component stops
 /// waiting.
-struct WaitingActionGuard<'a>(&'a ActionQueue, ActionTicket);
+struct RemoveFromQueueOnDrop<'a>(&'a PausedActionQueue, ActionTicket);
 
-impl Drop for WaitingActionGuard<'_> {
+impl Drop for RemoveFromQueueOnDrop<'_> {
     fn drop(&mut self) {
         self.0.modify_state(|state| state.waiting.retain(|(ticket, ..)| *ticket != self.1));
     }
 }
 
-impl ActionQueue {
+impl PausedActionQueue {
     /// Adds an action to the queue, and waits until the user releases it. This method is
     /// cancel-safe.
-    pub(super) async fn wait_for_release(&self, step: Step) -> ActionTicket {
+    pub(super) async fn enqueue_and_wait_for_permission(&self, step: Step) -> ActionTicket {
         let ticket = rand::random();
         let released = Arc::new(Notify::new());
-        let _guard = WaitingActionGuard(self, ticket);
+        let _guard = RemoveFromQueueOnDrop(self, ticket);
         self.modify_state(|state| {
             state.waiting.push_back((ticket, step.clone(), released.clone()))
         });
@@ -135,11 +135,11 @@ impl ActionQueue {
     }
 
     /// Clears the history of steps, which belongs to an earlier pause.
-    pub(super) fn clear_taken_steps(&self) {
+    pub(super) fn clear_action_history(&self) {
         self.modify_state(|state| state.taken.clear());
     }
 
-    pub(super) fn current_progress(&self, paused: Vec<String>) -> Progress {
+    pub(super) fn describe_past_and_waiting_actions(&self, paused: Vec<String>) -> Progress {
         let state = self.state_tx.borrow();
         Progress {
             version: format!("{} {}", state.version, paused.join(" ")),
@@ -175,9 +175,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steps_skip_withdrawn_and_void_actions_and_outlast_a_silent_actor() {
-        let queue = ActionQueue::default();
+        let queue = PausedActionQueue::default();
         let turn = |action: &str| {
-            queue.wait_for_release(Step { action: action.into(), ..Step::default() })
+            queue.enqueue_and_wait_for_permission(Step { action: action.into(), ..Step::default() })
         };
         let act = async |action, void| {
             queue.record_outcome(Outcome {
@@ -188,7 +188,7 @@ mod tests {
         };
         let steps = async {
             tokio::time::sleep(Duration::from_secs(3600)).await;
-            assert_eq!(queue.current_progress(Vec::new()).waiting, 3);
+            assert_eq!(queue.describe_past_and_waiting_actions(Vec::new()).waiting, 3);
             for expected in [(1, "real", true), (2, "silent", false)] {
                 let step = queue.release_next_step().await.unwrap();
                 assert_eq!((step.number, step.action.as_str(), step.finished), expected);

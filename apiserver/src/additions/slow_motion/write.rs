@@ -40,7 +40,11 @@ impl<'a> DelayedWrite<'a> {
 
     /// Describes the write as a step that is not yet released. `result` is the response to the
     /// write's dry run.
-    pub(super) fn describe_as_step(&self, current_pass: CurrentPass, result: &Value) -> Step {
+    pub(super) fn describe_write_for_user(
+        &self,
+        current_pass: CurrentPass,
+        result: &Value,
+    ) -> Step {
         let target = self.stored_target_object();
         let mut saw = Vec::from_iter(target.iter().map(seen::summary));
         let (name, actor) = match (self.part, current_pass()) {
@@ -55,7 +59,8 @@ impl<'a> DelayedWrite<'a> {
             (_, Some((controller, key, notes))) => {
                 // A pass reads its objects only once. So all writes of the pass show the objects as
                 // they were at its first write.
-                let inputs = notes.get_or_init(|| self.describe_pass_inputs(controller, &key));
+                let inputs =
+                    notes.get_or_init(|| self.describe_reconciled_objects(controller, &key));
                 if inputs.is_empty() {
                     saw.extend(target.iter().flat_map(|target| self.describe_owners(target)));
                 } else {
@@ -70,7 +75,13 @@ impl<'a> DelayedWrite<'a> {
         }
         let part = self.part.into();
         let action = self.describe_action(target.as_ref(), result);
-        Step { part, actor, action, saw, ..sources::decided_by(name, &self.source_table_key()) }
+        Step {
+            part,
+            actor,
+            action,
+            saw,
+            ..sources::decided_by(name, &self.verb_and_resource_text())
+        }
     }
 
     /// Returns the store keys that the write may change.
@@ -131,7 +142,7 @@ impl<'a> DelayedWrite<'a> {
 
     /// Returns the text under which the table in [`sources`] lists this write, such as
     /// `create pods`.
-    fn source_table_key(&self) -> String {
+    fn verb_and_resource_text(&self) -> String {
         let RequestInfo { verb, resource, subresource, .. } = self.info;
         let verb = match *verb {
             _ if self.is_preemption() => "preempt",
@@ -166,7 +177,7 @@ impl<'a> DelayedWrite<'a> {
 
     /// Describes the object that a controller's pass reconciles, together with its dependent
     /// objects. Returns no lines if `key` refers to no object.
-    fn describe_pass_inputs(&self, controller: &str, key: &str) -> Vec<String> {
+    fn describe_reconciled_objects(&self, controller: &str, key: &str) -> Vec<String> {
         let describe = |[group, resource, namespace, name]: [&str; 4]| {
             let subject = self.objects.get(group, resource, namespace, name)?;
             let list = |group: &str, resource: &str| self.objects.list(group, resource, namespace);

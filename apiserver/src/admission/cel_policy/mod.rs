@@ -50,13 +50,13 @@ pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, p
 }
 
 /// All mutating and validating admission policies.
-pub(crate) struct Policies {
+pub(crate) struct AdmissionPolicies {
     mutating: PolicySource<Mutations>,
     validating: PolicySource<Validations>,
     conversions: WebhookConversions,
 }
 
-impl Policies {
+impl AdmissionPolicies {
     pub(super) fn new(conversions: WebhookConversions) -> Self {
         Self {
             conversions,
@@ -72,7 +72,7 @@ impl Policies {
     }
 
     /// Lets the mutating admission policies change the object.
-    pub(super) async fn mutate(
+    pub(super) async fn mutate_object(
         &self,
         request: &Attributes<'_>,
         object: &mut Value,

@@ -11,7 +11,9 @@ use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
 use super::TimeSlice;
-use super::source::{Binding, CurrentPolicies, Invocation, Policy, PolicyRules};
+use super::source::{
+    AdmissionPolicyBinding, CurrentPolicies, Policy, PolicyEvaluation, PolicyRules,
+};
 use crate::admission::conversion::WebhookConversions;
 use crate::admission::expressions::{EvaluationError, Expression, ExpressionInput};
 use crate::admission::reinvocation::ReinvocationState;
@@ -66,7 +68,7 @@ impl Mutation {
         let object = data.object.cloned().unwrap_or_default();
         let scope = Scope::new(data.clone(), OBJECT_LIMIT);
         let (Self::Apply(expression) | Self::Patch(expression)) = self;
-        let result = expression.evaluate(&scope)?;
+        let result = expression.evaluate_cel(&scope)?;
         let result =
             result.to_json().map_err(|fault| EvaluationError::Expression(fault.to_string()))?;
         match self {
@@ -87,9 +89,9 @@ fn apply_json_patch(object: Value, patch: &Value) -> Result<Value, EvaluationErr
     }
 }
 
-impl Invocation<'_, Mutations> {
+impl PolicyEvaluation<'_, Mutations> {
     /// Applies the policy's mutations to `object`. Returns whether the object has changed.
-    async fn mutate(
+    async fn mutate_object(
         &self,
         conversions: &WebhookConversions,
         request: &Attributes<'_>,
@@ -99,7 +101,7 @@ impl Invocation<'_, Mutations> {
             conversions.convert_request_objects(request, self.version, Some(object)).await?;
         let input_object = converted.object.as_ref().unwrap_or(object);
         let Some(shown) = self
-            .evaluate_mutations(&converted.request_with_converted_old(request), input_object)
+            .evaluate_mutations(&converted.request_with_converted_old_object(request), input_object)
             .await?
         else {
             return Ok(false);
@@ -179,21 +181,21 @@ pub(super) async fn run_mutating_policies(
     object: &mut Value,
     round: &mut ReinvocationState,
 ) -> Result<(), ApiError> {
-    let mut selected = current.matching_invocations(request, Some(object));
+    let mut selected = current.policy_evaluations_for_request(request, Some(object));
     if selected.is_empty() {
         return Ok(());
     }
-    round.begin_calls(Some(object));
+    round.before_mutating_webhooks_or_policies(Some(object));
     let mut refusals = Vec::new();
     while let Some(next) = selected.next(conversions, request).await {
         let (policy, binding, why) = match next {
             Err(error) => (error.policy, error.binding, error.why),
             Ok(invocation) => {
                 let id = invocation.id();
-                if round.should_skip(&id) {
+                if round.should_skip_webhook_or_policy(&id) {
                     continue;
                 }
-                let changed = invocation.mutate(conversions, request, object).await;
+                let changed = invocation.mutate_object(conversions, request, object).await;
                 let allows_reinvocation = invocation.policy.rules.allows_reinvocation;
                 round.record_call(&id, matches!(changed, Ok(true)), allows_reinvocation);
                 match changed {
@@ -206,7 +208,7 @@ pub(super) async fn run_mutating_policies(
             refusals.push(denial_message(policy, binding, &why));
         }
     }
-    round.end_calls(Some(object));
+    round.after_mutating_webhooks_or_policies(Some(object));
     let Some(first) = refusals.first() else { return Ok(()) };
     let mut error = request.forbidden("");
     error.message.clone_from(first);
@@ -215,7 +217,11 @@ pub(super) async fn run_mutating_policies(
     Err(error)
 }
 
-fn denial_message(policy: &Policy<Mutations>, binding: Option<&Binding>, why: &str) -> String {
+fn denial_message(
+    policy: &Policy<Mutations>,
+    binding: Option<&AdmissionPolicyBinding>,
+    why: &str,
+) -> String {
     match binding {
         Some(binding) => format!(
             "policy '{}' with binding '{}' {DENIED} request: {why}",

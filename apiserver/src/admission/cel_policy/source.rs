@@ -45,7 +45,7 @@ pub(super) struct Policy<R> {
 }
 
 /// A policy binding, which applies an admission policy to some requests.
-pub(super) struct Binding {
+pub(super) struct AdmissionPolicyBinding {
     pub(super) name: String,
     /// The `validationActions` of a ValidatingAdmissionPolicyBinding: `Deny`, `Warn` or `Audit`.
     pub(super) actions: Vec<String>,
@@ -55,9 +55,9 @@ pub(super) struct Binding {
 }
 
 /// One evaluation of a policy, for one binding and at most one parameter object.
-pub(super) struct Invocation<'p, R> {
+pub(super) struct PolicyEvaluation<'p, R> {
     pub(super) policy: &'p Policy<R>,
-    pub(super) binding: &'p Binding,
+    pub(super) binding: &'p AdmissionPolicyBinding,
     /// The API version in which the policy sees the object.
     pub(super) version: &'static Resource,
     pub(super) params: Option<Value>,
@@ -67,27 +67,27 @@ pub(super) struct Invocation<'p, R> {
 /// cannot be found.
 pub(super) struct ConfigError<'p, R> {
     pub(super) policy: &'p Policy<R>,
-    pub(super) binding: Option<&'p Binding>,
+    pub(super) binding: Option<&'p AdmissionPolicyBinding>,
     pub(super) why: String,
 }
 
 /// Reads either the mutating or the validating policies, and their bindings, from the store.
 pub(super) struct PolicySource<R> {
     policies: ParsedObjects<Policy<R>>,
-    bindings: ParsedObjects<Binding>,
+    bindings: ParsedObjects<AdmissionPolicyBinding>,
 }
 
 /// The policies and bindings that existed at the time of a request.
 pub(super) struct CurrentPolicies<R> {
     policies: Vec<Arc<Policy<R>>>,
-    bindings: Vec<Arc<Binding>>,
+    bindings: Vec<Arc<AdmissionPolicyBinding>>,
 }
 
 impl<R: PolicyRules> PolicySource<R> {
     pub(super) fn new(policies: &str, bindings: &str) -> Self {
         Self {
             policies: ParsedObjects::new(GROUP, policies, Policy::parse),
-            bindings: ParsedObjects::new(GROUP, bindings, Binding::parse),
+            bindings: ParsedObjects::new(GROUP, bindings, AdmissionPolicyBinding::parse),
         }
     }
 
@@ -110,12 +110,12 @@ impl<R: PolicyRules> PolicySource<R> {
 impl<R> CurrentPolicies<R> {
     /// Returns an invocation for each pair of policy and binding that matches the request. They are
     /// ordered by policy name, and then by binding name.
-    pub(super) fn matching_invocations(
+    pub(super) fn policy_evaluations_for_request(
         &self,
         request: &Attributes<'_>,
         object: Option<&Value>,
-    ) -> PendingInvocations<'_, R> {
-        let mut by_policy: HashMap<&str, Vec<&Binding>> = HashMap::new();
+    ) -> PendingPolicyEvaluations<'_, R> {
+        let mut by_policy: HashMap<&str, Vec<&AdmissionPolicyBinding>> = HashMap::new();
         for binding in &self.bindings {
             by_policy.entry(&binding.policy_name).or_default().push(binding);
         }
@@ -138,11 +138,16 @@ impl<R> CurrentPolicies<R> {
                 match matcher.map(|matcher| matcher.matching_version(request, object)) {
                     Some(Ok(None)) => {}
                     Some(Err(error)) => queue.push_back(Err(failed(Some(binding), error))),
-                    _ => queue.push_back(Ok(Invocation { policy, binding, version, params: None })),
+                    _ => queue.push_back(Ok(PolicyEvaluation {
+                        policy,
+                        binding,
+                        version,
+                        params: None,
+                    })),
                 }
             }
         }
-        PendingInvocations { queue, time_slice: TimeSlice::begin() }
+        PendingPolicyEvaluations { queue, time_slice: TimeSlice::begin() }
     }
 }
 
@@ -150,12 +155,12 @@ impl<R> CurrentPolicies<R> {
 ///
 /// Parameter objects are read for one binding at a time, because the parameters of all bindings
 /// together may not fit into memory.
-pub(super) struct PendingInvocations<'p, R> {
-    queue: VecDeque<Result<Invocation<'p, R>, ConfigError<'p, R>>>,
+pub(super) struct PendingPolicyEvaluations<'p, R> {
+    queue: VecDeque<Result<PolicyEvaluation<'p, R>, ConfigError<'p, R>>>,
     time_slice: TimeSlice,
 }
 
-impl<'p, R> PendingInvocations<'p, R> {
+impl<'p, R> PendingPolicyEvaluations<'p, R> {
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -166,11 +171,11 @@ impl<'p, R> PendingInvocations<'p, R> {
         &mut self,
         conversions: &WebhookConversions,
         request: &Attributes<'_>,
-    ) -> Option<Result<Invocation<'p, R>, ConfigError<'p, R>>> {
+    ) -> Option<Result<PolicyEvaluation<'p, R>, ConfigError<'p, R>>> {
         loop {
             let next = self.queue.pop_front()?;
             self.time_slice.yield_if_used_up().await;
-            let Ok(Invocation { policy, binding, version, params: None }) = next else {
+            let Ok(PolicyEvaluation { policy, binding, version, params: None }) = next else {
                 return Some(next);
             };
             // Without a `paramKind` or a `paramRef`, there are no parameters to look up.
@@ -188,7 +193,7 @@ impl<'p, R> PendingInvocations<'p, R> {
             };
             // Queue one invocation for each parameter object, ahead of all other invocations.
             for params in param_objects.into_iter().rev().map(Some) {
-                self.queue.push_front(Ok(Invocation { policy, binding, version, params }));
+                self.queue.push_front(Ok(PolicyEvaluation { policy, binding, version, params }));
             }
         }
     }
@@ -221,7 +226,7 @@ impl<R: PolicyRules> Policy<R> {
     }
 }
 
-impl Binding {
+impl AdmissionPolicyBinding {
     fn parse(binding: &Value) -> Self {
         let spec = &binding["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

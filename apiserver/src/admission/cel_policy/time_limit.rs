@@ -33,7 +33,7 @@ pub(super) fn run_with_time_limit(
     poll_fn(move |context| {
         let start = Instant::now();
         let state = work.as_mut().poll(context);
-        if recorder.add_policy_time(start.elapsed()) <= POLICY_TIME_LIMIT {
+        if recorder.add_time_spent_on_policies(start.elapsed()) <= POLICY_TIME_LIMIT {
             return state;
         }
         Poll::Ready(Err(ApiError::timeout(format!(
@@ -68,7 +68,7 @@ mod tests {
     async fn endless_work_ends_with_the_time_of_its_request() {
         let recorder = Recorder::default();
         run_with_time_limit(&recorder, async { Ok(()) }).await.unwrap();
-        recorder.add_policy_time(POLICY_TIME_LIMIT - TIME_SLICE * 3);
+        recorder.add_time_spent_on_policies(POLICY_TIME_LIMIT - TIME_SLICE * 3);
         let endless = async {
             let mut time_slice = TimeSlice::begin();
             loop {

@@ -12,7 +12,9 @@ use skiff_api::messages::DENIED;
 use skiff_api::untyped::items;
 use skiff_cel::OBJECT_LIMIT;
 
-use super::source::{Binding, ConfigError, CurrentPolicies, Invocation, Policy, PolicyRules};
+use super::source::{
+    AdmissionPolicyBinding, ConfigError, CurrentPolicies, Policy, PolicyEvaluation, PolicyRules,
+};
 use crate::admission::conversion::WebhookConversions;
 use crate::admission::expressions::{EvaluationError, Expression, ExpressionInput};
 use crate::admission::{Attributes, review};
@@ -117,7 +119,7 @@ impl Policy<Validations> {
         }
         let scope = Scope::new(data.clone(), OBJECT_LIMIT);
         for (index, rule) in self.rules.validations.iter().enumerate() {
-            match rule.expression.evaluate(&scope) {
+            match rule.expression.evaluate_cel(&scope) {
                 Ok(skiff_cel::Value::Bool(true)) => {}
                 Ok(_) => {
                     let message = rule.failure_message(&scope);
@@ -135,7 +137,7 @@ impl Policy<Validations> {
         }
         let scope = Scope::new(data.clone(), OBJECT_LIMIT);
         for (key, expression) in &self.rules.annotations {
-            match expression.evaluate(&scope) {
+            match expression.evaluate_cel(&scope) {
                 Ok(value) => {
                     let text = value.as_str().unwrap_or_default().trim();
                     if !text.is_empty() {
@@ -155,8 +157,10 @@ impl Validation {
     /// Returns the message for an object that fails this validation. Uses the result of
     /// `messageExpression` if it is usable, then `message`, and otherwise a default text.
     fn failure_message<'a>(&'a self, scope: &Scope<'a>) -> String {
-        let evaluated =
-            self.message_expression.as_ref().and_then(|expression| expression.evaluate(scope).ok());
+        let evaluated = self
+            .message_expression
+            .as_ref()
+            .and_then(|expression| expression.evaluate_cel(scope).ok());
         let text = evaluated.as_ref().and_then(|value| value.as_str()).unwrap_or_default().trim();
         if !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n') {
             text.to_owned()
@@ -176,45 +180,46 @@ pub(super) async fn run_validating_policies(
     request: &Attributes<'_>,
     object: Option<&Value>,
 ) -> Result<(), ApiError> {
-    let mut selected = current.matching_invocations(request, object);
-    let mut inputs = InputsByVersion(Vec::new());
+    let mut selected = current.policy_evaluations_for_request(request, object);
+    let mut inputs = CelInputsByApiVersion(Vec::new());
     let namespace = LazyCell::new(|| review::namespace_object(request));
     let mut report = ValidationReport::default();
     while let Some(next) = selected.next(conversions, request).await {
-        let Invocation { policy, binding, version, params } = match next {
+        let PolicyEvaluation { policy, binding, version, params } = match next {
             Ok(invocation) => invocation,
             Err(error) => {
                 report.add_config_error(request, &error);
                 continue;
             }
         };
-        let input = match inputs.get_or_create(conversions, request, version, object).await {
-            Ok(subject) => subject,
-            Err(ApiError { message: why, .. }) => {
-                report.add_config_error(
-                    request,
-                    &ConfigError { policy, binding: Some(binding), why },
-                );
-                continue;
-            }
-        };
+        let input =
+            match inputs.get_or_create_cel_input(conversions, request, version, object).await {
+                Ok(subject) => subject,
+                Err(ApiError { message: why, .. }) => {
+                    report.add_config_error(
+                        request,
+                        &ConfigError { policy, binding: Some(binding), why },
+                    );
+                    continue;
+                }
+            };
         let data = Data {
             namespace: namespace.as_ref().map_err(ApiError::clone)?.as_ref(),
             params: params.as_ref(),
             variables: &policy.variables,
             ..input.cel_data()
         };
-        report.add_outcome(request, policy, binding, policy.evaluate(&data));
+        report.add_policy_result(request, policy, binding, policy.evaluate(&data));
     }
     report.finish(request)
 }
 
 /// Caches the input of CEL expressions for each API version that a policy has requested. Most
 /// policies request the same version.
-struct InputsByVersion(Vec<(&'static Resource, ExpressionInput)>);
+struct CelInputsByApiVersion(Vec<(&'static Resource, ExpressionInput)>);
 
-impl InputsByVersion {
-    async fn get_or_create(
+impl CelInputsByApiVersion {
+    async fn get_or_create_cel_input(
         &mut self,
         conversions: &WebhookConversions,
         request: &Attributes<'_>,
@@ -225,7 +230,7 @@ impl InputsByVersion {
             return Ok(&self.0[index].1);
         }
         let converted = conversions.convert_request_objects(request, version, object).await?;
-        let request = &converted.request_with_converted_old(request);
+        let request = &converted.request_with_converted_old_object(request);
         let object = converted.object.as_ref().or(object);
         let shown =
             object.map(|object| review::object_for_review(request, version, object)).transpose()?;
@@ -243,11 +248,11 @@ struct ValidationReport {
 }
 
 impl ValidationReport {
-    fn add_outcome(
+    fn add_policy_result(
         &mut self,
         request: &Attributes<'_>,
         policy: &Policy<Validations>,
-        binding: &Binding,
+        binding: &AdmissionPolicyBinding,
         outcome: PolicyOutcome,
     ) {
         let policy_name = &policy.name;
@@ -296,7 +301,7 @@ impl ValidationReport {
     fn deny(
         &mut self,
         request: &Attributes<'_>,
-        (policy, binding): (&Policy<Validations>, Option<&Binding>),
+        (policy, binding): (&Policy<Validations>, Option<&AdmissionPolicyBinding>),
         message: &str,
         (code, reason): DenialReason,
     ) {

@@ -152,7 +152,7 @@ impl Plugin for CertificateApproval {
             return Ok(());
         }
         let CertificateSigningRequest { spec, status, .. } =
-            request.decode(request.old_or_null())?;
+            request.decode(request.old_object_or_null())?;
         let old = status.unwrap_or_default();
         let new = request.decode::<CertificateSigningRequest>(object)?.status.unwrap_or_default();
         if let Some(pem) = new.certificate.as_ref().filter(|_| new.certificate != old.certificate) {

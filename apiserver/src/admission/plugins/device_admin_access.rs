@@ -20,8 +20,8 @@ impl Plugin for DeviceAdminAccess {
             return Ok(());
         }
         let mut errors = Errors::new();
-        let new = find_admin_access(request, object)?;
-        let old = find_admin_access(request, request.old_or_null())?;
+        let new = find_devices_with_admin_access(request, object)?;
+        let old = find_devices_with_admin_access(request, request.old_object_or_null())?;
         for (field_path, new, old) in [
             ("spec.devices.requests", new.request, old.request),
             ("status.allocation.devices.results", new.result, old.result),
@@ -50,15 +50,15 @@ impl Plugin for DeviceAdminAccess {
 
 /// The indexes of the first device request and of the first allocated device that have
 /// `adminAccess` set in a ResourceClaim.
-struct AdminAccessIndexes {
+struct FirstDevicesWithAdminAccess {
     request: Option<usize>,
     result: Option<usize>,
 }
 
-fn find_admin_access(
+fn find_devices_with_admin_access(
     request: &Attributes<'_>,
     object: &Value,
-) -> Result<AdminAccessIndexes, ApiError> {
+) -> Result<FirstDevicesWithAdminAccess, ApiError> {
     let claim = match request.info.resource.as_str() {
         "resourceclaims" => request.decode(object)?,
         "resourceclaimtemplates" => {
@@ -74,5 +74,5 @@ fn find_admin_access(
         device_request.exactly.as_ref().is_some_and(|exact| exact.admin_access == Some(true))
     });
     let first_result = results.iter().position(|result| result.admin_access == Some(true));
-    Ok(AdminAccessIndexes { request: first_request, result: first_result })
+    Ok(FirstDevicesWithAdminAccess { request: first_request, result: first_result })
 }

@@ -19,7 +19,8 @@ impl Plugin for DenyServiceExternalIps {
         if !request.is_write() || !request.is_for("", "services") {
             return Ok(());
         }
-        let old: BTreeSet<_> = external_ips(request, request.old_or_null())?.into_iter().collect();
+        let old: BTreeSet<_> =
+            external_ips(request, request.old_object_or_null())?.into_iter().collect();
         match external_ips(request, object)?.into_iter().find(|ip| !old.contains(ip)) {
             Some(ip) => Err(request.forbidden(format!(
                 "this cluster denies new external IPs such as {ip}; use a Service of the type \

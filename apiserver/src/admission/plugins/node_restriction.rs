@@ -44,8 +44,8 @@ impl Plugin for NodeRestriction {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         let Some(node) = node_name(request.user) else { return Ok(()) };
         match (request.info.api_group.as_str(), request.info.resource.as_str()) {
-            ("", "pods") => check_pod(request, node, object),
-            ("", "nodes") => check_node(request, node, object),
+            ("", "pods") => check_node_may_write_pod(request, node, object),
+            ("", "nodes") => check_node_may_write_node_object(request, node, object),
             ("", "persistentvolumeclaims") => check_claim_update(request, node, object),
             ("", "serviceaccounts") if request.info.subresource == "token" => {
                 check_token_request(request, node, object)
@@ -53,12 +53,12 @@ impl Plugin for NodeRestriction {
             ("coordination.k8s.io", "leases") => {
                 let is_own_lease =
                     request.info.namespace == NODE_LEASE_NAMESPACE && request.info.name == node;
-                request.forbid_unless(is_own_lease, || {
+                request.reject_request_unless_allowed(is_own_lease, || {
                     "can only access node lease with the same name as the requesting node".into()
                 })
             }
             ("storage.k8s.io", "csinodes") => request
-                .forbid_unless(request.info.name == node, || {
+                .reject_request_unless_allowed(request.info.name == node, || {
                     "can only access CSINode with the same name as the requesting node".into()
                 }),
             _ => Ok(()),
@@ -79,10 +79,10 @@ pub(crate) fn check_pod_belongs_to_node(
     if node_of(pod) == Some(node) {
         return Ok(());
     }
-    Err(ApiError::forbidden("", "pods", name, &other_nodes_pod_message(node)))
+    Err(ApiError::forbidden("", "pods", name, &message_for_pod_of_another_node(node)))
 }
 
-fn other_nodes_pod_message(node: &str) -> String {
+fn message_for_pod_of_another_node(node: &str) -> String {
     format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself")
 }
 
@@ -127,7 +127,11 @@ fn turn_pod_cidrs_into_preference(request: &Attributes<'_>, node: &mut Value) {
     }
 }
 
-fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
+fn check_node_may_write_pod(
+    request: &Attributes<'_>,
+    node: &str,
+    object: &Value,
+) -> Result<(), ApiError> {
     let is_own_pod = |pod: &Value| node_of(pod) == Some(node);
     match (request.operation, request.info.subresource.as_str()) {
         (Operation::Create, "") => check_mirror_pod(request, object, node),
@@ -135,22 +139,25 @@ fn check_pod(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(),
             let namespace = &request.info.namespace;
             let name = &request.info.name;
             let stored = request.objects.get("", "pods", namespace, name);
-            request.forbid_unless(stored.as_ref().is_some_and(is_own_pod), || {
+            request.reject_request_unless_allowed(stored.as_ref().is_some_and(is_own_pod), || {
                 format!("node {node:?} can only evict pods with spec.nodeName set to itself")
             })
         }
         (Operation::Update, "status") => {
-            let old = request.old_or_null();
-            request.forbid_unless(is_own_pod(old), || other_nodes_pod_message(node))?;
+            let old = request.old_object_or_null();
+            request.reject_request_unless_allowed(is_own_pod(old), || {
+                message_for_pod_of_another_node(node)
+            })?;
             let old_labels = request.decode_metadata(old)?.labels;
             let new_labels = request.decode_metadata(object)?.labels;
-            request.forbid_unless(old_labels == new_labels, || {
+            request.reject_request_unless_allowed(old_labels == new_labels, || {
                 format!("node {node:?} cannot update labels through pod status")
             })
         }
-        (Operation::Delete, "") => request.forbid_unless(is_own_pod(object), || {
-            format!("node {node:?} can only delete pods with spec.nodeName set to itself")
-        }),
+        (Operation::Delete, "") => request
+            .reject_request_unless_allowed(is_own_pod(object), || {
+                format!("node {node:?} can only delete pods with spec.nodeName set to itself")
+            }),
         (operation, subresource) => {
             Err(request
                 .forbidden(format!("unexpected operation {operation:?} on pods/{subresource}")))
@@ -165,13 +172,13 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
         .annotations
         .as_ref()
         .is_some_and(|annotations| annotations.contains_key(CONFIG_MIRROR));
-    request.forbid_unless(is_mirror, || {
+    request.reject_request_unless_allowed(is_mirror, || {
         format!(
             "pod does not have {CONFIG_MIRROR:?} annotation, node {node:?} can only create mirror \
              pods"
         )
     })?;
-    request.forbid_unless(spec.node_name.as_deref() == Some(node), || {
+    request.reject_request_unless_allowed(spec.node_name.as_deref() == Some(node), || {
         format!("node {node:?} can only create pods with spec.nodeName set to itself")
     })?;
     // Each owner reference must refer to this Node. The UID must match too, because controllers
@@ -183,7 +190,7 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
             && owner.kind == "Node"
             && owner.name == node
             && stored_node.as_ref().is_some_and(|stored| owner.uid == meta::uid(stored));
-        request.forbid_unless(
+        request.reject_request_unless_allowed(
             is_itself && owner.controller == Some(true) && owner.block_owner_deletion != Some(true),
             || format!("node {node:?} can only create pods with an owner reference set to itself"),
         )?;
@@ -194,20 +201,21 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     };
     // A mirror pod must not pretend to be a gateway pod, because the gateway's pods send their
     // admin token to each other.
-    request.forbid_unless(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
+    request.reject_request_unless_allowed(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
         format!("node {node:?} can not create pods with the gateway's label")
     })?;
     // A mirror pod must not pretend to be a mesh pod, because the oldest mesh pod writes the
     // statuses, and the mesh pods share rate limits.
-    request.forbid_unless(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
+    request.reject_request_unless_allowed(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
         format!("node {node:?} can not create pods with the mesh's label")
     })?;
     let has_projected_volume =
         spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
-    request.forbid_unless(!has_projected_volume && !refers_to_objects(object), || {
-        format!("node {node:?} can not create pods that reference API objects")
-    })?;
-    request.forbid_unless(!owners.is_empty(), || {
+    request.reject_request_unless_allowed(
+        !has_projected_volume && !refers_to_objects(object),
+        || format!("node {node:?} can not create pods that reference API objects"),
+    )?;
+    request.reject_request_unless_allowed(!owners.is_empty(), || {
         format!(
             "node {node:?} must register before it creates mirror pods, because a mirror pod \
              needs the Node object as its owner"
@@ -215,20 +223,25 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     })
 }
 
-fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
+fn check_node_may_write_node_object(
+    request: &Attributes<'_>,
+    node: &str,
+    object: &Value,
+) -> Result<(), ApiError> {
     let name = &request.info.name;
-    request.forbid_unless(name == node, || {
+    request.reject_request_unless_allowed(name == node, || {
         format!("node {node:?} is not allowed to modify node {name:?}")
     })?;
-    let old = request.decode_metadata(request.old_or_null())?;
+    let old = request.decode_metadata(request.old_object_or_null())?;
     let new = request.decode_metadata(object)?;
     match request.operation {
         Operation::Create => {}
         Operation::Update => {
             check_node_spec(request, node, object)?;
-            request.forbid_unless(old.owner_references == new.owner_references, || {
-                format!("node {node:?} is not allowed to modify ownerReferences")
-            })?;
+            request.reject_request_unless_allowed(
+                old.owner_references == new.owner_references,
+                || format!("node {node:?} is not allowed to modify ownerReferences"),
+            )?;
         }
         operation => return Err(request.forbidden(format!("unexpected operation {operation:?}"))),
     }
@@ -236,28 +249,29 @@ fn check_node(request: &Attributes<'_>, node: &str, object: &Value) -> Result<()
     forbidden.retain(|key| {
         !node_may_set_label(key) || label_change_attracts_pods(request, key, label(&new, key))
     });
-    request.forbid_unless(forbidden.is_empty(), || {
+    request.reject_request_unless_allowed(forbidden.is_empty(), || {
         format!("is not allowed to modify labels: {}", forbidden.join(", "))
     })
 }
 
 fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Result<(), ApiError> {
-    let old: NodeSpec = request.decode_spec(request.old_or_null())?;
+    let old: NodeSpec = request.decode_spec(request.old_object_or_null())?;
     let new: NodeSpec = request.decode_spec(object)?;
-    request.forbid_unless(old.taints.iter().flatten().eq(new.taints.iter().flatten()), || {
-        format!("node {node:?} is not allowed to modify taints")
-    })?;
+    request.reject_request_unless_allowed(
+        old.taints.iter().flatten().eq(new.taints.iter().flatten()),
+        || format!("node {node:?} is not allowed to modify taints"),
+    )?;
     // Only the first assignment of `podCIDR` is checked here, because validation already rejects a
     // change of an assigned `podCIDR`.
     let has_pod_cidr =
         |spec: &NodeSpec| spec.pod_cidr.as_ref().is_some_and(|cidr| !cidr.is_empty());
-    request.forbid_unless(has_pod_cidr(&old) || !has_pod_cidr(&new), || {
+    request.reject_request_unless_allowed(has_pod_cidr(&old) || !has_pod_cidr(&new), || {
         format!("node {node:?} is not allowed to set its podCIDR; the master assigns it")
     })?;
-    request
-        .forbid_unless(new.unschedulable == Some(true) || old.unschedulable != Some(true), || {
-            format!("node {node:?} is not allowed to uncordon itself")
-        })
+    request.reject_request_unless_allowed(
+        new.unschedulable == Some(true) || old.unschedulable != Some(true),
+        || format!("node {node:?} is not allowed to uncordon itself"),
+    )
 }
 
 /// Whether setting this label to `value` could bring pods to the node that would otherwise not run
@@ -335,8 +349,8 @@ fn check_claim_update(request: &Attributes<'_>, node: &str, claim: &Value) -> Re
         Ok((metadata, status))
     };
     let is_status = request.info.subresource == "status" && request.old.is_some();
-    request.forbid_unless(
-        is_status && protected_parts(request.old_or_null())? == protected_parts(claim)?,
+    request.reject_request_unless_allowed(
+        is_status && protected_parts(request.old_object_or_null())? == protected_parts(claim)?,
         || {
             format!(
                 "node {node:?} can only update these fields of a claim's status: \
@@ -359,7 +373,7 @@ fn check_token_request(
     let is_bound = bound.kind.as_deref() == Some("Pod")
         && bound.api_version.as_deref() == Some("v1")
         && bound.uid.as_ref().is_some_and(|uid| !uid.is_empty());
-    request.forbid_unless(is_bound, || {
+    request.reject_request_unless_allowed(is_bound, || {
         format!(
             "node {node:?} can only request tokens bound to a pod, and must specify the pod's uid"
         )
@@ -372,7 +386,7 @@ fn check_token_request(
     let is_own_pod = pod.metadata.uid == bound.uid
         && spec.node_name.as_deref() == Some(node)
         && spec.service_account_name.as_ref() == Some(account);
-    request.forbid_unless(is_own_pod, || {
+    request.reject_request_unless_allowed(is_own_pod, || {
         format!(
             "node {node:?} requested token bound to a pod that does not run on this node with \
              this service account"
@@ -383,8 +397,8 @@ fn check_token_request(
     let audiences = if audiences.is_empty() { vec![String::new()] } else { audiences };
     for audience in audiences {
         let verb = "request-serviceaccounts-token-audience";
-        request.forbid_unless(
-            volumes_need_audience(request, &name, &volumes, &audience)?
+        request.reject_request_unless_allowed(
+            volumes_need_token_for_audience(request, &name, &volumes, &audience)?
                 || request.user_has_permission(verb, "", &audience, namespace, account),
             || format!("audience {audience:?} not found in pod spec volume"),
         )?;
@@ -394,7 +408,7 @@ fn check_token_request(
 
 /// Whether one of the pod's volumes needs a token for `audience`. That is the case if the volume
 /// projects such a token, or if the volume's CSI driver requests one.
-fn volumes_need_audience(
+fn volumes_need_token_for_audience(
     request: &Attributes<'_>,
     pod: &str,
     volumes: &[Volume],

@@ -11,9 +11,9 @@ use crate::authz::rbac::{GROUP, RoleRef, Rule, allow_all_rules, read_rules};
 use crate::error::ApiError;
 use crate::request::user::MASTERS;
 
-pub(crate) struct RbacEscalation;
+pub(crate) struct PreventRbacEscalation;
 
-impl Plugin for RbacEscalation {
+impl Plugin for PreventRbacEscalation {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
         if !needs_escalation_check(request) {
             return Ok(());
@@ -21,7 +21,7 @@ impl Plugin for RbacEscalation {
         // Allow an update that changes only bookkeeping fields, such as owner references. The
         // garbage collector has few permissions, but it must be able to release any role or
         // binding.
-        let old = request.old_or_null();
+        let old = request.old_object_or_null();
         if without_bookkeeping_fields(old) == without_bookkeeping_fields(object) {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use crate::error::ApiError;
 /// Parses `answer` as a webhook's response to the review with the UID `u`. Tries both
 /// `AdmissionReview` versions, for a validating and for a mutating webhook. Returns the response's
 /// patch, if it has one.
-pub(crate) fn parse_response_in_all_modes(answer: &Value) -> Option<Value> {
+pub(crate) fn parse_response_for_all_webhook_types(answer: &Value) -> Option<Value> {
     let mut patch = None;
     for version in [ReviewVersion::V1, ReviewVersion::V1Beta1] {
         for mutating in [false, true] {

@@ -84,7 +84,7 @@ impl Webhook {
         let name = text(&configuration["metadata"]["name"]);
         let mut count_by_name = HashMap::new();
         let hooks = items(&configuration["webhooks"]).iter().map(|hook| {
-            let mut hook = Self::parse(name, hook);
+            let mut hook = Self::parse_webhook_entry(name, hook);
             let nth = count_by_name.entry(hook.name.clone()).or_insert(0);
             hook.uid = format!("{name}/{}/{nth}", hook.name);
             *nth += 1;
@@ -93,7 +93,7 @@ impl Webhook {
         hooks.collect()
     }
 
-    fn parse(configuration: &str, hook: &Value) -> Self {
+    fn parse_webhook_entry(configuration: &str, hook: &Value) -> Self {
         let versions: Vec<&str> =
             items(&hook["admissionReviewVersions"]).iter().filter_map(Value::as_str).collect();
         // Use the first version in `admissionReviewVersions` that Skiff supports.

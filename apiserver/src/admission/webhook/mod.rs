@@ -82,25 +82,25 @@ impl Webhooks {
         mut object: Option<&mut Value>,
         round: &mut ReinvocationState,
     ) -> Result<(), ApiError> {
-        let configurations = read_configurations(&self.mutating, request);
+        let configurations = read_webhook_configurations(&self.mutating, request);
         if configurations.is_empty() {
             return Ok(());
         }
-        round.begin_calls(object.as_deref());
+        round.before_mutating_webhooks_or_policies(object.as_deref());
         let mut time_slice = TimeSlice::begin();
         for (index, hook) in configurations.iter().flat_map(|hooks| hooks.iter()).enumerate() {
             time_slice.yield_if_used_up().await;
             let Some(version) = hook.matcher.matching_version(request, object.as_deref())? else {
                 continue;
             };
-            if round.should_skip(&hook.uid) {
+            if round.should_skip_webhook_or_policy(&hook.uid) {
                 continue;
             }
             let converted = self
                 .conversions
                 .convert_request_objects(request, version, object.as_deref())
                 .await?;
-            let request = &converted.request_with_converted_old(request);
+            let request = &converted.request_with_converted_old_object(request);
             let input_object = converted.object.as_ref().or(object.as_deref());
             if !meets_match_conditions(hook, request, version, input_object)? {
                 continue;
@@ -123,7 +123,7 @@ impl Webhooks {
                 apply_failure_policy(request, hook, failure, &annotation_key)?;
             }
         }
-        round.end_calls(object.as_deref());
+        round.after_mutating_webhooks_or_policies(object.as_deref());
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Webhooks {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<(), ApiError> {
-        let configurations = read_configurations(&self.validating, request);
+        let configurations = read_webhook_configurations(&self.validating, request);
         if configurations.is_empty() {
             return Ok(());
         }
@@ -180,7 +180,7 @@ impl Webhooks {
             let input_object = converted.object.as_ref().or(object);
             if meets_match_conditions(
                 hook,
-                &converted.request_with_converted_old(request),
+                &converted.request_with_converted_old_object(request),
                 version,
                 input_object,
             )? {
@@ -191,7 +191,7 @@ impl Webhooks {
         }
         let results =
             join_all(calls.iter().map(async |(index, hook, version, shown, converted)| {
-                let request = &converted.request_with_converted_old(request);
+                let request = &converted.request_with_converted_old_object(request);
                 match self.call_webhook(hook, request, version, shown.as_ref(), false).await {
                     Ok(_) => Ok(()),
                     Err(failure) => {
@@ -256,7 +256,7 @@ impl Webhooks {
 
 /// Returns the webhooks of each configuration in `source`. Returns an empty list if the request is
 /// exempt from webhooks or was already reviewed.
-fn read_configurations(
+fn read_webhook_configurations(
     source: &ParsedObjects<Vec<Webhook>>,
     request: &Attributes<'_>,
 ) -> Vec<Arc<Vec<Webhook>>> {

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::admission::Recorder;
-use crate::error::{ApiError, GeneratedByApiServer};
+use crate::error::{ApiError, ErrorResponseFromApiServer};
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use event::AuditEvent;
@@ -211,7 +211,7 @@ impl AuditContext {
     ) -> Response<Body> {
         self.event.annotations.extend(recorder.annotations());
         if self.level >= Level::Request {
-            self.event.annotations.extend(recorder.content_annotations());
+            self.event.annotations.extend(recorder.audit_annotations_with_object_content());
         }
         self.event.code = response.status().as_u16();
         let mut response = response;
@@ -235,8 +235,8 @@ impl AuditContext {
         }
         // Responses that are forwarded from pods and nodes are not recorded, because they may be
         // long or endless.
-        let is_local_response =
-            response.extensions().get::<GeneratedByApiServer>().is_some() || !self.long_running;
+        let is_local_response = response.extensions().get::<ErrorResponseFromApiServer>().is_some()
+            || !self.long_running;
         if self.level >= Level::RequestResponse && is_local_response && !upgraded {
             response = self.record_response_body(response).await;
         } else if failed && self.level > Level::None && is_local_response {

@@ -27,7 +27,7 @@ use skiff_api::validation::meta::finalizer_warnings;
 use skiff_store::Revision;
 
 use crate::admission::{Attributes, Operation, cel_policy};
-use crate::allocate::Allocator;
+use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
 use crate::registry::{Call, Registry, WriteReply, body, managed};
@@ -109,7 +109,7 @@ impl Registry {
         resource_version_check?;
         cel_policy::add_type_check_status(&self.kinds, call.stored, &mut object);
         let attributes = self.admission_attributes(call, &info, Operation::Create, None);
-        if Allocator::needs_allocations(call.stored) {
+        if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
             // A Service gets its cluster IPs and node ports before validating admission runs, so
             // a separate function performs the remaining steps.
             managed::attach_managers(&mut object, managers)?;

@@ -15,7 +15,7 @@ use skiff_store::{Compare, Key, Revision, Snapshot, StoreError, Txn, Write};
 use super::create::{current_custom_kind, generated_name};
 use crate::admission::Attributes;
 use crate::admission::plugins::{namespace_lifecycle, resource_quota};
-use crate::allocate::Allocator;
+use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
 use crate::registry::{Call, Registry, convert, first_written_value, key, managed};
@@ -226,12 +226,13 @@ impl Registry {
         object: &Value,
         txn: &mut Txn,
     ) -> Result<Option<Value>, ApiError> {
-        if !Allocator::needs_allocations(call.stored) {
+        if !ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
             return Ok(None);
         }
         let plan_allocation = |snapshot: &Snapshot| {
             let mut service = object.clone();
-            let allocation = self.allocator.plan_create(snapshot, &mut service)?;
+            let allocation =
+                self.allocator.plan_ips_and_ports_for_new_service(snapshot, &mut service)?;
             Ok((allocation, service))
         };
         let (allocation, service) = self.plan_with_retry_on_latest(plan_allocation).await?;

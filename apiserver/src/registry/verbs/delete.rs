@@ -24,7 +24,7 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 use super::read::ListPage;
 use super::update::{check_uid, is_namespace, is_ready_for_removal};
 use crate::admission::{Attributes, Operation};
-use crate::allocate::Allocator;
+use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::registry::{Call, Registry, body, takeover, view};
 use crate::request::options::{DeleteOptions, PropagationPolicy};
@@ -195,8 +195,9 @@ impl Registry {
             }
             DeletionPlan::Remove => {
                 txn.writes.push(Write::Delete(key.clone()));
-                if Allocator::needs_allocations(call.stored) {
-                    Allocator::plan_service_removal(snapshot, &old).add_to(&mut txn);
+                if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
+                    ClusterIpAndNodePortAllocator::plan_service_removal(snapshot, &old)
+                        .add_to(&mut txn);
                 }
             }
             DeletionPlan::Mark(mut marked) => {
@@ -247,10 +248,15 @@ impl Registry {
         }
         let mut txn = Txn::default().when(Compare::Unchanged(entry.key.clone(), entry.modified));
         txn.writes.push(Write::Delete(entry.key.clone()));
-        if Allocator::needs_allocations(call.stored) {
+        if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
             let owner = format!("{}/{name}", call.info.namespace);
-            txn.writes
-                .extend(Allocator::plan_release_by_owner(&self.store.snapshot(), &owner).writes);
+            txn.writes.extend(
+                ClusterIpAndNodePortAllocator::plan_release_by_owner(
+                    &self.store.snapshot(),
+                    &owner,
+                )
+                .writes,
+            );
         }
         tracing::warn!(key = %entry.key, "deleting an object that cannot be read");
         Ok(match self.commit(call, txn).await {

@@ -20,7 +20,9 @@ use skiff_store::{Compare, Entry, Key, Snapshot, StoreError, Txn, Write};
 use super::create::{set_namespace, warn_of_finalizers};
 use crate::admission::plugins::resource_quota;
 use crate::admission::{self, Operation, cel_policy};
-use crate::allocate::{AllocationPlan, Allocator, carry_over};
+use crate::allocate::{
+    AllocationPlan, ClusterIpAndNodePortAllocator, copy_ips_and_ports_from_old_service,
+};
 use crate::authz::Attributes;
 use crate::error::{ApiError, invalid_field};
 use crate::extensions::crds;
@@ -224,8 +226,10 @@ impl Registry {
         for field in ["uid", "resourceVersion"] {
             metadata.insert(field.into(), object::meta(old, field).into());
         }
-        if part == Part::Main && Allocator::needs_allocations(call.stored) {
-            carry_over(new, old);
+        if part == Part::Main
+            && ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored)
+        {
+            copy_ips_and_ports_from_old_service(new, old);
         }
         if let Some(kind) = behaviour.custom().filter(|_| managed::is_server_side_apply(call)) {
             kind.default_applied(new);
@@ -276,12 +280,12 @@ impl Registry {
         new: &mut Value,
         old: &Value,
     ) -> Result<AllocationPlan, ApiError> {
-        if !Allocator::needs_allocations(call.stored) {
+        if !ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
             Ok(AllocationPlan::default())
         } else if is_ready_for_removal(call.stored, new) {
-            Ok(Allocator::plan_service_removal(snapshot, old))
+            Ok(ClusterIpAndNodePortAllocator::plan_service_removal(snapshot, old))
         } else {
-            self.allocator.plan_update(snapshot, new, old)
+            self.allocator.plan_ips_and_ports_for_updated_service(snapshot, new, old)
         }
     }
 

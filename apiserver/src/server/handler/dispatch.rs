@@ -271,7 +271,9 @@ impl ServerState {
             }
             backup::PATH => return backup::stream_backup(&self.registry.store).await,
             master_reports::PATH => {
-                return ok_json_response(&self.additions.reports.collect_all_reports().await);
+                return ok_json_response(
+                    &self.additions.reports.collect_reports_from_all_masters().await,
+                );
             }
             crate::masters::OWN_REPORT_PATH => {
                 return ok_json_response(&self.additions.reports.local_report());

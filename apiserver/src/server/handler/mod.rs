@@ -37,9 +37,9 @@ use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
 use crate::additions::master_reports::MasterReports;
-use crate::additions::observability::Observability;
+use crate::additions::observability::TraceAndDashboardService;
 use crate::additions::scheduling::SchedulingExplainer;
-use crate::additions::slow_motion::SlowMotion;
+use crate::additions::slow_motion::ComponentPauser;
 use crate::admission::Recorder;
 use crate::authn::impersonation::impersonate;
 use crate::authn::{Authenticator, Peer};
@@ -104,11 +104,11 @@ pub(crate) struct Additions {
     /// Serves each master's report about its disk and its backups.
     pub(crate) reports: MasterReports,
     /// Serves Skiff's own paths for diagnosis, such as `/skiff/trace`.
-    pub(crate) observability: Arc<Observability>,
+    pub(crate) observability: Arc<TraceAndDashboardService>,
     /// Serves the subresource `pods/scheduling`, in which the scheduler explains a pod's placement.
     pub(crate) scheduling: Arc<SchedulingExplainer>,
     /// The state of slow motion, which can pause the writes of components. It is set only in a lab.
-    pub(crate) slow_motion: OnceLock<SlowMotion>,
+    pub(crate) slow_motion: OnceLock<ComponentPauser>,
 }
 
 /// The tower service that handles all requests to the API server. Clones share the same state, so
@@ -339,7 +339,7 @@ impl ServerState {
 
         // In a lab, nodes and masters may use some paths of slow motion without any role.
         let is_allowed_in_lab = self.additions.slow_motion.get().is_some()
-            && SlowMotion::is_allowed_for_lab_machine(user, info);
+            && ComponentPauser::is_allowed_for_lab_machine(user, info);
         let mut decision =
             if is_allowed_in_lab { Ok(()) } else { self.authorizer.require(&access).await };
 

@@ -78,7 +78,7 @@ impl ServerState {
         parts: &Parts,
     ) -> Option<&'static str> {
         let slow_motion = self.additions.slow_motion.get()?;
-        slow_motion.paused_sender(user, info, parts)
+        slow_motion.paused_component_of_request(user, info, parts)
     }
 
     /// Serves the paths below `/skiff/slow`, with which clients query and control slow motion.
@@ -122,7 +122,7 @@ impl ServerState {
                 }
                 let body = read_body(body).await?;
                 let input: Value = serde_json::from_slice(&body).map_err(to_bad_request)?;
-                slow_motion.handle_operation(user, operation, input).await?
+                slow_motion.handle_slow_motion_request(user, operation, input).await?
             }
 
             _ => return Err(ApiError::method_not_allowed()),

@@ -34,7 +34,7 @@ impl Plugin for GatewayRestriction {
             return Ok(());
         }
         let info = request.info;
-        let old = request.decode_metadata(request.old_or_null())?;
+        let old = request.decode_metadata(request.old_object_or_null())?;
         let new = request.decode_metadata(object)?;
         let has_gateway_label = |key| {
             label(&new, key) == Some(NAME)
@@ -52,7 +52,7 @@ impl Plugin for GatewayRestriction {
             ),
             ("", "services", _) => (
                 has_gateway_label(MANAGED_BY)
-                    && (deletes || matches_desired_settings(request, object)?),
+                    && (deletes || service_matches_gateway_or_ingress_class(request, object)?),
                 "write its own Services, as their Gateway or IngressClass describes them",
             ),
             ("discovery.k8s.io", "endpointslices", _) => (
@@ -118,10 +118,13 @@ struct DesiredServiceSettings {
 /// Whether a Service that the gateway writes has only the type and external IPs that its Gateway or
 /// IngressClass requests. External IPs that a user has already set may be kept. The selector, the
 /// external name and the load balancer IP must not change.
-fn matches_desired_settings(request: &Attributes<'_>, service: &Value) -> Result<bool, ApiError> {
+fn service_matches_gateway_or_ingress_class(
+    request: &Attributes<'_>,
+    service: &Value,
+) -> Result<bool, ApiError> {
     let Service { metadata, spec, .. } = request.decode(service)?;
     let Some(desired) = desired_service_settings(request, &metadata)? else { return Ok(false) };
-    let old = request.decode::<Service>(request.old_or_null())?.spec.unwrap_or_default();
+    let old = request.decode::<Service>(request.old_object_or_null())?.spec.unwrap_or_default();
     let new = spec.unwrap_or_default();
     let parse_ip = |text: &String| text.parse::<IpAddr>().ok();
     let allowed: Vec<_> = desired
