@@ -37,9 +37,11 @@ pub struct Config {
     /// One user can use up to half of the limit. Nodes and the control plane have a separate limit
     /// of the same size.
     pub max_reading: usize,
-    /// The maximum number of write requests that are served at the same time. A request counts only
-    /// after its body has arrived. Otherwise, the rules of `max_reading` apply. The default is 200,
+    /// The maximum number of write requests that are served at the same time. The default is 200,
     /// as in Kubernetes.
+    ///
+    /// A request counts only after its body has arrived. In all other respects, this limit works
+    /// like `max_reading`, the limit for read requests.
     pub max_writing: usize,
     /// The time after which an unfinished request gets a 504 response. Watches and streams have no
     /// timeout. The default is 60 s.
@@ -90,7 +92,7 @@ impl Default for Limits {
 /// Whether an API server is part of a cluster, or runs alone for tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerMode {
-    /// The API server is part of a cluster.
+    /// The normal mode: the API server is part of a real cluster, and does not run alone for tests.
     Cluster,
     /// The API server runs alone for a test suite, as kube-apiserver does in envtest. Pods need no
     /// ServiceAccount, certificate signing requests are not signed, and Skiff's own objects are not

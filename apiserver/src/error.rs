@@ -42,7 +42,8 @@ pub struct ApiError {
     /// A token with which the client can continue a paginated list that has expired, although the
     /// result may be inconsistent. The token is sent as `metadata.continue`.
     pub continue_token: String,
-    /// Whether a webhook caused the error. Retrying the operation would call the webhook again.
+    /// Whether an admission webhook or a conversion webhook caused this error. If the server
+    /// retried the failed operation, it would call that webhook again.
     pub(crate) by_webhook: bool,
     /// The complete `Status` that a webhook wrote, if any. The client then receives this `Status`
     /// instead of one that is built from the other fields.
@@ -308,8 +309,8 @@ impl ApiError {
         error
     }
 
-    /// For an error from [`Self::internal`], returns the cause without the prefix "Internal error
-    /// occurred". For any other error, returns the message.
+    /// Returns the error's message. If the error was created by [`Self::internal`], the prefix
+    /// "Internal error occurred" is left out.
     pub(crate) fn internal_cause(&self) -> &str {
         match self.causes.first() {
             Some(cause) if self.reason == "InternalError" => &cause.message,
@@ -331,8 +332,8 @@ impl ApiError {
         error
     }
 
-    /// Creates a 502 error for a failure of a component that the API server calls, such as an
-    /// agent.
+    /// Creates a 502 Bad Gateway error. It means that the API server called another component, such
+    /// as a node's agent, and that the call failed.
     pub fn bad_gateway(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "InternalError", message)
     }
@@ -418,9 +419,11 @@ impl Cause {
 }
 
 impl From<StoreError> for ApiError {
-    /// Converts the store errors that handlers do not handle themselves. Conflicts are normally
-    /// converted by the registry instead, because only the registry knows the object that an
-    /// `AlreadyExists` or `Conflict` error must describe.
+    /// Converts an error of the store into the default error for the client.
+    ///
+    /// Write conflicts normally do not reach this function. The code that writes an object (the
+    /// `registry` module) converts them itself, because an `AlreadyExists` or `Conflict` error must
+    /// name the object.
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Compacted { wanted, oldest } => Self::too_old(wanted.0, oldest.0),

@@ -66,9 +66,9 @@ fn decode_and_set_defaults(resource: &'static Resource, object: &mut Value) -> b
     true
 }
 
-/// Fuzzes the handling of a request body. The first byte of `data` selects the media type, the next
-/// two bytes select the kind, and the rest is the body. The decoded object then goes through all
-/// steps of a create request and a list request.
+/// A fuzz target for the handling of request bodies. The first byte of `data` selects the media
+/// type, the next two bytes select the object's kind, and the rest is the request body. The decoded
+/// object then goes through all steps of a create request and a list request.
 pub fn body(data: &[u8]) {
     let [media, high, low, bytes @ ..] = data else { return };
     let headers =
@@ -229,7 +229,8 @@ pub fn request(text: &str) {
     let _ = QueryOptions::parse(uri.query().unwrap_or_default());
 }
 
-/// Parses a text as a label selector and as a field selector.
+/// A fuzz target for selectors. It parses `text` as a label selector and as a field selector, and
+/// evaluates each valid selector, to check that nothing panics.
 pub fn selectors(text: &str) {
     let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
     if let Ok(selector) = LabelSelector::parse(text) {

@@ -19,7 +19,7 @@ use skiff_store::Store;
 use crate::masters;
 use crate::pki::Pki;
 
-/// The URL path that returns the reports of all masters.
+/// The URL path that returns each master's report about its disk and its backups.
 pub const PATH: &str = "/skiff/v1/masters";
 
 /// The time-out for fetching the report of another master.
@@ -53,7 +53,7 @@ pub struct Report {
 pub struct SlowSync {
     /// The duration of the write, in seconds.
     pub seconds: f32,
-    /// The number of seconds since the write ended.
+    /// The number of seconds since this slow disk write ended.
     pub seconds_ago: u32,
 }
 
@@ -71,19 +71,20 @@ pub struct Backups {
     /// The fingerprint of the recovery key that opens the latest backup of objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<String>,
-    /// One sentence about each old backup that is kept because it contains the last copy of a
-    /// volume.
+    /// An old backup is not deleted while it contains the last copy of a volume. This list has one
+    /// explanation for the administrator about each such backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
 }
 
-/// Creates this master's report, and collects the reports of the other masters.
+/// Each master reports on its slow disk writes and its scheduled backups. This type creates the
+/// report of this master, and fetches the reports of the other masters.
 pub(crate) struct MasterReports {
     store: Store,
     pki: Arc<Pki>,
     local_address: SocketAddr,
-    /// The state of the scheduled backups: first of the series without volumes, then of the series
-    /// with volumes.
+    /// The state of the two kinds of scheduled backups. Index 0 is for backups that contain only
+    /// API objects. Index 1 is for backups that also contain the data of volumes.
     backups: Mutex<[Option<Backups>; 2]>,
 }
 

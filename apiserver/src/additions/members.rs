@@ -67,7 +67,7 @@ pub struct Group {
     pub revision: u64,
     /// The size of the Raft log on disk, in bytes.
     pub log_bytes: u64,
-    /// The size of the applied state on disk, in bytes.
+    /// The size of the store's key-value data on disk, in bytes. The Raft log is not included.
     pub state_bytes: u64,
     /// The number of durable writes (disk syncs).
     pub syncs: u64,
@@ -133,8 +133,8 @@ pub struct JoinAttempt {
     /// The name and the address of the new master.
     #[serde(flatten)]
     pub request: JoinRequest,
-    /// The member id from the master's earlier attempt to join. The master has received no data
-    /// under that id.
+    /// The Raft member id that the joining master got in an earlier, unfinished attempt to join.
+    /// That member never received any data, so it is removed and replaced by a new member.
     pub replaces: Option<u64>,
 }
 
@@ -150,15 +150,16 @@ pub struct NodeJoin {
     pub runs_node: bool,
 }
 
-/// The complete body of a join request. With it, a new master can postpone becoming a voter until
-/// it requests a vote.
+/// The complete body of the request with which a new master joins the cluster. A new master starts
+/// as a Raft learner, which cannot vote. The request can ask that the master stays a learner until
+/// it asks to become a voter.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MasterJoin {
     #[serde(flatten)]
     join: NodeJoin,
-    /// Whether the new master will request its vote later. Masters of earlier releases never
-    /// request a vote, so the leader promotes them automatically.
+    /// Whether the new master stays a Raft learner until it asks to become a voter. Masters of
+    /// earlier releases never ask, so the leader makes them voters automatically.
     #[serde(default)]
     asks_for_vote: bool,
     /// Whether the new master may replace a voter that has the same address.
@@ -173,8 +174,8 @@ impl MasterJoin {
         Self { join, asks_for_vote: true, takes_address: false }
     }
 
-    /// Allows the new master to replace a voter that has the same address. The caller must know
-    /// that this voter no longer listens there.
+    /// Changes this join request so that the new master may replace an existing voter that has the
+    /// same address. The caller must be sure that the old voter no longer listens on that address.
     #[must_use]
     pub fn taking_address(self) -> Self {
         Self { takes_address: true, ..self }
@@ -240,16 +241,18 @@ pub(crate) async fn handle_request(
 /// members continue without the removed member.
 pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
     match apply_membership_change(store, Change::Remove { id }).await {
-        // This member has removed itself. Another member reported the removal before this member
-        // applied the change, so the error means success.
+        // Treat the error `Removed` as success if this member wanted to remove itself. The error
+        // occurs when another member reports the removal before this member has applied it.
         Err(StoreError::Removed) if id == store.stats().member => Ok(()),
         result => result.map(drop),
     }
 }
 
-/// Requests a vote for this member, and waits as [`crate::ApiServer::request_promotion_to_voter`] describes. To
-/// request the vote, the member sets the flag `promote` in its `Contact`. Leaders of all releases
-/// follow this flag.
+/// Asks the Raft leader to promote this master from learner to voter. Then waits, as
+/// [`crate::ApiServer::request_promotion_to_voter`] describes.
+///
+/// To ask, the master sets the flag `promote` in its own membership record (`Contact`). Leaders of
+/// all Skiff releases obey this flag.
 pub(crate) async fn request_promotion_to_voter(store: &Store) -> Result<(), StoreError> {
     let id = store.stats().member;
     let mut members_changed_rx = store.members_changed();
@@ -342,8 +345,8 @@ async fn handle_join_request(
     if runs_node {
         check_node_name_is_free(&request, store).await?;
     }
-    // Check first that this master can read its keys. Otherwise it would add a member to which it
-    // cannot send them.
+    // The new master needs the key files that all masters share, such as the CA key. Check that
+    // these files are readable before adding the new master to the Raft group.
     read_shared_keys(&config.data_dir)?;
     store.snapshot_latest().await?;
     for MemberStatus { id, contact, voter, leader, .. } in store.members() {
@@ -357,16 +360,17 @@ async fn handle_join_request(
             let message = format!("member {id} is at {} already; {advice}", contact.address);
             return Err(StoreError::Membership(message).into());
         }
-        // Remove the member that the new master replaces. For example, a learner remains from an
-        // earlier attempt to join if the response to that attempt was lost.
+        // Remove an old member that the new master replaces: a member with the same address, or the
+        // learner that the request names. Such a member remains, for example, if the master tried
+        // to join before but never received the response.
         if has_same_address || !voter && Some(id) == replaces {
             apply_membership_change(store, Change::Remove { id }).await?;
         }
     }
     let contact = Contact { address: request.address, name: request.name, promote: !asks_for_vote };
     let id = apply_membership_change(store, Change::AddLearner { id: 0, contact }).await?;
-    // Read the keys again after adding the member. They then include the new key of any key
-    // rotation that did not wait for the new member.
+    // Read the shared key files again, now that the new master is a member. A key rotation may have
+    // created a new key since the first read, and the new master needs that key too.
     let keys = read_shared_keys(&config.data_dir)?;
     let cluster_cidr = config.cluster_cidr;
     let service_cidr = config.service_cidr;
@@ -379,8 +383,8 @@ async fn check_node_name_is_free(request: &JoinRequest, store: &Store) -> Result
     let key = object_keys::object("", "nodes", "", &request.name);
     let snapshot = store.snapshot_latest().await?;
     let Some(entry) = snapshot.get(&key) else { return Ok(()) };
-    // Ignore a node that has sent no heartbeat since a restore or a recovery, because its Ready
-    // condition is outdated.
+    // Ignore a node that has sent no heartbeat since the cluster's store was restored from a backup
+    // or recovered. The Ready condition of such a node is outdated.
     let lease_key =
         object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
     let revisions_since_heartbeat =

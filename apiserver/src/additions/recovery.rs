@@ -1,13 +1,14 @@
-//! Manages the recovery key. With this one long-lived key, a backup file is enough to restore a
-//! cluster.
+//! Manages the recovery key. The recovery key is a long-lived secret. With this key and a backup
+//! file, an administrator can restore a cluster.
 //!
-//! A master that has the recovery key uses it to encrypt its other keys and its settings, and adds
-//! them to each backup. The master reads all keys again for each backup. So neither a new recovery
-//! key nor a key rotation needs a restart.
+//! A master that has the recovery key adds its other keys and its settings to each backup,
+//! encrypted with the recovery key. The master reads all keys from disk again for each backup. So
+//! the master needs no restart after it gets a new recovery key, or after a key rotation.
 //!
-//! The master's copy of the recovery key is kept outside the `pki` directory and outside the store.
-//! Otherwise an old copy of `pki` or of the store would open new backups, even after a key
-//! rotation. For this reason, the administrator must give the recovery key to each master.
+//! The master keeps the recovery key outside the `pki` directory and outside the store. If the key
+//! were kept there, anybody with an old copy of `pki` or of the store could decrypt new backups,
+//! even after a key rotation. Because the key is in neither place, masters do not share it
+//! automatically. The administrator must give it to each master.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,7 +61,7 @@ pub enum RecoveryError {
         /// The fingerprint of the recovery key that was given.
         given: String,
     },
-    /// The backup is unreadable.
+    /// The backup file cannot be read, for example because it is damaged.
     #[error(transparent)]
     Backup(#[from] BackupError),
 }
@@ -214,9 +215,12 @@ impl Saved {
     }
 }
 
-/// Returns the recovery key, and the serialized keys and settings to add to a backup. Returns
-/// `None` if the master has no recovery key. `needed` is the fingerprint of the key that encrypts
-/// the Secrets in the backup.
+/// Collects the data that a backup needs for restoring a master: the master's key files and its
+/// settings. Returns the recovery key, which will encrypt this data, and the data as JSON. Returns
+/// `None` if the master has no recovery key.
+///
+/// `needed` is the fingerprint of the key that encrypts the Secrets in the backup. The function
+/// fails if the key files do not contain that key.
 fn collect_recovery_data(
     data_dir: &Path,
     settings: &Settings,

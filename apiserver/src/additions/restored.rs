@@ -47,11 +47,16 @@ pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
     commit_in_batches(store, plan_object_writes(&snapshot, "", VOLUMES, &plan)?).await
 }
 
-/// Prepares all volumes of a restored store.
+/// Prepares all PersistentVolumes in a store that was restored from a backup.
 ///
-/// The volumes in `held` are marked as waiting for their data, as [`hold_volume`] does. For all
-/// other volumes, a move, import or restore that was in progress during the backup is cancelled,
-/// because no command is left to finish it. This function also sets the annotation [`HELD_BY`].
+/// `held` names the volumes whose files still have to be restored. They are marked as waiting for
+/// their data, as [`hold_volume`] does.
+///
+/// While the backup was made, a command may have been moving, importing or restoring the files of
+/// another volume. Such an operation is cancelled, because the command no longer runs.
+///
+/// This function also sets the annotation [`HELD_BY`], which keeps pods from starting on a volume
+/// that an old pod may still use.
 pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiError> {
     let snapshot = store.snapshot_latest().await?;
     let mut writes = plan_object_writes(&snapshot, "", VOLUMES, &|saved| {
@@ -60,16 +65,18 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
     writes.extend(plan_object_writes(&snapshot, "", CLAIMS, &|claim| {
         (claim["status"]["phase"] != "Bound").then(|| annotate_to_block_pod_starts(claim))
     })?);
-    // Make the CSI drivers attach each volume again. Since the backup, a volume may have been
-    // detached from its node, or may have become another device.
+    // Mark all VolumeAttachments as not attached, so that the CSI drivers attach each volume again.
+    // The restored status may be outdated: after the backup was made, a volume may have been
+    // detached, or attached as a different device.
     writes.extend(plan_object_writes(
         &snapshot,
         "storage.k8s.io",
         "volumeattachments",
         &|mut attachment| {
             attachment.put(&["status"], json!({"attached": false}));
-            // Cancel a pending deletion of the VolumeAttachment, because a later pod may have attached
-            // the volume again.
+            // If the VolumeAttachment was terminating in the backup, cancel its deletion. The
+            // deletion would detach the volume, but a pod that started after the backup may be
+            // using it.
             attachment
                 .place(&["metadata"])
                 .as_object_mut()?
@@ -101,8 +108,11 @@ fn plan_object_writes(
     Ok(writes)
 }
 
-/// Commits the changes. On etcd, each transaction contains as many changes as etcd accepts, because
-/// [`is_just_restored`] returns false after the first write.
+/// Writes the changes to the store. On etcd, it uses as few transactions as possible.
+///
+/// The reason is that an etcd store is recognized as restored ([`is_just_restored`]) only until the
+/// first write. If the master crashed between two transactions, it would not make the remaining
+/// changes.
 async fn commit_in_batches(
     store: &Store,
     mut changes: Vec<(Compare, Write)>,
@@ -151,8 +161,9 @@ fn annotate_to_block_pod_starts(mut object: Value) -> Value {
     object
 }
 
-/// Whether the volume would be deleted, because its reclaim policy is `Delete` and its claim is
-/// deleted or terminating. The user may have rescued such a volume after the backup was made.
+/// Whether a restored volume would be deleted, because its reclaim policy is `Delete` and its claim
+/// is deleted or terminating. Deleting it is unsafe, because the user may have decided to keep the
+/// volume after the backup was made.
 fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     let uid = &volume["spec"]["claimRef"]["uid"];
     let claim = &claim["metadata"];
@@ -160,14 +171,18 @@ fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     volume["spec"][RECLAIM_POLICY] == "Delete" && uid.is_string() && is_claim_deleted
 }
 
-/// Returns the volume without the annotations of its earlier transfers, or `None` if nothing needs
-/// to change. If `is_held` is true, the volume is also marked as waiting for a restore.
+/// Removes the annotations that record a move, import, clone or restore of the volume's files.
+/// Returns the changed volume, or `None` if nothing needs to change. If `is_held` is true, the
+/// volume is also marked as waiting for its files to be restored.
 fn plan_cancelling_volume_data_transfer(mut volume: Value, is_held: bool) -> Option<Value> {
-    // An unfinished clone needs no reset, because a controller continues it.
+    // Find out whether the backup interrupted a move, import or restore of the volume's files.
+    // Cloning from another volume does not count, because a controller continues an unfinished
+    // clone.
     let has_interrupted_transfer =
         annotation(&volume, TRANSFER).is_some_and(|transfer| !transfer.starts_with("clone:"));
-    // The list of copies must be reset as well, because a copy from the time of the backup may
-    // since have become the real volume.
+    // The annotation `COPIES` lists the nodes that kept old files after the volume moved away. It
+    // must be removed too, because the volume may have moved back to such a node after the backup
+    // was made.
     if !is_held && !has_interrupted_transfer && annotation(&volume, COPIES).is_none() {
         return None;
     }
@@ -177,8 +192,8 @@ fn plan_cancelling_volume_data_transfer(mut volume: Value, is_held: bool) -> Opt
     }
     match is_held {
         true => annotations.put(&[TRANSFER], Transfer::Restore.to_string()),
-        // Record that the volume's directory has existed. If its files are missing, the volume then
-        // counts as lost and not as new.
+        // Record that the volume's directory was already created. If the directory is missing,
+        // Skiff then treats the data as lost, and does not treat the volume as a new, empty volume.
         false => annotations.put(&[CREATED], "true"),
     };
     Some(volume)

@@ -46,11 +46,13 @@ const VOLUMES_SUFFIX: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 /// store and the pods.
 pub const RESERVE: u64 = 256 << 20;
 
-/// The kind of error with which [`Nodes::save`] fails if it has not copied any volume yet. Only
-/// such a backup is tried again before the next scheduled time.
+/// The error kind that [`Nodes::save`] returns if a backup with volumes fails before any volume was
+/// copied. After this error, the backup is retried early. After any other error, the master waits
+/// for the next scheduled time.
 pub const NOT_STARTED: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
-/// The pause before a failed backup is tried again. It doubles with each further failure.
+/// The delay before the first retry of a failed scheduled backup. The delay doubles with each
+/// further failure.
 const FIRST_RETRY: Duration = Duration::from_secs(300);
 
 /// The maximum pause before a failed backup is tried again.

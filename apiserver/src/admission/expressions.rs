@@ -30,7 +30,8 @@ pub(super) struct Expression {
 /// The reason why a CEL expression, a match condition or a policy could not be evaluated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EvaluationError {
-    /// One expression failed. Other expressions can still be evaluated.
+    /// A single CEL expression could not be compiled or evaluated. The other expressions of the
+    /// same policy or webhook can still be evaluated.
     #[error("{0}")]
     Expression(String),
     /// The cost budget that the expressions share is used up.
@@ -89,8 +90,9 @@ pub(super) struct ExpressionInput {
 }
 
 impl ExpressionInput {
-    /// Collects the data of `request`. `object` is the new object, already converted to `version`,
-    /// or `None` for a deletion.
+    /// Collects the values that CEL expressions can read about `request`: the new and the old
+    /// object, the request's attributes and the user's permissions. `object` is the new object,
+    /// already converted to `version`, or `None` for a deletion.
     pub(super) fn new(
         request: &Attributes<'_>,
         version: &'static Resource,

@@ -86,8 +86,9 @@ impl RequestMatcher {
         request: &Attributes<'_>,
         object: Option<&Value>,
     ) -> Result<Option<&'static Resource>, ApiError> {
-        // If a selector fails with an error, the error is returned only if the rules match the
-        // request.
+        // Check the namespace selector and the object selector first, but do not return their
+        // errors yet. Such an error matters only if the operation and the resource of the request
+        // match too.
         let in_namespace = self.matches_namespace(request, object);
         if matches!(in_namespace, Ok(false)) {
             return Ok(None);
@@ -152,9 +153,9 @@ impl RequestMatcher {
         object: Option<&Value>,
     ) -> Result<bool, ApiError> {
         let selector = self.object_selector.as_ref().map_err(internal)?;
-        // A Scale object has no labels, so the request matches if the selector matches an object
-        // without labels. The labels of the scaled workload can also make the request match, but
-        // they cannot exempt the request.
+        // A request for the `scale` subresource sends a Scale object, which has no labels. So the
+        // webhook or policy applies if its object selector accepts an object without labels. If the
+        // selector does not, the labels of the scaled workload are checked below.
         if request.info.subresource == "scale" && selector.matches_object(&Value::Null) {
             return Ok(true);
         }
@@ -178,8 +179,9 @@ impl Rule {
         }
     }
 
-    /// Whether the rule matches the request, assuming that the request were for the API version
-    /// `resource`.
+    /// Whether this rule matches the request. The API group, version and resource name are taken
+    /// from `resource` and not from the request, so that the caller can try other versions of the
+    /// same kind.
     fn matches(&self, request: &Attributes<'_>, resource: &Resource) -> bool {
         let is_listed =
             |list: &[String], text: &str| list.iter().any(|entry| entry == "*" || entry == text);

@@ -87,7 +87,8 @@ static PLUGINS: &[&dyn Plugin] = &[
 
 /// An admission plug-in, which can change or reject the object of a request.
 trait Plugin: Sync {
-    /// Whether the plug-in is skipped on an API server that runs without controllers.
+    /// Whether this admission plug-in needs running controllers. If it does, an API server that
+    /// runs alone for tests skips the plug-in.
     fn needs_controllers(&self) -> bool {
         false
     }
@@ -129,7 +130,8 @@ impl Operation {
     }
 }
 
-/// The request that a plug-in checks, together with the cluster state that the plug-in may look up.
+/// An API request as the admission plug-ins see it, together with read access to the cluster's
+/// objects and permissions.
 pub struct Attributes<'a> {
     /// The request's resource, subresource, namespace and object name. The group and version are
     /// those in which the kind is stored. If the server generates the object's name, this already
@@ -277,7 +279,8 @@ pub struct Chain {
     pub(crate) quota_locks: plugins::resource_quota::QuotaLocks,
     /// Validating plug-ins that the configuration turns on.
     optional_plugins: Vec<&'static dyn Plugin>,
-    /// An additional plug-in that runs last. It is set only if the cluster is a lab.
+    /// The admission plug-in that warns about `hostPath` volumes in a lab (a simulated cluster on
+    /// one computer). It runs after all other plug-ins, and is not set in other clusters.
     lab_plugin: OnceLock<&'static dyn Plugin>,
     mode: ServerMode,
     policies: cel_policy::AdmissionPolicies,
@@ -308,8 +311,9 @@ impl Chain {
         }
     }
 
-    /// Enables the optional plug-ins that `config` turns on. `mode` decides whether the plug-ins
-    /// that need controllers run.
+    /// Enables the optional admission plug-ins that `config` turns on. `mode` says whether the API
+    /// server is part of a cluster or runs alone for tests. If it runs alone, the plug-ins that
+    /// need controllers are skipped.
     pub(crate) fn with_optional_plugins(
         mut self,
         config: &crate::Config,
@@ -341,8 +345,8 @@ impl Chain {
         let mut rounds = MutatingAdmissionState::default();
         self.run_mutating_admission_once(request, object, &mut rounds).await?;
         if rounds.has_changed_object() {
-            // A policy or a webhook has changed the object. Run a second round, so that the
-            // plug-ins see these changes.
+            // A policy or a webhook has changed the object. Run the mutating phase of admission a
+            // second time, so that the plug-ins see these changes.
             rounds.begin_second_mutation_run();
             self.run_mutating_admission_once(request, object, &mut rounds).await?;
             // Certificate signers trust the requester that a CertificateSigningRequest records. Set

@@ -8,7 +8,8 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-/// The reinvocation state of the mutating policies and of the mutating webhooks for one request.
+/// Mutating admission runs a second time if a policy or a webhook has changed the object. This type
+/// tracks, for one request, which policies and webhooks must then be called again.
 #[derive(Debug, Default)]
 pub(crate) struct MutatingAdmissionState {
     pub(crate) policies: ReinvocationState,
@@ -29,35 +30,41 @@ impl MutatingAdmissionState {
     }
 }
 
-/// Tracks which mutating policies, or which mutating webhooks, must be called again in the second
+/// Mutating admission runs in a second round if the first round has changed the object. This type
+/// tracks which mutating policies, or which mutating webhooks, must be called again in that second
 /// round.
 #[derive(Debug, Default)]
 pub(crate) struct ReinvocationState {
-    /// Whether the request is in its second round of mutation.
+    /// Whether mutating admission is running for the second time for this request. That happens if
+    /// a policy or a webhook changed the object the first time.
     pub(crate) is_second_round: bool,
     has_changed_object: bool,
-    /// The IDs of the webhooks or policies that allow reinvocation and have seen the current
-    /// object.
+    /// The IDs of the webhooks or policies that have seen the current object, and that want to be
+    /// called again if it changes (`reinvocationPolicy: IfNeeded`).
     up_to_date: HashSet<String>,
     /// The IDs of the webhooks or policies that must be called again, because the object has
     /// changed since their call.
     outdated: HashSet<String>,
-    /// The object at the end of the first round.
+    /// The object as it was after these mutating policies or webhooks had run for the first time.
     first_round_object: Option<Value>,
 }
 
 impl ReinvocationState {
-    /// Starts a round of calls. In the second round, the plug-ins may have changed the object since
-    /// the first round ended. In that case, all webhooks or policies that allow reinvocation must
-    /// be called again.
+    /// Call this method before running the mutating webhooks or policies. They run in up to two
+    /// rounds for each request.
+    ///
+    /// Before the second round, the admission plug-ins may have changed the object. In that case,
+    /// this method marks all webhooks or policies with `reinvocationPolicy: IfNeeded` to be called
+    /// again.
     pub(crate) fn before_mutating_webhooks_or_policies(&mut self, object: Option<&Value>) {
         if self.is_second_round && self.first_round_object.as_ref() != object {
             self.outdated.extend(self.up_to_date.drain());
         }
     }
 
-    /// Whether the policy or webhook `id` is skipped, because this is the second round and it needs
-    /// no reinvocation.
+    /// Whether to skip the mutating policy or webhook `id`. When mutating admission runs for the
+    /// first time, nothing is skipped. When it runs again for the same request, only the policies
+    /// and webhooks that must see a changed object are called.
     pub(crate) fn should_skip_webhook_or_policy(&self, id: &str) -> bool {
         self.is_second_round && !self.outdated.contains(id)
     }
@@ -75,8 +82,8 @@ impl ReinvocationState {
         }
     }
 
-    /// Finishes a round of calls. After the first round, saves the object so that later changes can
-    /// be detected.
+    /// Call this method after running the mutating webhooks or policies. If they ran for the first
+    /// time for this request, it saves the object, so that later changes can be detected.
     pub(crate) fn after_mutating_webhooks_or_policies(&mut self, object: Option<&Value>) {
         if !self.is_second_round {
             self.first_round_object = object.cloned();

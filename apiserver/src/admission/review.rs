@@ -12,13 +12,15 @@ use crate::error::ApiError;
 use crate::request::options::{DeleteOptions, QueryOptions};
 use crate::stored::{object, scale};
 
-/// How the object that webhooks and policies review relates to the stored object.
+/// The type of object that admission webhooks and policies receive for a request. It is not always
+/// the type that is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AdmissionObjectType {
-    /// The reviewed object has the type of the stored object. This includes subresources such as
-    /// `status`.
+    /// Webhooks and policies receive an object of the same type as the stored object. This also
+    /// applies to requests for subresources such as `status`.
     Stored,
-    /// The reviewed object is the `Scale` subresource of the stored object.
+    /// Webhooks and policies receive a `Scale` object, because the request is for the `scale`
+    /// subresource.
     Scale,
     /// The reviewed object is sent by the client but never stored, such as a Binding or the options
     /// of `kubectl exec`.

@@ -14,7 +14,8 @@ use super::Attributes;
 use crate::error::ApiError;
 
 impl<'a> Attributes<'a> {
-    /// Returns the currently stored object, or JSON `null` if the request creates a new object.
+    /// Returns the request's object as it was stored before this request. Returns JSON `null` if
+    /// the request creates a new object.
     pub(super) fn old_object_or_null(&self) -> &'a Value {
         self.old.unwrap_or(&Value::Null)
     }

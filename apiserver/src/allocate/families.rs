@@ -29,10 +29,11 @@ pub(super) fn plan_ip_families(
     let old_families = listed_ip_families(old);
     let ips = cluster_ips(spec);
     let old_ips = cluster_ips(old);
-    // An update that changes none of the fields about IP families and addresses is accepted as it
-    // is. Updates of the status or of finalizers must succeed, even if the Service was stored under
-    // other rules. This also means that a `PreferDualStack` Service keeps its single family when
-    // the cluster gains a second family.
+    // If an update changes none of the fields about IP families and addresses, accept it without
+    // further checks. The stored Service may fail today's checks, for example because the cluster's
+    // IP families have changed. Updates of its status or finalizers must still succeed. As a
+    // result, a `PreferDualStack` Service keeps its single family when the cluster gains a second
+    // family.
     let is_same = |field: &&str| spec[field] == old[field];
     if !old_ips.is_empty()
         && !families.is_empty()
@@ -91,8 +92,8 @@ const ADDRESS_FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipF
 pub(super) fn carry_over_address_fields(spec: &mut Value, old: &Value) {
     let is_omitted = |value: &Value| value.is_null() || *value == json!([]);
     for field in ADDRESS_FIELDS {
-        // If `clusterIP` has changed, copying the old `clusterIPs` would only add a misleading
-        // validation error.
+        // Do not copy the old `clusterIPs` if `clusterIP` has changed. The two fields would then
+        // disagree, and the user would get a validation error about a field that they did not send.
         let may_copy = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
         if let Some(value) = old.get(field)
             && may_copy

@@ -42,8 +42,9 @@ pub(crate) struct ClusterIpAndNodePortAllocator {
     ports: PortRange,
 }
 
-/// The conditions and writes of allocation keys that must be in the same transaction as the write
-/// of a Service.
+/// Each cluster IP and node port in use is reserved by a key in the store. This type lists the
+/// conditions and writes that create or delete such keys. They must be in the same transaction as
+/// the write of the Service.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllocationPlan {
     pub(crate) compares: Vec<Compare>,
@@ -51,7 +52,8 @@ pub(crate) struct AllocationPlan {
 }
 
 impl AllocationPlan {
-    /// Adds the plan's conditions and writes to a transaction.
+    /// Adds the conditions and writes in `self` to the store transaction `txn`, so that they are
+    /// committed together with the object.
     pub(crate) fn add_to(self, txn: &mut skiff_store::Txn) {
         txn.compares.extend(self.compares);
         txn.writes.extend(self.writes);
@@ -65,7 +67,7 @@ impl ClusterIpAndNodePortAllocator {
         Self { networks, ports: PortRange::new(ports) }
     }
 
-    /// Returns whether objects of this resource need allocations. Only Services do.
+    /// Whether objects of this resource get cluster IPs and node ports. Only Services do.
     pub(crate) fn needs_cluster_ips_or_node_ports(resource: &Resource) -> bool {
         resource.group.is_empty() && resource.plural == "services"
     }
@@ -87,12 +89,13 @@ impl ClusterIpAndNodePortAllocator {
         AllocationPlan { compares: Vec::new(), writes }
     }
 
-    /// Returns the writes that accompany the removal of a Service: they release the Service's
-    /// allocations.
+    /// Returns the additional store writes for removing a Service. They free the Service's cluster
+    /// IPs and node ports.
     ///
-    /// If the Service has no selector, a user wrote its Endpoints object. That object is deleted
-    /// too, unless it has finalizers, because a later Service with the same name would inherit it.
-    /// The Endpoints of a Service with a selector are left to their controller.
+    /// The writes may also delete the Service's Endpoints object. If the Service has no selector, a
+    /// user wrote that object, and a later Service with the same name would inherit it. So it is
+    /// deleted, unless it has finalizers. If the Service has a selector, a controller deletes its
+    /// Endpoints.
     pub(crate) fn plan_service_removal(snapshot: &Snapshot, service: &Value) -> AllocationPlan {
         let mut plan = Self::plan_freeing_ips_and_ports(service);
         let namespace = object::meta(service, "namespace");
@@ -109,8 +112,11 @@ impl ClusterIpAndNodePortAllocator {
         plan
     }
 
-    /// Releases the allocations of a stored Service that cannot be parsed. The function searches
-    /// all allocation keys for the value `owner`, which is the Service's `namespace/name`.
+    /// Returns the writes that free the cluster IPs and node ports of a stored Service that cannot
+    /// be parsed.
+    ///
+    /// Each reserved IP or port has a key in the store, whose value is the Service's
+    /// `namespace/name`. This function finds all such keys with the value `owner`.
     pub(crate) fn plan_release_by_owner(snapshot: &Snapshot, owner: &str) -> AllocationPlan {
         let owned_keys = [ADDRESS_KEY_PREFIX, PORT_KEY_PREFIX].into_iter().flat_map(|prefix| {
             let range = KeyRange::prefix(prefix);
@@ -356,8 +362,9 @@ pub(crate) fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Val
             }
         }
     }
-    // If the Service does not get node ports automatically, an omitted node port was removed on
-    // purpose, so it is not copied.
+    // Copy the node ports that the update omits from the old Service. Skip this for a LoadBalancer
+    // with `allocateLoadBalancerNodePorts: false`, because there an omitted node port means that
+    // the user wants to remove it.
     if has_ports(&old_type) && (picks_missing_ports || !has_ports(&new_type)) {
         carry_over_node_ports(spec.place(&["ports"]), &old_spec["ports"], has_ports(&new_type));
     }

@@ -1,12 +1,13 @@
-//! Encrypts a new key for one master, so that the key can be passed through the store. The
-//! algorithms are X25519, HKDF and AES-256-GCM.
+//! Encrypts a new encryption key so that only one master can read it. The key can then be sent to
+//! that master through the store. The algorithms are X25519, HKDF and AES-256-GCM.
 //!
-//! The sender's and the recipient's private keys are used for one message, and exist only in
-//! memory. So if the message remains in a log or a backup, no file of the cluster can decrypt it,
-//! not even the former encryption key or the CA's key.
+//! The sender and the recipient each create a key pair for this one message. Their private keys
+//! exist only in memory. The message may remain in a log or a backup, but no file of the cluster
+//! can decrypt it. Not even the former encryption key or the CA's key can.
 //!
-//! Left out: the public keys are not authenticated. Nobody can write the rotation's record through
-//! the API, and whoever can write directly to the store has all permissions anyway.
+//! The public keys are not authenticated, because that would add no protection. They are exchanged
+//! through a record in the store that nobody can write through the API. Anybody who can write
+//! directly to the store already has all permissions.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};

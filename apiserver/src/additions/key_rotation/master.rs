@@ -1,9 +1,12 @@
-//! Performs one master's steps in a key rotation. The master takes each step that the rotation's
-//! record allows, and then reports the step in the record.
+//! Performs one master's steps in a rotation of the key that encrypts Secrets.
+//!
+//! A record in the store tracks the progress of all masters. This master reads the record, takes
+//! its next step when the record allows it, and then reports the step in the record.
 //!
 //! The effect of a step is saved on disk before the step is reported, and each step is safe to
-//! repeat. A master can therefore continue after a crash. Only its one-time key is lost in a crash.
-//! That loss aborts a rotation that is not yet decided.
+//! repeat. A master can therefore continue after a crash. A crash loses only the temporary key pair
+//! with which the master receives the new key. This loss aborts the rotation, unless the masters
+//! have already been told to use the new key.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -27,8 +30,8 @@ pub(crate) struct KeyRotationParticipant {
     pki_dir: PathBuf,
     address: SocketAddr,
     one_time_key: Option<OneTimeKey>,
-    /// The new key that was saved most recently. This copy in memory is used if the key's file is
-    /// lost before the switch.
+    /// The newest encryption key that this master has received and saved to disk. This copy in
+    /// memory is used if the key's file is lost before the master starts to use the key.
     saved_key: Option<[u8; 32]>,
     /// The rotation id and the step that this master took last. Reporting a step may need several
     /// attempts, and the step is not repeated for each attempt.
@@ -57,7 +60,8 @@ impl KeyRotationParticipant {
         }
     }
 
-    /// Watches the rotation's record, and takes this master's steps, until the store closes.
+    /// Takes part in each rotation of the encryption key, until the store closes. It watches the
+    /// store for a rotation in progress, and does this master's share of the work.
     pub(crate) async fn run(mut self) {
         let mut members_changed_rx = self.store.members_changed();
         let mut pause = FIRST_PAUSE;
@@ -80,15 +84,16 @@ impl KeyRotationParticipant {
                         return;
                     }
                 }
-                // Also look again when the members change, because the rotation may be waiting for
-                // a member that has now been removed.
+                // Also check the key rotation again when the list of masters changes. The rotation
+                // may be waiting for a master that has now been removed.
                 Ok(()) = members_changed_rx.changed() => {}
             }
         }
     }
 
-    /// Takes one step of the rotation, and reports it in the record. The next pass starts when the
-    /// record changes, either through this report or through the write of a faster master.
+    /// Takes this master's next step in the key rotation, and reports the step in the store's
+    /// record of the rotation. The caller calls this method again when that record changes, either
+    /// through this report or through the write of a faster master.
     async fn take_next_key_rotation_step(&mut self) -> Result<(), KeyRotationStepError> {
         let store = self.store.clone();
         let observed = ObservedKeyRotation::read_latest(&store).await?;
@@ -114,8 +119,8 @@ impl KeyRotationParticipant {
         Ok(())
     }
 
-    /// Performs one step of the rotation on this master. Returns false if this master can never
-    /// take the step.
+    /// Performs one step of the encryption key's rotation on this master. Returns false if this
+    /// master can never take the step.
     async fn apply_step(
         &mut self,
         step: Step,
@@ -145,8 +150,8 @@ impl KeyRotationParticipant {
         Ok(true)
     }
 
-    /// Switches this master to the encryption key with the fingerprint `id`. Fails if the key is
-    /// lost here while other masters may use it.
+    /// Switches this master to the encryption key with the fingerprint `id`. Fails if this master
+    /// does not have that key, although other masters may already use it.
     async fn switch_to_key(
         &mut self,
         id: &str,
@@ -159,8 +164,8 @@ impl KeyRotationParticipant {
         if let Some(key) = switched {
             self.store.use_key(&key).await?;
         } else if masters == 1 || encryption_key::is_replaced_key(&self.pki_dir, id)? {
-            // A restored backup can contain the record of an old rotation. Keep the current key, so
-            // that this rotation can finish.
+            // A restored backup can contain the record of an old, unfinished key rotation. Keep the
+            // current encryption key and report no error, so that the old rotation can finish.
             tracing::warn!(
                 id,
                 "the key of the rotation is outdated or unknown, so the current key is kept"

@@ -41,14 +41,17 @@ use record::{ObservedKeyRotation, Rotation, Step};
 /// non-resource URL.
 pub const PATH: &str = "/skiff/v1/key";
 
-/// The time that the coordinator waits for the next master to report its step, as a number of
-/// election time-outs. On fast disks, this is 10 seconds.
+/// During a rotation of the encryption key, one master waits for the other masters to report their
+/// progress. This is its time-out for the next report, as a multiple of Raft's election time-out.
+/// On fast disks, the result is 10 seconds.
 const ELECTION_TIMEOUTS_PER_STEP: u32 = 10;
-/// The time that a request with `?wait` waits for all masters to finish the rotation.
+/// The maximum time that a request with `?wait` waits for all masters to finish rotating the
+/// encryption key.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// On etcd, there may be more masters than the request specifies. The coordinator waits this long,
-/// so that those masters can register too.
+/// With etcd, the user who starts a key rotation states the number of masters, and this number may
+/// be too low. The master that leads the rotation waits this long, so that any further masters can
+/// register too.
 const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 
 /// State of the cluster's encryption key.
@@ -56,10 +59,10 @@ const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct KeyStatus {
-    /// Fingerprint of the key.
+    /// The fingerprint of the key that encrypts Secrets. This is not the key itself.
     pub key: String,
-    /// A text that lists the masters that have not finished the rotation to this key. It is `None`
-    /// if no master is missing.
+    /// A text that lists the masters that have not yet finished changing to this encryption key. It
+    /// is `None` if all masters have finished.
     pub waiting_for: Option<String>,
 }
 
@@ -101,8 +104,9 @@ async fn wait_for_key_status(store: &Store, timeout: Duration) -> Result<KeyStat
     }
 }
 
-/// Coordinates a rotation up to the decision to use the new key. `count` is the number of masters,
-/// which is needed only on etcd.
+/// Starts a rotation of the key that encrypts Secrets. Returns when all masters have saved the new
+/// key and have been told to use it. `count` is the number of masters, which is needed only on
+/// etcd.
 async fn coordinate_encryption_key_rotation(store: &Store, count: usize) -> Result<(), ApiError> {
     let is_on_etcd = store.members().is_empty();
     if is_on_etcd && count == 0 {
@@ -128,9 +132,12 @@ async fn coordinate_encryption_key_rotation(store: &Store, count: usize) -> Resu
     .await
 }
 
-/// Creates the record of a new rotation, and returns the rotation's id. If an earlier rotation is
-/// undecided, it is replaced, because its coordinator may have crashed. If an earlier rotation is
-/// decided, it must finish first.
+/// Creates the record in the store that tracks a new rotation of the encryption key. Returns the
+/// rotation's id.
+///
+/// An earlier rotation may still exist. If the masters were already told to use its new key, that
+/// rotation must finish first. Otherwise it is replaced, because the master that led it may have
+/// crashed.
 async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiError> {
     let id = rand::random();
     loop {
@@ -144,8 +151,9 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
                     return Ok(id);
                 }
             }
-            // The request specifies fewer masters than the earlier rotation did, so a master on
-            // etcd is gone permanently. Stop waiting for that master.
+            // With etcd as the store, the user states the number of masters. This number is lower
+            // than in the unfinished key rotation, so a master is gone permanently. Lower the
+            // count, so that the unfinished rotation stops waiting for that master.
             Some(earlier) if count < earlier.count => {
                 observed.replace_if_unchanged(Some(Rotation { count, ..earlier })).await?;
             }
@@ -163,8 +171,9 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
     }
 }
 
-/// Waits until all masters have taken `step`, and then applies `change` to the record. Aborts the
-/// rotation if the masters do not take the step in time.
+/// Waits until all masters have finished the given step of the key rotation. Then applies `change`
+/// to the record in the store that tracks the rotation. Aborts the key rotation if a master does
+/// not finish the step in time.
 async fn advance_key_rotation_when_masters_are_ready(
     store: &Store,
     id: u64,

@@ -9,27 +9,30 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Write};
 
-/// The store key of the rotation's record. It cannot collide with an object's key, because no API
-/// group begins with `~`.
+/// The store key of the record that tracks a rotation of the encryption key. It cannot collide with
+/// the store key of an object, because no API group begins with `~`.
 pub(super) const KEY: &str = "/~store/key-rotation";
 
 /// The record of a key rotation that is in progress.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Rotation {
-    /// A random number by which the coordinator recognizes its rotation.
+    /// A random id of this key rotation. The master that started the rotation uses the id to notice
+    /// if another rotation has replaced it.
     pub(super) id: u64,
     /// The number of masters, if the cluster uses etcd. It is needed because etcd has no list of
     /// the masters.
     pub(super) count: usize,
-    /// The fingerprint of the new key. The coordinator sets it when all masters have saved the key,
-    /// which decides the rotation.
+    /// The fingerprint of the new encryption key. It is `None` until all masters have saved that
+    /// key. Once it is set, the masters switch to the new key, and the key rotation can no longer
+    /// be aborted.
     pub(super) decided: Option<String>,
-    /// The progress of each master. The map's key is the member id, or the master's address if the
-    /// cluster uses etcd.
+    /// Each master's progress in the key rotation. The map's key is the master's Raft member id, or
+    /// its address if the cluster uses etcd.
     pub(super) masters: BTreeMap<String, Part>,
 }
 
-/// One master's entry in the record of a rotation.
+/// One master's progress in a rotation of the encryption key, and the data with which that master
+/// receives the new key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) step: Step,
@@ -52,8 +55,8 @@ pub(super) enum Step {
 pub(super) type MemberNames = BTreeMap<String, String>;
 
 impl Rotation {
-    /// Returns a text that lists the masters that have not yet taken `step`, or `None` if all
-    /// masters have taken it.
+    /// Returns a text that lists the masters that have not yet finished the given step of the key
+    /// rotation. Returns `None` if all masters have finished it.
     pub(super) fn describe_missing_masters(
         &self,
         step: Step,
@@ -70,8 +73,8 @@ impl Rotation {
         (!names.is_empty()).then(|| names.join(", "))
     }
 
-    /// Returns the step that the given master can take now, or `None` if that master must wait or
-    /// has finished.
+    /// Returns the step of the key rotation that the given master can take now. Returns `None` if
+    /// that master must wait or has finished all steps.
     pub(super) fn plan_next_key_rotation_step(
         &self,
         master_id: &str,
@@ -81,11 +84,12 @@ impl Rotation {
         match (self.decided.is_some(), part.map(|part| part.step)) {
             (false, None) => Some(Step::Answered),
             (false, Some(Step::Answered)) => part?.wrapped_key.as_ref().map(|_| Step::Saved),
-            // A master that has no entry in the record received the new key when it joined the
+            // All masters must now switch to the new key. This includes a master that has reported
+            // no step (`None`), because that master received the new key when it joined the
             // cluster.
             (true, None | Some(Step::Answered | Step::Saved)) => Some(Step::Switched),
-            // Re-encrypt only after all masters have switched. Until then, values that are
-            // encrypted with the former key may still arrive.
+            // Re-encrypt the data only after all masters have switched to the new key. Until then,
+            // values that are encrypted with the former key may still arrive.
             (true, Some(Step::Switched)) => self
                 .describe_missing_masters(Step::Switched, members)
                 .is_none()
@@ -94,8 +98,9 @@ impl Rotation {
         }
     }
 
-    /// Returns the given master's entry in the record, and creates it if necessary. On etcd,
-    /// `count` grows if there are more masters than expected.
+    /// Returns the given master's progress in this key rotation, and adds the master if it is not
+    /// listed yet. With etcd, this also raises the expected number of masters (`count`) if more
+    /// masters take part than expected.
     pub(super) fn ensure_master_takes_part_in_key_rotation(
         &mut self,
         master_id: &str,
@@ -107,8 +112,8 @@ impl Rotation {
     }
 }
 
-/// The newest record of a rotation, as read from the store, together with the members of the Raft
-/// group. The list of members is at least as new as the record.
+/// The newest state of the encryption key's rotation, as read from the store, together with the
+/// members of the Raft group. The list of members is at least as new as the rotation's state.
 pub(super) struct ObservedKeyRotation<'a> {
     pub(super) rotation: Option<Rotation>,
     pub(super) members: MemberNames,
@@ -135,8 +140,8 @@ impl<'a> ObservedKeyRotation<'a> {
         })
     }
 
-    /// Replaces the record, or deletes it if `rotation` is `None`. Returns false if another master
-    /// has changed the record since it was read.
+    /// Replaces the store's record of the key rotation, or deletes the record if `rotation` is
+    /// `None`. Returns false if another master has changed the record since it was read.
     pub(super) async fn replace_if_unchanged(
         &self,
         rotation: Option<Rotation>,
@@ -155,14 +160,15 @@ impl<'a> ObservedKeyRotation<'a> {
         }
     }
 
-    /// Waits until the record may have changed.
+    /// Waits until the store's record of the key rotation may have changed.
     pub(super) async fn wait_for_change(&self) {
-        // Ignore an error here, because the next read of the record reports it.
+        // Ignore an error of the watch. The caller reads the key rotation's state from the store
+        // again, and that read reports the error.
         let _ = wait_for_key_rotation_change(self.store, self.revision).await;
     }
 }
 
-/// Waits until the record may have changed after `revision`.
+/// Waits until the store's record of the key rotation may have changed after `revision`.
 pub(super) async fn wait_for_key_rotation_change(
     store: &Store,
     revision: Revision,

@@ -1,8 +1,9 @@
-//! Collects the facts that a trace needs but cannot find in its objects. The facts come from the
-//! scheduler, the agents and the store.
+//! Collects the information that `skiffctl trace` needs but that is not in the traced API objects.
+//! Examples are a pod's listening sockets, its logs and the scheduler's explanation. The
+//! information comes from the scheduler, the nodes' agents and the store.
 //!
 //! All requests run concurrently and have the same time-out. If a response is too late, it is left
-//! out, and the trace marks the affected step as not checked.
+//! out, and the trace's report marks the affected step as not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,8 +30,8 @@ use crate::stored::object_keys;
 /// The time-out while a user waits for the result. It keeps a diagnosis under one second, even if a
 /// node is down.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
-/// The time-out for streams and for the export of spans, which collect their facts in the
-/// background.
+/// The time-out for requests to nodes and to the scheduler that run in the background. It applies
+/// to open dashboards, to watched traces, and to the export to OpenTelemetry.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of an agent's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
@@ -41,7 +42,8 @@ const MAX_PODS_PER_REQUEST: usize = 800;
 const MAX_LOGS: usize = 10;
 /// The maximum number of namespaces that are searched for a missing object.
 const MAX_SEARCHED_NAMESPACES: usize = 2000;
-/// The maximum number of other namespaces that a trace reports for one missing object.
+/// If an object is missing, `skiffctl trace` names other namespaces that have an object with the
+/// same kind and name. This is the maximum number of namespaces that it names.
 const MAX_REPORTED_NAMESPACES: usize = 3;
 
 /// The reason why a request to a node's agent has failed.
@@ -60,22 +62,26 @@ pub(super) enum AgentRequestError {
 }
 
 impl AgentRequestError {
-    /// Returns an error with the same message, for another observer that shares the failed request.
+    /// Returns a new error with the same message. One request to an agent can serve several
+    /// clients, and each of these clients needs its own error value.
     fn copy_with_same_message(&self) -> Self {
         Self::Refused(self.to_string())
     }
 }
 
-/// Collects the facts for one observer from the scheduler, the agents and the store.
+/// Fetches the information that a trace or a dashboard needs in addition to the API objects, such
+/// as logs and listening sockets. It asks the scheduler, the nodes' agents and the store.
 #[derive(Clone, Copy)]
 pub(super) struct DiagnosticDataFetcher<'a> {
     state: &'a TraceAndDashboardService,
-    /// The user for whom the facts are collected. It is `None` for the export of spans, which gets
-    /// no packet counts, no logs and no search in other namespaces.
+    /// The user who requested the trace or the dashboard. It is `None` when traces are exported to
+    /// OpenTelemetry. Without a user, no packet counts and no logs are fetched, and other
+    /// namespaces are not searched.
     user: Option<&'a UserInfo>,
     timeout: Duration,
-    /// Whether the facts are for a stream. Streams share their requests to agents, while a one-shot
-    /// request sends its own.
+    /// Whether the data is for a streaming response, that is, for an open dashboard or a watched
+    /// trace. All streaming responses share their requests to the agents. A single response sends
+    /// its own requests.
     is_stream: bool,
     /// The client that reads container logs. It acts as the user, so that each read is authorized
     /// and audited.
@@ -151,8 +157,9 @@ impl<'a> DiagnosticDataFetcher<'a> {
         answers
     }
 
-    /// Fetches the report about Service traffic from each node. Each node waits briefly until it
-    /// has reached the `wanted` revisions.
+    /// Fetches the report about Service traffic from each node. `wanted` contains the revisions of
+    /// the Services and EndpointSlices that the report should cover. A node that is behind these
+    /// revisions waits briefly before it responds.
     async fn fetch_traffic_reports(self, nodes: &[String], wanted: Revisions) -> Reports {
         let requests = join_all(nodes.iter().map(|node| async move {
             (

@@ -1,7 +1,9 @@
-//! Exports the trace steps of all workloads as spans to an OpenTelemetry collector, over OTLP/HTTP.
+//! Exports the progress of all workloads to an OpenTelemetry collector, over OTLP/HTTP. Each step
+//! that `skiffctl trace` would show, such as the scheduling of a pod, becomes an OpenTelemetry
+//! span.
 //!
-//! The export runs on the leading master. It keeps a reduced copy of all traced objects in memory.
-//! If the collector does not accept some spans, they are dropped.
+//! The export runs on the leading master. It keeps a copy of all traced objects in memory, with
+//! only the fields that traces need. If the collector does not accept some spans, they are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -23,17 +25,20 @@ use super::mirror::{ObjectSelection, WatchedObjectCache};
 use super::trace::{MAX_PODS, ObjectToTrace};
 use crate::error::ApiError;
 
-/// The pause between two exports while objects keep changing.
+/// The pause between two exports of spans to the OpenTelemetry collector, while objects keep
+/// changing.
 const EXPORT_PAUSE: Duration = Duration::from_secs(1);
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// When this many spans have been collected, they are sent without waiting for more.
 const BATCH_SIZE: usize = 500;
-/// The export remembers which spans it has sent for a workload. This is the maximum number of
-/// remembered spans that are no longer in the workload's trace.
+/// To avoid sending a span to the OpenTelemetry collector twice, the exporter remembers the ids of
+/// the sent spans. This is the maximum number of ids, per workload, that are kept for spans that
+/// the workload's trace no longer contains.
 const MAX_REMEMBERED_OLD_SPANS: usize = 1000;
 
-/// The number of times that a trace is repeated while nodes have not yet reported their network
-/// rules for it. Repeating is needed because no object changes when these rules take effect.
+/// A workload's trace is normally computed again only when an object changes. However, no object
+/// changes when a node installs the network rules of a Service. So while a trace waits for such
+/// rules, it is computed again up to this many times.
 const RULE_RETRIES: u8 = 10;
 
 /// Exports spans to the collector whose base URL is `endpoint`. Restarts the export after an error.
@@ -54,8 +59,8 @@ async fn export_until_error(
     collector: &mut OtlpClient,
 ) -> Result<(), ApiError> {
     let since = Timestamp::now();
-    // Leave out Secrets and ConfigMaps. Spans leave the cluster, so they must not reveal the
-    // content of these objects.
+    // Do not read Secrets and ConfigMaps. The exported traces go to a collector outside the
+    // cluster, so they must not reveal the content of these objects.
     let kinds = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap));
     let selection = ObjectSelection { kinds: kinds.copied().collect(), namespace: String::new() };
     let mut mirror = WatchedObjectCache::load(&state.registry, selection, 0, None).await?;

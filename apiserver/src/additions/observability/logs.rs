@@ -46,7 +46,8 @@ type LogId = (String, String, bool);
 /// The last part of each log, by pod name and container name.
 type LogTails = BTreeMap<(String, String), String>;
 
-/// Decides when a watched trace reads each container log. The trace collects its facts in rounds.
+/// Decides when to read each container log for a trace that a client is watching. Such a trace
+/// polls the nodes repeatedly, and each poll reads only some of the logs.
 ///
 /// A log is read when its pod changes. However, no object changes when a waiting container prints
 /// more output. So a log that may still grow, or that did not arrive, is read again after a pause
@@ -63,16 +64,16 @@ struct LastLogRead {
 }
 
 impl LastLogRead {
-    /// Whether the pause since the last read is over. The end of the pause is rounded to the
-    /// nearest round.
+    /// Whether it is time to read this log again. Logs are read only when the nodes are polled, so
+    /// the pause counts as over if less than half of a polling interval remains.
     fn is_pause_over(&self) -> bool {
         self.time.elapsed().saturating_add(PACKET_POLL_PERIOD / 2) >= self.pause
     }
 }
 
 impl LogReadSchedule {
-    /// Begins a round, and returns the `wanted` logs that must be read in this round. `revision`
-    /// returns the current revision of a pod.
+    /// Chooses which of the `wanted` container logs must be read in the next poll of the nodes, and
+    /// records them as read. `revision` returns the current revision of a pod.
     pub(super) fn choose_logs_to_read(
         &mut self,
         wanted: &[LogId],
@@ -106,8 +107,8 @@ impl LogReadSchedule {
         chosen
     }
 
-    /// Returns the `known` logs that are still wanted, and that the current round has not tried to
-    /// read again.
+    /// `known` contains the container logs from earlier polls of the nodes. Returns those logs that
+    /// are still wanted, and that the current poll has not tried to read again.
     pub(super) fn logs_to_carry_over(&self, mut known: LogTails) -> LogTails {
         known.retain(|name, _| self.0.get(name).is_some_and(|last| !last.is_in_this_round));
         known

@@ -32,7 +32,8 @@ use crate::stored::Objects;
 /// The time-out for a request to one mesh proxy.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_NODES: usize = 64;
-/// The interval at which an open tap looks for mesh proxies that have newly started.
+/// A tap is a live stream of the requests that pass through the mesh proxies. While a client reads
+/// a tap, the server looks for newly started mesh proxies at this interval.
 const RESCAN_PERIOD: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: usize = 128 << 10;
 
@@ -133,8 +134,10 @@ fn missing_traffic_warning(node: &str, error: &ApiError) -> String {
 }
 
 impl MeshProxyQuery {
-    /// Creates a query that passes the user's query string on to the mesh proxies. If the string
-    /// has several `namespace` parameters, a proxy uses the first, as the authorization check does.
+    /// Creates a query that forwards the user's query string unchanged to the mesh proxies.
+    ///
+    /// This is safe even if the string has several `namespace` parameters. The authorization check
+    /// and the proxies both use only the first of them.
     fn new(request: TraceOrDashboardRequest<'_>, path_prefix: &str) -> Result<Self, ApiError> {
         let tls = request.state.pki.mesh_client_config().map_err(internal)?;
         Ok(Self {
@@ -173,8 +176,9 @@ impl MeshProxyQuery {
         }
     }
 
-    /// Relays the tap's lines from one mesh proxy until the proxy stops, and then returns the
-    /// node's name. Each outage of the proxy is reported to the client only once.
+    /// Forwards the live request log (the tap) of one node's mesh proxy to the client, line by
+    /// line. Returns the node's name when the proxy stops. Each outage of the proxy is reported to
+    /// the client only once.
     async fn relay_request_log_from_node(
         &self,
         node: String,

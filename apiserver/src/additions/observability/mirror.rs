@@ -15,18 +15,19 @@ use crate::error::{ApiError, internal};
 use crate::registry::Registry;
 use crate::stored::object_keys;
 
-/// The number of recent revisions that a trace replays to find out when each of its steps happened.
+/// To find out when each step of a rollout happened, `skiffctl trace` needs earlier versions of the
+/// objects. The server reads this many of the most recent revisions from the store's history.
 pub(super) const REPLAYED_REVISIONS: u64 = 20_000;
 /// The minimum time during which changes are collected before they are applied as one update.
 const MIN_PAUSE: Duration = Duration::from_millis(25);
-/// Before its next update, an observer pauses for the duration of its last update multiplied by
-/// this factor.
+/// Limits the CPU time of a trace that a client is watching. After each update of the trace, the
+/// server pauses for the duration of that update multiplied by this factor.
 const PAUSE_FACTOR: u32 = 10;
-/// When a mirror with at least this many objects is dropped, the freed memory is returned to the
+/// When a cache with at least this many objects is dropped, the freed memory is returned to the
 /// operating system.
 const MIN_OBJECTS_FOR_TRIM: usize = 500;
 
-/// The kinds and the namespace of the objects that an observer may read.
+/// The kinds and the namespace of the objects that one trace or dashboard may read.
 pub(super) struct ObjectSelection {
     pub(super) kinds: Vec<Kind>,
     /// The selected namespace. An empty string selects all namespaces.
@@ -34,8 +35,8 @@ pub(super) struct ObjectSelection {
 }
 
 impl ObjectSelection {
-    /// Estimates the memory that a mirror of these objects needs, as a weight for the limit on
-    /// observers.
+    /// Estimates how much memory a cache of these objects needs, in MiB. The estimate has an upper
+    /// limit. The server uses it to limit how many traces and dashboards are open at the same time.
     pub(super) fn estimate_cache_size_mib(&self, registry: &Registry) -> usize {
         let snapshot = registry.store.snapshot();
         let entries = self.store_key_ranges().into_iter().flat_map(|range| snapshot.range(&range));
@@ -51,11 +52,12 @@ impl ObjectSelection {
     }
 }
 
-/// One observer's copy of the selected objects, which a watch on the store keeps up to date.
+/// A cache of the API objects that one trace or dashboard needs. A watch on the store keeps the
+/// cache up to date.
 pub(super) struct WatchedObjectCache {
     pub(super) cluster: Cluster,
-    /// The objects that were added, changed or removed. The observer empties this set when it has
-    /// handled them.
+    /// The objects that were added, changed or removed. The trace or dashboard that uses this cache
+    /// empties the set when it has handled them.
     pub(super) changed: BTreeSet<Key>,
     selection: ObjectSelection,
     registry: Arc<Registry>,
@@ -63,8 +65,8 @@ pub(super) struct WatchedObjectCache {
     /// The watch events that were received but are not yet applied.
     pending: Vec<Arc<Event>>,
     pause: Duration,
-    /// The observer's permit. The mirror owns the permit, because loading the objects continues
-    /// even if the client disconnects.
+    /// The permit that counts this cache against the limit on open traces and dashboards. The cache
+    /// owns the permit, because loading the objects continues even if the client disconnects.
     _permit: Option<TraceOrDashboardPermit>,
 }
 
@@ -77,8 +79,8 @@ impl Drop for WatchedObjectCache {
 }
 
 impl WatchedObjectCache {
-    /// Loads the selected objects, including their earlier versions from the last
-    /// `replayed_revisions` revisions.
+    /// Creates a cache, and fills it with the store's objects that match `selection`. It also reads
+    /// the earlier versions of these objects from the last `replayed_revisions` revisions.
     pub(super) async fn load(
         registry: &Arc<Registry>,
         selection: ObjectSelection,
@@ -102,8 +104,9 @@ impl WatchedObjectCache {
                 pause: MIN_PAUSE,
                 _permit: permit,
             };
-            // The replay fails if the store discards this part of its history in the meantime. The
-            // trace then uses the timestamps in the objects instead.
+            // Read the earlier versions of the objects from the store's history. This fails if the
+            // store discards those old revisions in the meantime. In that case, start again with an
+            // empty cache. The trace then uses the timestamps in the objects instead.
             if history
                 .and_then(|history| mirror.replay_history(history, newest.revision()))
                 .is_err()
@@ -118,7 +121,8 @@ impl WatchedObjectCache {
         spawn_blocking(Work::Request, "a trace", load_objects).await.map_err(internal)?
     }
 
-    /// Waits for changes in the store, and applies them to the mirror. This method is cancel-safe.
+    /// Waits for changes in the store, and applies them to this cache of objects. This method is
+    /// cancel-safe.
     pub(super) async fn apply_next_changes(&mut self) -> Result<(), StoreError> {
         if self.pending.is_empty() {
             self.pending = self.watch.next().await?;
@@ -135,8 +139,9 @@ impl WatchedObjectCache {
         Ok(())
     }
 
-    /// Sets the pause before the next update, so that the observer uses only a limited share of a
-    /// CPU core. `began` is the time at which the last update began.
+    /// Sets how long this cache waits before it applies the next changes. The longer the caller
+    /// needed to compute its last result, the longer the wait, so that one client uses only a
+    /// limited share of a CPU core. `began` is the time at which that computation began.
     pub(super) fn adjust_pause_between_cache_updates(&mut self, began: Instant) {
         self.pause = began
             .elapsed()
@@ -184,8 +189,8 @@ impl WatchedObjectCache {
         self.changed.insert(key);
     }
 
-    /// Converts a store key into the key of an object in the mirror. Returns `None` if the object
-    /// is not in the selection.
+    /// Converts a store key into the key of an object in this cache. Returns `None` if the cache
+    /// does not cover the object's kind or namespace.
     fn selected_object_key(&self, store_key: &str) -> Option<Key> {
         let (group, plural, namespace, name) = object_keys::split(store_key)?;
         let ObjectSelection { kinds, namespace: wanted } = &self.selection;

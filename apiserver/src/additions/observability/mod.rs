@@ -47,8 +47,8 @@ use shared::SharedAgentQueries;
 
 /// A stream is closed after this time, so that the client must reconnect and is authorized again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
-/// The interval at which a stream polls the packet counts. Polling is needed because the kernel
-/// sends no events for these counts.
+/// The interval at which an open dashboard or a watched trace asks the nodes for their packet
+/// counts. Polling is needed because the kernel sends no events for these counts.
 const PACKET_POLL_PERIOD: Duration = Duration::from_secs(3);
 
 /// The state that all requests for traces, the dashboard and state metrics share.
@@ -56,8 +56,9 @@ pub(crate) struct TraceAndDashboardService {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
-    /// Limits concurrent work on large amounts of data. Requests with large bodies take permits
-    /// from the same semaphore.
+    /// Limits how many responses for `/metrics/state` are computed at the same time, because each
+    /// reads many objects. The API server also uses this semaphore to limit requests with large
+    /// bodies.
     large_work_permits: Arc<Semaphore>,
     stream_limiter: TraceAndDashboardLimiter,
     one_shot_limiter: TraceAndDashboardLimiter,
@@ -153,9 +154,11 @@ impl TraceOrDashboardRequest<'_> {
         Ok(())
     }
 
-    /// Takes a permit for a stream or for a single response. Returns `None` for administrators, who
-    /// may do everything in the cluster. They need no permit, so that they can still observe the
-    /// cluster when all permits are taken.
+    /// A master serves only a limited number of traces, dashboards and mesh queries at the same
+    /// time. This method takes a permit that counts this request against that limit.
+    ///
+    /// Returns `None` for administrators, who may do everything in the cluster. They need no
+    /// permit, so that they can still inspect the cluster when all permits are taken.
     async fn acquire_concurrency_permit(
         &self,
         is_stream: bool,
@@ -180,8 +183,9 @@ impl TraceOrDashboardRequest<'_> {
         &self,
         produce: impl FnOnce(mpsc::Sender<String>) -> BoxFuture<'static, Option<()>>,
     ) -> Response<Body> {
-        // The channel has room for only one line. A slow client therefore makes the producer wait,
-        // and afterwards gets the newest state.
+        // The channel has room for only one line of the response. So if the client reads slowly,
+        // the producer waits and builds no backlog. Its next line then describes the newest state
+        // of the cluster.
         let (lines_tx, mut lines_rx) = mpsc::channel(1);
         let work = produce(lines_tx.clone());
         let closing = self.state.registry.closing.clone();

@@ -1,8 +1,11 @@
 //! Limits the traces, dashboards and mesh queries that a master serves at the same time.
 //!
-//! Each of these observers needs a permit. A permit has a weight, which is roughly the size of the
-//! observer's mirror in megabytes, and the total weight is limited. Streams and one-shot requests
-//! have separate limits, so that open dashboards never prevent a command from getting its response.
+//! Each such request needs a permit. A trace or a dashboard keeps its own cache of objects in
+//! memory. So each permit has a *weight*, which is roughly the size of that cache in megabytes, and
+//! the total weight is limited.
+//!
+//! Streaming requests and requests with a single response have separate limits, so that open
+//! dashboards never prevent a command from getting its response.
 
 use std::sync::Arc;
 
@@ -10,22 +13,28 @@ use crate::error::ApiError;
 use crate::limits::in_flight::{CapacityPool, Permit};
 use crate::request::user::UserInfo;
 
-/// The maximum total weight of all permits of one limiter. For comparison, the namespace of a
-/// student has a weight of 1 to 3.
+/// The maximum total memory, in MiB, that one limiter grants to traces, dashboards and mesh
+/// queries. For comparison, a trace in a small namespace with a few workloads counts as 1 to 3 MiB.
 const MAX_TOTAL_WEIGHT: usize = 1024;
-/// The maximum weight of one permit. It is chosen so that a cluster of any size can have 32
-/// observers.
+/// One trace or dashboard counts as at most this many MiB of memory, even if it needs more. So 32
+/// of them can be open at the same time in a cluster of any size.
 const MAX_WEIGHT: usize = MAX_TOTAL_WEIGHT / 32;
-/// The maximum total weight of one user's permits.
+/// The maximum total memory, in MiB, that is granted to the traces, dashboards and mesh queries of
+/// one user.
 const MAX_WEIGHT_PER_USER: usize = MAX_TOTAL_WEIGHT / 2;
-/// The maximum number of permits for one user, even if their weights are small.
+/// The maximum number of traces, dashboards and mesh queries that one user can have open, even if
+/// they need little memory.
 const MAX_PERMITS_PER_USER: usize = 64;
-/// The number of bytes that one unit of weight stands for.
+/// The estimated memory use of a trace or dashboard is called its weight. One unit of weight is
+/// this many bytes (1 MiB).
 const BYTES_PER_WEIGHT_UNIT: usize = 1 << 20;
-/// The bytes that an object needs in a mirror, in addition to its stored text.
+/// The estimated number of bytes that an object needs in the cache of a trace or dashboard, in
+/// addition to the object's stored JSON.
 const OVERHEAD_BYTES_PER_OBJECT: usize = 2 << 10;
 
-/// Limits the total weight of one group of observers: either the streams or the one-shot requests.
+/// Limits the total estimated memory of the traces, dashboards and mesh queries that run at the
+/// same time. There is one limiter for streaming requests, and one for requests with a single
+/// response.
 pub(super) struct TraceAndDashboardLimiter {
     /// The plural noun with which error messages describe the limited requests.
     noun: &'static str,
@@ -33,8 +42,8 @@ pub(super) struct TraceAndDashboardLimiter {
     by_user: Arc<CapacityPool>,
 }
 
-/// The permission for one observer to run. Dropping the permit frees its weight for other
-/// observers.
+/// The permission to serve one trace, dashboard or mesh query. It reserves a part of the memory
+/// limit for such requests. Dropping the permit frees that part.
 pub(super) struct TraceOrDashboardPermit {
     _permits: [Permit; 2],
 }
@@ -48,8 +57,9 @@ impl TraceAndDashboardLimiter {
         }
     }
 
-    /// Takes a permit with the given weight. Fails with status 429 if a limit is reached. The error
-    /// says whether it is the user's limit or the limit for all users.
+    /// Reserves a part of the memory limit for one request of `user`. `weight` is the request's
+    /// estimated memory use in MiB. Fails with status 429 if a limit is reached. The error says
+    /// whether it is the user's limit or the limit for all users.
     pub(super) fn try_acquire(
         &self,
         user: &UserInfo,
@@ -72,7 +82,8 @@ impl TraceAndDashboardLimiter {
     }
 }
 
-/// Computes the weight of a mirror from the lengths of its objects' stored texts.
+/// Estimates the memory, in MiB, of a cache of objects whose stored JSON texts have the given
+/// lengths. The result is between 1 and `MAX_WEIGHT`.
 pub(super) fn weight_of_objects(lengths: &mut dyn Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
     for length in lengths {

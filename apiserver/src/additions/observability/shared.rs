@@ -1,12 +1,13 @@
 //! Combines the requests that watched traces and open dashboards send to the agents of nodes.
 //!
 //! Each request to an agent needs a TLS connection, and causes work for Docker and `nft`. So all
-//! streams ask their questions at the same moments, and their questions to one node are sent as one
-//! request. The number of requests then does not grow with the number of observers, and no answer
-//! is older than its question.
+//! traces and dashboards poll the nodes at the same moments, and their queries for one node are
+//! sent as one request. The number of requests then does not grow with the number of clients.
+//! Responses are not cached, so a response is never older than its query.
 //!
-//! Sharing is safe, because the answers do not depend on the user. An observer shows only the parts
-//! of an answer that concern the objects in its own mirror. Logs are never shared.
+//! Sharing a response is safe, because its content does not depend on the user. Each trace or
+//! dashboard shows only the parts that concern the objects that its user may read. Logs are never
+//! shared.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,25 +24,31 @@ use tokio::time::Instant;
 use super::PACKET_POLL_PERIOD;
 use super::ask::AgentRequestError;
 
-/// The interval at which streams ask the nodes about objects that have changed.
+/// When an object changes, a watched trace polls the nodes earlier than usual. Such early polls
+/// happen only at multiples of this interval, so that several traces can share a request.
 /// [`PACKET_POLL_PERIOD`] is a multiple of this interval.
 const CHANGE_PERIOD: Duration = Duration::from_millis(500);
-/// The minimum time between a node's answer and the next round of questions. The dashboard computes
-/// packet rates from the difference between two rounds.
+/// The minimum time between receiving the nodes' responses and the next regular poll of the nodes.
+/// The polls must not be too close, because the dashboard computes packet rates from the difference
+/// between two polls.
 const MIN_TIME_BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
-/// The time for which a question is delayed, so that the questions of other streams can join its
-/// batch.
+/// A query to a node's agent is delayed for this long. Queries of other traces and dashboards that
+/// arrive in this time are sent in the same request.
 const BATCHING_DELAY: Duration = Duration::from_millis(25);
 
-/// The clock that all streams share, and their questions to nodes that are not yet sent.
+/// Lets all watched traces and open dashboards share their requests to the nodes' agents. It
+/// contains a common start time, so that they all poll at the same moments, and the queries that
+/// are not yet sent.
 pub(super) struct SharedAgentQueries {
     start: Instant,
     pub(super) reports: AgentQueryBatches<Revisions, Report>,
-    /// The pending questions for facts about pods. Each question lists the UIDs of pods.
+    /// The queries for the listening sockets and image IDs of pods that are not yet sent to the
+    /// agents. Each query is a list of pod UIDs.
     pub(super) facts: AgentQueryBatches<Vec<String>, NodeFacts>,
 }
 
-/// The pending questions of one type, in one batch for each node.
+/// The queries of type `Q` that wait to be sent to the agents, in one batch for each node. `A` is
+/// the type of an agent's response.
 pub(super) struct AgentQueryBatches<Q, A>(Arc<Mutex<HashMap<String, QuestionBatch<Q, A>>>>);
 
 type QuestionBatch<Q, A> = Vec<(Q, oneshot::Sender<SharedAnswer<A>>)>;
@@ -54,20 +61,21 @@ impl SharedAgentQueries {
         Self { start: Instant::now(), reports, facts }
     }
 
-    /// Returns the time of the next round of questions, for a stream that has just received its
-    /// answers.
+    /// Returns the time at which a watched trace or an open dashboard should poll the nodes again.
+    /// Call it when the responses to the previous poll have just arrived.
     pub(super) fn next_node_poll_time(&self) -> Instant {
         self.next_tick(PACKET_POLL_PERIOD, MIN_TIME_BETWEEN_ROUNDS)
     }
 
-    /// Returns the time at which a stream should ask the nodes about an object that has just
-    /// changed.
+    /// Returns the time at which a watched trace should poll the nodes for new data, if one of the
+    /// traced objects has just changed.
     pub(super) fn node_poll_time_after_object_change(&self) -> Instant {
         self.next_tick(CHANGE_PERIOD, Duration::ZERO)
     }
 
-    /// Returns the first multiple of `period` on the shared clock that is at least `min_delay` in
-    /// the future.
+    /// Returns the first time that is a whole number of `period`s after `self.start`, and at least
+    /// `min_delay` in the future. Callers with the same `period` therefore wake up at the same
+    /// moments.
     fn next_tick(&self, period: Duration, min_delay: Duration) -> Instant {
         let periods =
             self.start.elapsed().saturating_add(min_delay).div_duration_f64(period).ceil();
@@ -76,10 +84,12 @@ impl SharedAgentQueries {
 }
 
 impl<Q: Send + 'static, A: Send + Sync + 'static> AgentQueryBatches<Q, A> {
-    /// Adds a question to the next batch for `node`, and returns the answer to the whole batch.
+    /// Adds a query to the next batch for the agent of `node`, and returns the agent's response to
+    /// the whole batch.
     ///
-    /// The batch is sent by the `send` function that came with its first question. This happens in
-    /// a separate task, so that a slow client cannot stall the other streams.
+    /// The batch is sent by the `send` function that came with its first query. This happens in a
+    /// separate task, so that a slow client cannot stall the other clients whose queries are in the
+    /// batch.
     pub(super) async fn query_agent_in_batch(
         &self,
         node: &str,
@@ -112,8 +122,8 @@ impl<Q: Send + 'static, A: Send + Sync + 'static> AgentQueryBatches<Q, A> {
     }
 }
 
-/// Sends the answer to all streams that still wait for it. Cancels the request to the node if no
-/// stream waits any more.
+/// Waits for an agent's response to a batch of queries, and sends the response to each caller that
+/// still waits for it. Cancels the request to the agent if no caller waits any more.
 async fn deliver_answer<A>(
     answer: BoxFuture<'_, Result<A, AgentRequestError>>,
     mut answer_txs: Vec<oneshot::Sender<SharedAnswer<A>>>,

@@ -155,7 +155,8 @@ impl ObjectToTrace {
         let mut log_sources_in_flight = LogSources::new();
         let mut log_sources_read = LogSources::new();
         loop {
-            // Find the questions that the objects alone cannot answer.
+            // Find out which data the trace needs from the nodes and the scheduler, in addition to
+            // the API objects.
             mirror.changed.clear();
             let scope = Scope::of(&mirror.cluster, &self.key, self.max_pods);
             let mut wanted = scope
@@ -163,8 +164,8 @@ impl ObjectToTrace {
                 .map(|scope| self.plan_queries_permitted_for_user(scope))
                 .unwrap_or_default();
             let sources = scope.as_ref().map(Scope::log_sources).unwrap_or_default();
-            // Drop a log that was read before its container exited, because it would suggest a
-            // wrong cause for the exit.
+            // Forget a container's cached log if it was read before the container exited. Such a
+            // log lacks the last lines, so it would suggest a wrong cause for the exit.
             answers.logs.retain(|name, _| sources.get(name) == log_sources_read.get(name));
             let pods = std::mem::take(&mut wanted.pods);
             if pods != explained_pods {
@@ -179,7 +180,8 @@ impl ObjectToTrace {
                     next_round_at.min(state.shared_questions.node_poll_time_after_object_change());
             }
 
-            // Send the trace, using the answers that have arrived so far.
+            // Compute the object's trace from the data that the nodes have sent so far. Send the
+            // trace to the client if it has changed.
             let began = Instant::now();
             let absent = || Diagnosis::from(Trace::absent(&self.key));
             let trace = scope.map_or_else(absent, |scope| scope.diagnosis(&answers));
@@ -191,8 +193,9 @@ impl ObjectToTrace {
                 lines_tx.send(line).await.ok()?;
             }
 
-            // Wait until an object changes or answers arrive. Sending the questions does not end
-            // this wait, because it changes nothing in the trace.
+            // Wait until an object changes or the nodes' responses arrive. Meanwhile, poll the
+            // nodes when a poll is due. Starting a poll does not end the wait, because it changes
+            // nothing in the trace.
             let has_questions = answers.is_pending || wanted != Questions::default();
             loop {
                 let may_ask = has_questions && pending_answers.is_terminated();

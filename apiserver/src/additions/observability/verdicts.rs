@@ -1,8 +1,10 @@
-//! Computes the verdicts that an open dashboard shows on the cards of its objects. For this
-//! purpose, the objects are traced in rounds.
+//! Computes the verdicts for an open dashboard. A verdict is a short text that gives the cause of
+//! an object's problem. The dashboard shows it in the box that represents the object.
 //!
-//! A round sends one request to each node, for all of the round's objects. In a large cluster, a
-//! round covers only some of the objects, and the next round continues with the others.
+//! The verdicts come from the same analysis as `skiffctl trace`. The objects are analysed in
+//! batches, which are called *rounds*. A round sends one request to each node, for all objects of
+//! the round. In a large cluster, a round covers only some of the objects, and the next round
+//! continues with the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,11 +14,15 @@ use skiff_observability::picture;
 use skiff_observability::trace::{Answers, DEFAULT_PODS, MAX_NODES, Questions, Scope};
 use skiff_observability::verdicts::{self, Verdict};
 
-/// A round stops adding objects after this time. It also stops when it reaches the limit on pods or
-/// on nodes.
+/// The dashboard diagnoses its objects in batches (rounds). This is the maximum time for choosing
+/// the objects of one batch. A batch is also complete when it reaches the limit on pods or on
+/// nodes.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(25);
-/// The limit on pods in one round. It must exceed the number of pods that one trace asks about.
-/// Otherwise each object that routes to a large Service would fill a round alone.
+/// The dashboard diagnoses its objects in batches (rounds). A batch is full when it needs data
+/// about this many pods.
+///
+/// The limit must be higher than the number of pods that the diagnosis of one object can need.
+/// Otherwise each route to a large Service would fill a whole batch.
 const MAX_PODS_PER_ROUND: usize = 400;
 const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 
@@ -24,15 +30,16 @@ const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 pub(super) struct DashboardDiagnosisTracker {
     waiting: Vec<Key>,
     round: BTreeSet<Key>,
-    /// The verdicts from the latest traces. Each entry contains the traced object, the object that
-    /// the verdict is about, and the verdict.
+    /// The causes of problems (verdicts) that the latest traces have found. Each entry contains the
+    /// traced object, the object that has the problem, and the cause.
     latest_verdicts: Vec<(Key, Key, Verdict)>,
-    /// The verdicts that have been sent to the dashboard.
+    /// The cause of each object's problem, as it was last sent to the dashboard.
     sent: BTreeMap<Key, Verdict>,
 }
 
 impl DashboardDiagnosisTracker {
-    /// Chooses the objects for the next round, and returns the questions that their traces need.
+    /// Chooses the next batch of objects to diagnose. Returns the queries that must be sent to the
+    /// nodes for these objects.
     pub(super) fn choose_next_objects_to_diagnose(&mut self, cluster: &Cluster) -> Questions {
         if self.waiting.is_empty() {
             self.waiting = verdicts::subjects(cluster);
@@ -64,8 +71,9 @@ impl DashboardDiagnosisTracker {
         round_questions
     }
 
-    /// Finishes the round, and returns the verdicts that have changed, by object id. `None` means
-    /// that an object no longer has a verdict.
+    /// Diagnoses the current batch of objects, using the nodes' responses in `answers`. Returns the
+    /// causes of problems (verdicts) that have changed, by object id. `None` means that no cause is
+    /// reported for the object any more.
     pub(super) async fn diagnose_chosen_objects(
         &mut self,
         cluster: &Cluster,

@@ -1,9 +1,9 @@
-//! Delays an API write of a paused component until the user releases it, and then reports what the
-//! write has changed.
+//! Delays the API writes of a component that is paused for slow motion. A write waits until the
+//! user lets it run. Afterwards, this module reports what the write has changed.
 //!
-//! Each write first runs as a dry run. A write does not become a step if it would change nothing,
-//! or if a newer version of its object has made it stale. The component then gets the usual
-//! response, and can make a new decision.
+//! Each write first runs as a dry run. The write is not delayed or shown to the user if it would
+//! change nothing, or if a newer version of its object has made it stale. The component then gets
+//! the usual response, and can make a new decision.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -21,18 +21,20 @@ use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 use crate::stored::decode;
 
-/// The result of the dry run of a delayed write.
+/// The result of the dry run of an API write from a paused component. It decides whether the real
+/// write must wait for the user.
 enum DryRunResult {
-    /// The write should wait to be released as a step. The value is the resulting object, if the
-    /// dry run's response contains it.
+    /// The real write must wait until the user lets it run. The value is the object that the write
+    /// would produce, if the dry run's response contains it.
     NeedsStep(Value),
     Unchanged,
     Stale(Response<Body>),
 }
 
 impl ComponentPauser {
-    /// Returns the paused part that has sent this request, if the request must wait. Returns `None`
-    /// if the request may run at once.
+    /// Checks whether this request is a write that must wait, because its sender is paused for slow
+    /// motion. If so, returns the sender's group: the scheduler, the controllers or the agents.
+    /// Returns `None` if the request may run at once.
     pub(crate) fn paused_component_of_request(
         &self,
         user: &UserInfo,
@@ -45,8 +47,10 @@ impl ComponentPauser {
         {
             return None;
         }
-        // Only Skiff's own components are paused. Kubernetes' components send no leadership term,
-        // and their user agent has a version after the name.
+        // Find out which component sent the request. Slow motion applies only to Skiff's own
+        // components, not to Kubernetes' originals. Skiff's scheduler and controllers send the
+        // number of their term as leader, and the originals do not. Skiff's agent sends the user
+        // agent `kubelet`, without the version that the original adds.
         let is_agent = parts.headers.get(header::USER_AGENT).is_some_and(|name| name == "kubelet");
         let part = match (user.name.as_str(), user.leader_term()) {
             ("system:kube-scheduler", Some(_)) => SCHEDULER,
@@ -61,7 +65,8 @@ impl ComponentPauser {
         (self.is_paused(part) && !assigns_address_range()).then_some(part)
     }
 
-    /// Delays a write until the user releases it, and then returns the write's response.
+    /// In slow motion, the user lets paused components perform their writes one by one. This method
+    /// delays one API write until the user lets it run, and then returns the write's response.
     /// `send(false)` performs the write, and `send(true)` performs a dry run.
     pub(crate) async fn delay_write<F: Future<Output = Response<Body>>>(
         &self,
@@ -94,19 +99,21 @@ impl ComponentPauser {
         let ticket = tokio::select! {
             biased;
             ticket = self.wait_until_user_allows_action(&step) => ticket?,
-            // An agent's write remains in the queue even if it becomes stale, because the leader
-            // may already have sent its ticket.
+            // Stop waiting if the object has changed so that the write would fail. However, an
+            // agent's write keeps waiting, because the leader may already have sent the permission
+            // to run it.
             response = becomes_stale, if part != AGENTS => return Ok(response),
         };
         let Some(ticket) = ticket else { return Ok(send(false).await) };
         let (response, outcome) = self.run_and_observe_write(&write, send(false)).await?;
-        // Report the outcome to the leader. If the report fails, the step is shown as unfinished,
-        // but the write has still happened.
+        // Report the write's result to the leading master. If this report fails, the user sees the
+        // write as unfinished, although it has happened.
         let _ = self.run_on_leader::<()>("finish", json!(Outcome { ticket, ..outcome })).await;
         Ok(response)
     }
 
-    /// Runs a write, and reads its effect from the store's history.
+    /// Performs an API write by awaiting `run`. Then reads from the store's history which fields
+    /// the write has changed. Returns the write's response and a description of these changes.
     async fn run_and_observe_write(
         &self,
         write: &DelayedWrite<'_>,
@@ -122,8 +129,9 @@ impl ComponentPauser {
             outcome.void = indicates_stale_write(response.status());
             outcome.error = Some(text(&result["message"]).to_owned());
         } else if write.creates_object() {
-            // Show the object as the component sent it, because the API server's default values are
-            // not part of the component's decision.
+            // Show the new object as the paused component (such as a controller) sent it. Leave out
+            // the default values that the API server added, because they are not part of the
+            // component's decision.
             let mut created = write.body.clone();
             created.put(&["metadata", "name"], result["metadata"]["name"].clone());
             created.put(&["kind"], result["kind"].clone());
@@ -132,8 +140,8 @@ impl ComponentPauser {
         } else {
             let mut events = history.try_next().unwrap_or_default();
             if info.verb != "deletecollection" {
-                // Keep only the first change. Later changes are reactions of the components that
-                // are not paused.
+                // Keep only the first change of the object, which this write has caused. Later
+                // changes are reactions of the components that are not paused.
                 events.truncate(1);
             }
             outcome.void = events.is_empty();

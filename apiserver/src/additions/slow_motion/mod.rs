@@ -34,15 +34,21 @@ use crate::request::user::{NODES, UserInfo};
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
-/// The namespace of the ConfigMap that has one key for each paused part.
+/// The namespace of the ConfigMap that records which components are paused for slow motion. It has
+/// one key for each paused group: the scheduler, the controllers or the agents.
 const CONFIG_MAP_NAMESPACE: &str = "kube-system";
 const CONFIG_MAP_NAME: &str = "skiff-slow-motion";
 
-/// A function that describes the reconcile pass that runs in the calling task. It returns the
-/// controller's name, the object's key, and a cell for notes that lives as long as the pass.
+/// A function that describes the reconcile pass that runs in the calling task.
+///
+/// It returns the controller's name, the key of the reconciled object, and a `OnceLock`. The
+/// `OnceLock` lives as long as the pass. Slow motion uses it to remember its description of what
+/// the controller saw.
 pub type CurrentPass = fn() -> Option<(&'static str, String, Arc<OnceLock<Vec<String>>>)>;
 
-/// The state of slow motion on one master. Only the masters of a lab have it.
+/// One master's state for slow motion. In this mode, components wait before each action until the
+/// user lets them continue. The mode exists only in a lab, which is a simulated cluster on one
+/// computer.
 pub(crate) struct ComponentPauser {
     registry: Arc<Registry>,
     scheduling: Arc<SchedulingExplainer>,
@@ -59,8 +65,9 @@ impl ComponentPauser {
         Self { registry, scheduling, current_pass, queue: queue::PausedActionQueue::default() }
     }
 
-    /// Whether the request is a slow-motion operation that this node or master needs. No RBAC role
-    /// grants these paths, so they are allowed only in a lab.
+    /// Whether a node or a master may send this request to `/skiff/slow/`. These paths let a user
+    /// pause a lab's components and run their actions one by one. No RBAC role grants the paths, so
+    /// they are allowed only in a lab.
     pub(crate) fn is_allowed_for_lab_machine(user: &UserInfo, info: &RequestInfo) -> bool {
         match info.path.strip_prefix(PATH) {
             Some("/act" | "/finish") if user.in_group(NODES) => true,
@@ -80,7 +87,8 @@ impl ComponentPauser {
         config_map.is_some_and(|config_map| config_map["data"][part].is_string())
     }
 
-    /// Pauses or resumes the given `parts`. An empty list means all parts.
+    /// Pauses or resumes groups of components. `parts` names the groups: the scheduler, the
+    /// controllers or the agents. An empty list means all groups.
     pub(crate) async fn set_paused(
         &self,
         client: &kube::Client,

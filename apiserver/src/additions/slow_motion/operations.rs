@@ -1,14 +1,20 @@
-//! Serves the operations on the queue of paused actions, at `POST /skiff/slow/OPERATION`. The queue
-//! is on the leading master, so other masters forward the operations to it.
+//! Serves `POST /skiff/slow/OPERATION`, the API of slow motion.
 //!
-//! | Operation | Sender | Input | Response |
-//! |---|---|---|---|
-//! | `step` | user | | the released `Step`, or null |
-//! | `progress` | user | a known version, or null | the `Progress`, when its version differs |
-//! | `act` | agent | an `Act` | a ticket when the agent may act, or null if it is not paused |
-//! | `turn` | master | a `Step` | a ticket when the step is released |
-//! | `finish` | agent, master | an `Outcome` | |
-//! | `forget` | master | | |
+//! The actions of paused components wait in a queue until the user *releases* them, that is, lets
+//! them run. A `Step` describes one action. A released action gets a *ticket*, which is an id under
+//! which its result is reported. The queue is on the leading master, so other masters forward the
+//! operations to it.
+//!
+//! - `step`: A user releases the next action. The response is its `Step`, or null if no action is
+//!   waiting.
+//! - `progress`: A user sends the version of the queue that it knows, or null. The response is the
+//!   queue's `Progress`, as soon as the version differs.
+//! - `act`: An agent announces an action on a pod. The response is a ticket when the agent may act,
+//!   or null if the agent is not paused.
+//! - `turn`: A master adds a `Step` to the queue. The response is a ticket when the action is
+//!   released.
+//! - `finish`: An agent or a master reports the result of a released action.
+//! - `forget`: A master clears the history of released actions.
 
 use std::time::Duration;
 
@@ -25,16 +31,20 @@ use crate::masters;
 use crate::request::in_process;
 use crate::request::user::UserInfo;
 
-/// The pause before an action tries again to enter the leader's queue.
+/// The action of a paused component waits in a queue on the leading master. If adding the action to
+/// that queue fails, it is tried again after this pause.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The operation `progress` responds after this time even if nothing has changed, so that its user
-/// is authorized again regularly.
+/// A request to `/skiff/slow/progress` waits until the queue of paused actions changes. After this
+/// time, the server responds even without a change. The client must then send a new request, which
+/// is authorized again.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// An action on a pod that an agent wants to perform, and that is not a write to the API.
+/// An agent's request for permission to do something to a pod on its node, such as starting a
+/// container. API writes are not announced in this way.
 #[derive(Deserialize)]
 struct Act {
-    /// The name under which the table in [`sources`] lists this type of action.
+    /// The type of work that the agent wants to do. The module [`sources`] uses this name to look
+    /// up the source code that decides on such work.
     work: String,
     namespace: String,
     pod: String,
@@ -43,7 +53,8 @@ struct Act {
 }
 
 impl ComponentPauser {
-    /// Runs a slow-motion operation, such as `step`. The caller must have authorized the request.
+    /// Handles a request to `/skiff/slow/OPERATION`. For example, the operation `step` lets one
+    /// action of a paused component run. The caller must have authorized the request.
     pub(crate) async fn handle_slow_motion_request(
         &self,
         user: &UserInfo,
@@ -67,8 +78,9 @@ impl ComponentPauser {
         Ok(json!(self.wait_until_user_allows_action(&step).await?))
     }
 
-    /// Waits until the user releases the action, and returns its ticket. Returns `None` if the
-    /// paused part is resumed first. Fails if this master stops or loses its quorum.
+    /// Waits until the user lets the given action of a paused component run. Returns the id
+    /// (ticket) under which the action's result must be reported. Returns `None` if the user ends
+    /// the component's pause first. Fails if this master stops or loses its quorum.
     pub(super) async fn wait_until_user_allows_action(
         &self,
         step: &Step,
@@ -117,8 +129,9 @@ impl ComponentPauser {
         }
     }
 
-    /// Fails unless this master is the leader. This check prevents an operation from being
-    /// forwarded twice.
+    /// Fails unless this master is the leader. Masters forward slow-motion requests to the leader.
+    /// The receiver of a forwarded request makes this check, so that it never forwards the request
+    /// again.
     pub(crate) fn require_leadership(&self) -> Result<(), ApiError> {
         self.registry
             .store

@@ -1,5 +1,6 @@
-//! The queue of slow motion. It contains the waiting actions in the order of their arrival, and the
-//! steps that have been taken.
+//! The queue in which the actions of paused components wait until the user lets them run (slow
+//! motion). It contains the waiting actions in the order of their arrival, and a history of the
+//! actions that have run.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,32 +11,38 @@ use skiff_observability::slow::{Progress, Step};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 
-/// The time for which a step waits for an action to arrive in the queue. The previous step may need
-/// a moment to cause the next action.
+/// When the user asks to run the next action of a paused component, the queue may be empty. The
+/// request then waits this long for an action to arrive, because the previous action may need a
+/// moment to cause the next one.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for which a step waits for its action to finish. An action can be slow, for example
-/// when it pulls an image or stops a container.
+/// When the user lets a paused component run one action, the user's request waits at most this long
+/// for the action to finish. An action can be slow, for example when it pulls an image or stops a
+/// container.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of taken steps that are kept in the history.
+/// The maximum length of the history of actions that the user has let paused components run.
 const MAX_KEPT_STEPS: usize = 100;
-/// The maximum number of waiting actions that are shown to the user.
+/// The user can see which actions of paused components are waiting to run. This is the maximum
+/// number of actions in that list.
 const MAX_SHOWN_ACTIONS: usize = 20;
 
-/// The id of a released action. It is random, so that a new leader does not mistake it for the id
-/// of another action.
+/// The id that a paused component receives when the user lets one of its actions run. The id is
+/// random, so that a new leading master does not mistake it for the id of another action.
 pub(super) type ActionTicket = u64;
 
-/// The result of a released action, which its component reports when the action has finished.
+/// The result of an action that the user has let a paused component run. It is reported when the
+/// action has finished.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outcome {
     pub(super) ticket: ActionTicket,
-    /// Whether the action had no effect. Such an action does not count as a step.
+    /// Whether the paused component's action changed nothing when it ran. Such an action is removed
+    /// from the history that the user sees.
     pub(super) void: bool,
-    /// A new description of the action. It replaces the step's description, which lacks the
-    /// generated name of a new object.
+    /// A new text that describes what the component did. It replaces the text from before the
+    /// action ran, which lacks the generated name of a new object.
     pub(super) action: Option<String>,
-    /// Further lines about what the component saw. They are appended to the step's `saw`.
+    /// Further lines that tell the user which information the component based its decision on. They
+    /// are appended to `Step::saw`.
     pub(super) saw: Vec<String>,
     pub(super) diff: Vec<String>,
     pub(super) error: Option<String>,
@@ -44,8 +51,8 @@ pub(super) struct Outcome {
 #[derive(Default)]
 pub(super) struct PausedActionQueue {
     state_tx: watch::Sender<QueueState>,
-    /// This lock is held during a step, so that two clients that step at the same time release two
-    /// different actions.
+    /// This lock is held while a user's request lets the next waiting action run. So two requests
+    /// at the same time run two different actions.
     step_lock: Mutex<()>,
 }
 
@@ -56,8 +63,8 @@ struct QueueState {
     taken: VecDeque<(ActionTicket, Step)>,
 }
 
-/// Removes an action from the queue when it is dropped, that is, when the action's component stops
-/// waiting.
+/// Removes a waiting action from the queue when this guard is dropped. That happens when the paused
+/// component that submitted the action stops waiting.
 struct RemoveFromQueueOnDrop<'a>(&'a PausedActionQueue, ActionTicket);
 
 impl Drop for RemoveFromQueueOnDrop<'_> {
@@ -67,8 +74,8 @@ impl Drop for RemoveFromQueueOnDrop<'_> {
 }
 
 impl PausedActionQueue {
-    /// Adds an action to the queue, and waits until the user releases it. This method is
-    /// cancel-safe.
+    /// Adds the action of a paused component to the queue, and waits until the user lets the action
+    /// run. This method is cancel-safe.
     pub(super) async fn enqueue_and_wait_for_permission(&self, step: Step) -> ActionTicket {
         let ticket = rand::random();
         let released = Arc::new(Notify::new());
@@ -106,8 +113,9 @@ impl PausedActionQueue {
         });
     }
 
-    /// Releases the waiting actions, oldest first, until one of them has an effect, and returns
-    /// that step. Returns `None` if no action arrives in time.
+    /// Lets the queued actions of paused components run one by one, oldest first, until one of them
+    /// changes something. Returns the description of that action. Returns `None` if the queue is
+    /// empty and no action arrives in time.
     pub(super) async fn release_next_step(&self) -> Option<Step> {
         let _step_guard = self.step_lock.lock().await;
         let mut state_rx = self.state_tx.subscribe();
@@ -134,7 +142,8 @@ impl PausedActionQueue {
         }
     }
 
-    /// Clears the history of steps, which belongs to an earlier pause.
+    /// Clears the history of the actions that the user has let run. It is called when the user
+    /// pauses the components again, because the history belongs to the previous pause.
     pub(super) fn clear_action_history(&self) {
         self.modify_state(|state| state.taken.clear());
     }

@@ -1,5 +1,6 @@
-//! Describes a delayed API write as a step of slow motion. The step shows which component writes,
-//! what the write does, and which objects led to the write.
+//! Describes an API write of a paused component for the user, who runs such writes one by one (slow
+//! motion). The description shows which component writes, what the write does, and which objects
+//! led to the write.
 
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
@@ -12,7 +13,8 @@ use crate::request::user::UserInfo;
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
-/// A write request that a paused component has sent to the API server.
+/// A write request that must wait, because the user has paused its sender (the scheduler, a
+/// controller or an agent) to watch the cluster in slow motion.
 pub(super) struct DelayedWrite<'a> {
     pub(super) part: &'static str,
     pub(super) info: &'a RequestInfo,
@@ -38,8 +40,8 @@ impl<'a> DelayedWrite<'a> {
         Self { part, info, body: serde_json::from_slice(body).unwrap_or_default(), user, objects }
     }
 
-    /// Describes the write as a step that is not yet released. `result` is the response to the
-    /// write's dry run.
+    /// Describes this write for the user, while the write still waits for the user's permission to
+    /// run. `result` is the response to the write's dry run.
     pub(super) fn describe_write_for_user(
         &self,
         current_pass: CurrentPass,
@@ -57,8 +59,9 @@ impl<'a> DelayedWrite<'a> {
                 }
             }
             (_, Some((controller, key, notes))) => {
-                // A pass reads its objects only once. So all writes of the pass show the objects as
-                // they were at its first write.
+                // Describe the objects on which the controller based this write. One run of the
+                // controller's reconcile function reads its objects only once. So the description
+                // is made at the run's first write, and reused for its later writes.
                 let inputs =
                     notes.get_or_init(|| self.describe_reconciled_objects(controller, &key));
                 if inputs.is_empty() {
@@ -130,18 +133,20 @@ impl<'a> DelayedWrite<'a> {
         self.objects.get(api_group, resource, self.object_namespace(), name)
     }
 
-    /// Returns the display name of the object that the write creates. The dry run's `result` is
-    /// preferred, because the request's body may lack the kind and the namespace. However, a
-    /// generated name in `result` is not used, because the real write will generate a different
-    /// name.
+    /// Returns the display name of the object that this create request would create. `result` is
+    /// the response to the request's dry run.
+    ///
+    /// The name is taken from `result` if possible, because the request's body may lack the kind
+    /// and the namespace. However, a generated name in `result` is not used, because the real
+    /// request will generate a different name.
     fn created_object_name(&self, result: &Value) -> String {
         let name = &self.body["metadata"]["name"];
         let is_final = name.is_string() && *name == result["metadata"]["name"];
         seen::name(if is_final { result } else { &self.body })
     }
 
-    /// Returns the text under which the table in [`sources`] lists this write, such as
-    /// `create pods`.
+    /// Returns the verb and the resource of this API write, such as `create pods`. The module
+    /// [`sources`] uses this text to look up the source code that decides on such a write.
     fn verb_and_resource_text(&self) -> String {
         let RequestInfo { verb, resource, subresource, .. } = self.info;
         let verb = match *verb {
@@ -175,8 +180,9 @@ impl<'a> DelayedWrite<'a> {
         }
     }
 
-    /// Describes the object that a controller's pass reconciles, together with its dependent
-    /// objects. Returns no lines if `key` refers to no object.
+    /// Describes the object that a controller is reconciling, together with its dependent objects.
+    /// `key` is the object's key in the controller's work queue. Returns no lines if `key` refers
+    /// to no object.
     fn describe_reconciled_objects(&self, controller: &str, key: &str) -> Vec<String> {
         let describe = |[group, resource, namespace, name]: [&str; 4]| {
             let subject = self.objects.get(group, resource, namespace, name)?;

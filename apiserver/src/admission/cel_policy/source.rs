@@ -108,8 +108,9 @@ impl<R: PolicyRules> PolicySource<R> {
 }
 
 impl<R> CurrentPolicies<R> {
-    /// Returns an invocation for each pair of policy and binding that matches the request. They are
-    /// ordered by policy name, and then by binding name.
+    /// Returns the policy evaluations that this request needs: one for each pair of an admission
+    /// policy and a binding that matches the request. They are ordered by policy name, and then by
+    /// binding name.
     pub(super) fn policy_evaluations_for_request(
         &self,
         request: &Attributes<'_>,
@@ -151,10 +152,11 @@ impl<R> CurrentPolicies<R> {
     }
 }
 
-/// The policy invocations that still have to be evaluated for a request.
+/// The admission policies that still have to be evaluated for a request. A policy is listed once
+/// for each policy binding that applies it to the request.
 ///
-/// Parameter objects are read for one binding at a time, because the parameters of all bindings
-/// together may not fit into memory.
+/// A policy binding can pass other objects to its policy as parameters. These objects are read for
+/// one binding at a time, because the parameters of all bindings together may not fit into memory.
 pub(super) struct PendingPolicyEvaluations<'p, R> {
     queue: VecDeque<Result<PolicyEvaluation<'p, R>, ConfigError<'p, R>>>,
     time_slice: TimeSlice,
@@ -165,8 +167,9 @@ impl<'p, R> PendingPolicyEvaluations<'p, R> {
         self.queue.is_empty()
     }
 
-    /// Returns the next invocation, or `None` when all are done. A binding with parameters gives
-    /// one invocation for each parameter object.
+    /// Returns the next admission policy to evaluate, with its policy binding and its parameters.
+    /// Returns `None` when all are done. If a binding selects several objects as parameters, the
+    /// policy is returned once for each object.
     pub(super) async fn next(
         &mut self,
         conversions: &WebhookConversions,
@@ -191,7 +194,8 @@ impl<'p, R> PendingPolicyEvaluations<'p, R> {
                     return Some(Err(ConfigError { policy, binding: Some(binding), why }));
                 }
             };
-            // Queue one invocation for each parameter object, ahead of all other invocations.
+            // The policy must be evaluated once for each object that the binding passes to it as
+            // parameters. Put these evaluations at the front of the queue.
             for params in param_objects.into_iter().rev().map(Some) {
                 self.queue.push_front(Ok(PolicyEvaluation { policy, binding, version, params }));
             }

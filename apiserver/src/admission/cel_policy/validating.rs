@@ -127,8 +127,9 @@ impl Policy<Validations> {
                 }
                 Err(EvaluationError::Expression(error)) => record_error(&mut outcome, index, error),
                 Err(error) => {
-                    // The cost budget is used up. As in Kubernetes, this error replaces all earlier
-                    // failures of the policy.
+                    // The policy's CEL expressions have used up their limit on computing cost. As
+                    // in Kubernetes, report only this error, and discard the policy's earlier
+                    // failed validations.
                     outcome.failed.clear();
                     record_error(&mut outcome, 0, error.to_string());
                     return outcome;
@@ -297,7 +298,8 @@ impl ValidationReport {
         }
     }
 
-    /// Records the error that rejects the request. Only the first such error is kept.
+    /// Records that a validating policy rejects the API request `request`. If several validations
+    /// reject the request, the client gets only the first error.
     fn deny(
         &mut self,
         request: &Attributes<'_>,

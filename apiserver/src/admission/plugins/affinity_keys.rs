@@ -11,7 +11,9 @@ use skiff_api::untyped::Place as _;
 use crate::admission::{Attributes, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
-/// Adds the pod's own label values to the selectors of its affinity terms.
+/// The admission plug-in that resolves `matchLabelKeys` and `mismatchLabelKeys` in a new pod. For
+/// each listed key, it takes the value of that label from the pod, and adds it to the label
+/// selector of the affinity term or spread constraint.
 pub(crate) struct AffinityKeys;
 
 impl Plugin for AffinityKeys {
@@ -66,8 +68,8 @@ fn add_label_keys_to_selector(term: &mut Value, labels: &Value) {
     if let Some(expressions) =
         get_or_create_list(term.place(&["labelSelector"]), "matchExpressions")
     {
-        // Admission may run twice for one pod. Do not add the expressions again, because validation
-        // rejects a key that is used twice.
+        // Admission may run twice for one pod. Add the new `matchExpressions` only if they are not
+        // in the selector yet, because validation rejects a key that is used twice.
         if !expressions.ends_with(&new_expressions) {
             expressions.extend(new_expressions);
         }

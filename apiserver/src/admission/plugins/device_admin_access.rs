@@ -48,8 +48,8 @@ impl Plugin for DeviceAdminAccess {
     }
 }
 
-/// The indexes of the first device request and of the first allocated device that have
-/// `adminAccess` set in a ResourceClaim.
+/// The places where a ResourceClaim first sets `adminAccess`. `request` is an index into the
+/// requested devices, and `result` is an index into the allocated devices.
 struct FirstDevicesWithAdminAccess {
     request: Option<usize>,
     result: Option<usize>,

@@ -13,8 +13,9 @@ use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 use crate::request::user::CONTROLLER_MANAGER;
 
-/// The directory trees of which each node of a lab has a private copy, so that they need no
-/// warning. The directory `/var/log` itself is also private.
+/// In a lab, each node has a private copy of these directories. So a `hostPath` volume inside them
+/// does not touch the computer's real files, and the user gets no warning about it. The directory
+/// `/var/log` itself is also private.
 const PER_NODE_DIRECTORIES: [&str; 3] =
     ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
 

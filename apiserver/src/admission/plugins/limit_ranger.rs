@@ -16,14 +16,16 @@ use crate::error::ApiError;
 /// Kubernetes.
 const DEFAULTS_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// The fields of a pod's spec that list containers, each with the word that the annotation uses for
-/// such a container.
+/// The fields of a pod's spec that list containers. Each field is paired with the word for such a
+/// container in the pod annotation `kubernetes.io/limit-ranger`.
 const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
-/// The names that belong to requests and to limits. Each tuple has the field in a container's
-/// `resources`, the LimitRange field that contains the defaults, and the word that the pod's
-/// annotation uses.
+/// One tuple for resource requests, and one for resource limits. Each tuple contains three names:
+///
+/// 1. the field in a container's `resources`;
+/// 2. the LimitRange field that contains the default values;
+/// 3. the word in the pod annotation `kubernetes.io/limit-ranger`.
 const REQUEST_AND_LIMIT_FIELDS: [(&str, &str, &str); 2] =
     [("requests", "defaultRequest", "request"), ("limits", "default", "limit")];
 
@@ -182,8 +184,8 @@ fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
     }
     for (resource, ratio) in parse_quantities(&limit["maxLimitRequestRatio"]).filter(|_| !is_claim)
     {
-        // Compare the ratio with integers, because in floating point 2.1 / 0.7 is slightly more
-        // than 3.
+        // Check that the limit divided by the request does not exceed `maxLimitRequestRatio`. Use
+        // integers, because in floating point 2.1 / 0.7 is slightly more than 3.
         let millis =
             |field| amount(field, &resource).map_or(0, |quantity| i128::from(quantity.millis()));
         let why = match (millis("requests"), millis("limits")) {

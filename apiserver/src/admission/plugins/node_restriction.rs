@@ -86,10 +86,11 @@ fn message_for_pod_of_another_node(node: &str) -> String {
     format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself")
 }
 
-/// Makes the Node the owner of a mirror pod that has no owner.
+/// If a mirror pod has no owner, makes its Node the owner, so that no controller can adopt the pod.
 ///
-/// A ReplicaSet would adopt a mirror pod without an owner, and then delete a real pod. A node could
-/// repeat this trick until one of the real pods is scheduled to it.
+/// This prevents an attack by a malicious node. The node creates a mirror pod with the labels of a
+/// ReplicaSet. The ReplicaSet adopts the pod, has one pod too many, and deletes a real pod. The
+/// node repeats this until a replacement for a real pod is scheduled to it.
 fn set_mirror_pod_owner(
     request: &Attributes<'_>,
     name: &str,
@@ -107,8 +108,9 @@ fn set_mirror_pod_owner(
     Ok(())
 }
 
-/// Moves the pod CIDRs that a node specifies when it registers from its spec to an annotation,
-/// where they are only a preference.
+/// A node that registers itself may specify pod CIDRs in its spec. This function removes them from
+/// the spec, and stores them in an annotation. There they are only a preference for the controller
+/// that assigns CIDRs.
 ///
 /// A node must not choose its CIDRs freely, because all other nodes route these ranges to it. But
 /// rejecting the request would lock out the agents of Skiff's second release, which specify their
@@ -204,8 +206,9 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     request.reject_request_unless_allowed(!poses_as(gateway::NAMESPACE, gateway::NAME), || {
         format!("node {node:?} can not create pods with the gateway's label")
     })?;
-    // A mirror pod must not pretend to be a mesh pod, because the oldest mesh pod writes the
-    // statuses, and the mesh pods share rate limits.
+    // A mirror pod must not pretend to be one of the service mesh's proxy pods. These pods trust
+    // each other: they share rate limits, and the oldest of them writes the status of routes and
+    // TrafficPolicies.
     request.reject_request_unless_allowed(!poses_as(mesh::NAMESPACE, mesh::NAME), || {
         format!("node {node:?} can not create pods with the mesh's label")
     })?;
@@ -274,8 +277,8 @@ fn check_node_spec(request: &Attributes<'_>, node: &str, object: &Value) -> Resu
     )
 }
 
-/// Whether setting this label to `value` could bring pods to the node that would otherwise not run
-/// there. With these pods, the node would also gain access to their Secrets.
+/// Whether a node could attract additional pods by setting its own label `label` to `value`. That
+/// is dangerous, because a node can read the Secrets of the pods that run on it.
 fn label_change_attracts_pods(request: &Attributes<'_>, label: &str, value: Option<&str>) -> bool {
     match label {
         gateway::NODE_LABEL => request.old.is_some() && value != Some("false"),
@@ -393,7 +396,8 @@ fn check_token_request(
         )
     })?;
     let volumes = spec.volumes.unwrap_or_default();
-    // A request without audiences is for the API server, for which the empty string stands here.
+    // If the TokenRequest lists no audience, the token is meant for the API server. The check below
+    // represents that audience by an empty string.
     let audiences = if audiences.is_empty() { vec![String::new()] } else { audiences };
     for audience in audiences {
         let verb = "request-serviceaccounts-token-audience";

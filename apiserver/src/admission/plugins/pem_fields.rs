@@ -51,7 +51,8 @@ fn tls_key_pair_problem(data: &Value) -> Option<&'static str> {
             PemError::Unusable(rustls::Error::InvalidCertificate(_)) => {
                 "x509: malformed certificate"
             }
-            // Do not warn, because other TLS servers support more key types than Skiff does.
+            // Skiff cannot use this key, but do not warn that the Secret is invalid. Other TLS
+            // servers support more key types than Skiff does.
             PemError::Unusable(_) => return None,
         },
     )

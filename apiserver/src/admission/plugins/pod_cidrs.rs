@@ -5,8 +5,9 @@
 //! cannot be changed afterwards. Only new CIDRs are checked, so that a Node that already has an
 //! overlap can still be updated.
 //!
-//! Left out: an overlap between two concurrent writes is not detected. Within Skiff, only the node
-//! IPAM controller assigns parts of the cluster CIDR, and it assigns them one at a time.
+//! This plug-in does not detect an overlap between two Nodes that are written at the same time.
+//! Skiff itself never causes such an overlap: only its node IPAM controller assigns parts of the
+//! cluster CIDR, and it assigns them one at a time.
 
 use std::net::IpAddr;
 
@@ -53,8 +54,9 @@ impl Plugin for UniquePodCidrs {
 /// Whether the pod CIDR `range` contains the address of a master. Agents that route such a range
 /// would lose their connection to the API server, and so would never learn of a correction.
 ///
-/// Always returns `false` for requests of the controller manager, because its IPAM controller would
-/// offer a rejected part of the cluster CIDR again and again.
+/// Always returns `false` for requests of the controller manager. Its IPAM controller assigns the
+/// pod CIDRs of nodes. If a CIDR were rejected, that controller would try the same CIDR again and
+/// again.
 fn contains_master_address(request: &Attributes<'_>, range: IpNet) -> bool {
     let masters = request.objects.get("", "endpoints", "default", "kubernetes").unwrap_or_default();
     let addresses = items(&masters["subsets"][0]["addresses"]).iter();

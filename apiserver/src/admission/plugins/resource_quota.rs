@@ -109,8 +109,8 @@ pub(crate) fn plan_quota_updates(
         };
         let recorded = quota::parse(&quota["status"]["used"]);
         let mut used = recorded.clone();
-        // The recorded usage may be incomplete or outdated. Recount if a value is missing, or
-        // before the request is rejected.
+        // The quota's `status.used` may be incomplete or outdated. So compute the namespace's usage
+        // from its objects if a value is missing there, or if the request would be rejected.
         if hard.keys().any(|key| !recorded.contains_key(key))
             || quota::exceeded(&name, &hard, &recorded, &requested).is_some()
         {

@@ -15,8 +15,9 @@ use crate::error::ApiError;
 /// the namespace's name.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
-/// The requested lifetime of a mounted token: one hour and seven seconds, as in Kubernetes. No
-/// other token has this unusual default, so the API server can recognize mounted tokens by it.
+/// The lifetime that is requested for the ServiceAccount token that this plug-in mounts into pods:
+/// one hour and seven seconds, as in Kubernetes. The value is unusual on purpose, so that the API
+/// server can recognize requests for such tokens.
 const TOKEN_LIFETIME_SECONDS: u32 = 3607;
 
 pub(crate) struct ServiceAccount;
@@ -96,8 +97,9 @@ fn should_mount_token(pod: &Value, account: &Value) -> bool {
 /// Adds the volume with the ServiceAccount token to the pod. Mounts the volume in each container
 /// that does not already have a mount at `MOUNT_PATH`.
 fn mount_token_volume(pod: &mut Value) {
-    // Reuse the token volume if the first round of admission has already added it. A sidecar that a
-    // webhook has added since then shares that volume.
+    // This plug-in runs a second time for the same pod if a webhook has changed the pod, for
+    // example by adding a sidecar. In that case, reuse the token volume from the first run, so that
+    // all containers share one volume.
     let mut names =
         items(&pod["spec"]["volumes"]).iter().filter_map(|volume| volume["name"].as_str());
     let existing_name = names.find(|name| name.starts_with(TOKEN_VOLUME_PREFIX)).map(str::to_owned);

@@ -20,7 +20,7 @@ use crate::extensions::service_client::{
 /// requests.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// A version of `AdmissionReview`.
+/// The API version of the `AdmissionReview` objects that the API server exchanges with a webhook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReviewVersion {
     V1,

@@ -223,8 +223,8 @@ impl Webhooks {
         let mut admission_request = review::admission_request(request, version);
         admission_request.put(&["uid"], uid.as_str());
         if mutating && review::has_generated_name(request) {
-            // Hide a generated name, so that for mutating webhooks the name appears to be generated
-            // only after their call.
+            // Remove a name that the server has generated from `generateName`. Mutating webhooks do
+            // not expect the name, because Kubernetes generates it only after calling them.
             admission_request.as_object_mut().map(|fields| fields.remove("name"));
         }
         admission_request.put(&["object"], object.cloned().unwrap_or_default());
@@ -254,8 +254,11 @@ impl Webhooks {
     }
 }
 
-/// Returns the webhooks of each configuration in `source`. Returns an empty list if the request is
-/// exempt from webhooks or was already reviewed.
+/// Reads the webhook configurations from the store, and returns one list of webhooks for each.
+/// `source` selects the mutating or the validating configurations.
+///
+/// Returns an empty list if the request skips webhooks. That is the case for exempt resources, and
+/// for an internal step of another request that the webhooks have already checked.
 fn read_webhook_configurations(
     source: &ParsedObjects<Vec<Webhook>>,
     request: &Attributes<'_>,
@@ -303,8 +306,9 @@ fn apply_failure_policy(
     Ok(())
 }
 
-/// Returns the last part of an audit annotation's key, which identifies the round and the webhook's
-/// position, such as `round_0_index_2`.
+/// Returns the last part of the key of a webhook's audit annotation, such as `round_0_index_2`. The
+/// round is 0 for the webhook's first call, and 1 if it is called again for the same request. The
+/// index is the webhook's position among all webhooks.
 fn annotation_key_suffix(is_second_round: bool, index: usize) -> String {
     format!("round_{}_index_{index}", usize::from(is_second_round))
 }

@@ -77,8 +77,9 @@ impl Plugin for GatewayRestriction {
     }
 }
 
-// The following types contain those fields of custom resources that permit the gateway to write
-// something. A missing field permits nothing.
+// This plug-in reads Gateways, GatewayClasses and TrafficPolicies to decide whether a write by the
+// gateway is allowed. The following types contain the fields that it needs. If a field is missing,
+// the write that depends on it is not allowed.
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -115,9 +116,12 @@ struct DesiredServiceSettings {
     addresses: Vec<String>,
 }
 
-/// Whether a Service that the gateway writes has only the type and external IPs that its Gateway or
-/// IngressClass requests. External IPs that a user has already set may be kept. The selector, the
-/// external name and the load balancer IP must not change.
+/// Checks a Service that the gateway wants to write. Returns true if all of these conditions are
+/// met:
+///
+/// - The Service has the type that its Gateway or IngressClass requests.
+/// - Each external IP is requested by the Gateway, or was already set on the Service.
+/// - The selector, the external name and the load balancer IP are unchanged.
 fn service_matches_gateway_or_ingress_class(
     request: &Attributes<'_>,
     service: &Value,
@@ -142,9 +146,9 @@ fn service_matches_gateway_or_ingress_class(
         && new.load_balancer_ip == old.load_balancer_ip)
 }
 
-/// Finds the Gateway or IngressClass to which the request's Service belongs, and returns the
-/// settings that it requests for the Service. Returns `None` if the Service belongs to neither the
-/// Ingresses nor a Gateway that Skiff manages.
+/// `request` writes a Service. This function finds the Gateway or IngressClass to which that
+/// Service belongs, and returns the type and addresses that the Service should have. Returns `None`
+/// if the Service belongs neither to the Ingresses nor to a Gateway that Skiff manages.
 fn desired_service_settings(
     request: &Attributes<'_>,
     service: &ObjectMeta,
