@@ -377,7 +377,8 @@ impl Chain {
         if self.mode == ServerMode::Standalone && request.creates("", "resourcequotas") {
             request.recorder.warn(
                 "unlike envtest, --api-only enforces quotas; make sure that the objects of your \
-                 tests fit into this ResourceQuota",
+                 tests fit into this ResourceQuota (envtest is the test API server of \
+                 controller-runtime)",
             );
         }
         if request.operation != Operation::Delete {

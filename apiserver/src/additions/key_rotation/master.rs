@@ -168,7 +168,8 @@ impl KeyRotationParticipant {
             // current encryption key and report no error, so that the old rotation can finish.
             tracing::warn!(
                 id,
-                "the key of the rotation is outdated or unknown, so the current key is kept"
+                "cannot switch to another encryption key: the key of the rotation is outdated \
+                 or unknown, so the current key is kept"
             );
         } else {
             let path = self.pki_dir.join(encryption_key::HISTORY);

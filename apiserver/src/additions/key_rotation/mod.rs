@@ -162,8 +162,8 @@ async fn create_rotation_record(store: &Store, count: usize) -> Result<u64, ApiE
                     wait_for_key_status(store, key_rotation_step_timeout(store)).await?.waiting_for
                 {
                     return Err(conflict_error(format!(
-                        "the previous rotation still waits for {missing}; start every master, \
-                         or remove the masters that are lost"
+                        "cannot rotate the encryption key: the previous rotation still waits \
+                         for {missing}; start every master, or remove the masters that are lost"
                     )));
                 }
             }
@@ -185,7 +185,8 @@ async fn advance_key_rotation_when_masters_are_ready(
         let Some(mut rotation) = observed.rotation.clone().filter(|rotation| rotation.id == id)
         else {
             return Err(conflict_error(
-                "another rotation has replaced this one; see `skiff key status`",
+                "cannot rotate the encryption key: another rotation has replaced this one; see \
+                 `skiff key status`",
             ));
         };
         let Some(missing) = rotation.describe_missing_masters(step, &observed.members) else {

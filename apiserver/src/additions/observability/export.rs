@@ -49,7 +49,11 @@ pub(crate) async fn run(state: Arc<TraceAndDashboardService>, endpoint: Uri) {
     };
     let mut collector = OtlpClient { client, is_failing: false };
     while let Err(error) = export_until_error(&state, &mut collector).await {
-        tracing::warn!(error = error.message, "the export of spans has failed and starts again");
+        tracing::warn!(
+            error = error.message,
+            "cannot send traces to the OpenTelemetry collector: the export of spans has failed \
+             and starts again after a short pause"
+        );
         tokio::time::sleep(EXPORT_PAUSE).await;
     }
 }
