@@ -101,7 +101,7 @@ fn plan_object_writes(
     for entry in snapshot.range(&object_keys::range(group, plural, "")) {
         let saved = object::decode_entry(entry)?;
         if let Some(new) = plan(saved.clone()).filter(|new| *new != saved) {
-            let write = Write::Put(entry.key.clone(), object::encode_draft(kind, &new)?);
+            let write = Write::Put(entry.key.clone(), object::encode_for_store(kind, &new)?);
             writes.push((Compare::Unchanged(entry.key.clone(), entry.modified), write));
         }
     }
@@ -228,7 +228,7 @@ mod tests {
             saved.put(&["metadata", "name"], "a");
             let key = object_keys::object(group, plural, "", "a");
             let kind = skiff_api::catalogue::find(group, "v1", plural).unwrap();
-            let write = Write::Put((*key).into(), object::encode_draft(kind, &saved).unwrap());
+            let write = Write::Put((*key).into(), object::encode_for_store(kind, &saved).unwrap());
             store.commit(Txn::default().write(write)).await.unwrap();
             reset_volumes(&store, &[]).await.unwrap();
             let stored = object::decode_entry(&store.snapshot().get(&key).unwrap()).unwrap();

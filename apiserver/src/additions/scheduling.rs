@@ -19,7 +19,7 @@ use skiff_api::scheduling::Explanation;
 
 use crate::error::{ApiError, internal};
 use crate::pki::{PEER_USER, Pki};
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::request::info::RequestInfo;
 use crate::request::response::ok_json_response;
 use crate::request::user::UserInfo;
@@ -61,7 +61,7 @@ impl SchedulingExplainer {
     /// request.
     pub(crate) async fn handle_request(
         &self,
-        registry: &Registry,
+        registry: &ObjectRegistry,
         info: &RequestInfo,
         user: &UserInfo,
     ) -> Result<Response<Body>, ApiError> {
@@ -79,7 +79,7 @@ impl SchedulingExplainer {
     /// scheduler and `may_forward` is true, the request is forwarded to the leader.
     pub(crate) async fn explain_pod(
         &self,
-        registry: &Registry,
+        registry: &ObjectRegistry,
         namespace: &str,
         name: &str,
         may_forward: bool,
@@ -105,7 +105,7 @@ impl SchedulingExplainer {
     /// Forwards the request for an explanation to the leading master.
     async fn forward_to_leader(
         &self,
-        registry: &Registry,
+        registry: &ObjectRegistry,
         namespace: &str,
         name: &str,
     ) -> Result<Explanation, ApiError> {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::request::user::MASTERS;
 use crate::stored::decode;
-use crate::stored::object::{self, ParseExtent};
+use crate::stored::object::{self, FieldParseMode};
 use crate::stored::object_keys::split;
 
 const CLUSTER_ROLE_KEY_PREFIX: &str = "/rbac.authorization.k8s.io/clusterroles/";
@@ -75,11 +75,11 @@ impl AuthorizationState {
 fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
     let wanted = |part: &str| match part {
-        "metadata" => ParseExtent::WithoutLists,
-        "spec" => ParseExtent::Everything,
-        _ => ParseExtent::Nothing,
+        "metadata" => FieldParseMode::WithoutLists,
+        "spec" => FieldParseMode::Everything,
+        _ => FieldParseMode::Nothing,
     };
-    object::decode_parts(&entry.value, &wanted).ok()
+    object::decode_top_level_fields(&entry.value, &wanted).ok()
 }
 
 /// Caches the RBAC roles and bindings and the objects that pods refer to, and tracks the store

@@ -21,7 +21,7 @@ use skiff_store::{Compare, Key, Snapshot, Store, StoreError, Txn, Write};
 use crate::error::ApiError;
 use crate::extensions::crds::{self, KindRegistry, is_crd_resource};
 use crate::registry::takeover::{
-    BOOTSTRAPPING_LABEL, INSTALLED_ANNOTATION, RETURNED_BY_HELM, installed_hash,
+    BOOTSTRAPPING_LABEL, INSTALLED_ANNOTATION, RETURNED_BY_HELM, preinstalled_content_hash,
 };
 use crate::stored::object;
 use crate::stored::object_keys;
@@ -96,7 +96,7 @@ fn plan_install_transaction(
             Some(entry) => Compare::Unchanged(key.clone(), entry.modified),
             None => Compare::Absent(key.clone()),
         });
-        txn.writes.push(Write::Put(key, object::encode_draft(kind, &desired)?));
+        txn.writes.push(Write::Put(key, object::encode_for_store(kind, &desired)?));
     }
     Ok((txn, keys))
 }
@@ -104,7 +104,7 @@ fn plan_install_transaction(
 /// Returns whether another release of Skiff installed the object, and nobody has changed its spec
 /// since then.
 fn is_outdated_bundled_object(observed: &Value, hash: &str) -> bool {
-    installed_hash(observed).is_some_and(|installed| installed != hash)
+    preinstalled_content_hash(observed).is_some_and(|installed| installed != hash)
 }
 
 fn metadata_generation(object: &Value) -> i64 {
@@ -117,7 +117,9 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
         None => (uuid::Uuid::new_v4().to_string(), now),
     };
     let mut metadata = match observed {
-        Some(old) if installed_hash(old) != Some(RETURNED_BY_HELM) => old["metadata"].clone(),
+        Some(old) if preinstalled_content_hash(old) != Some(RETURNED_BY_HELM) => {
+            old["metadata"].clone()
+        }
         _ => json!({
             "name": meta::name(desired),
             "uid": uid,

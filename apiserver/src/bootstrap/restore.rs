@@ -13,7 +13,7 @@ use skiff_store::{Key, Snapshot, Store};
 use super::kubernetes_service::wait_for_key_change;
 use super::{NODE_LEASE_NAMESPACE, api_services, attempt, bundled, ensure_lease_namespace};
 use crate::extensions::aggregation;
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::registry::takeover::{METRICS_API_SERVICE, is_returned_by_helm};
 use crate::stored::object_keys;
 
@@ -27,12 +27,12 @@ const RESTORE_DELAY: Duration = Duration::from_secs(2);
 /// whenever they are deleted. `bundle` returns the bundled objects, and `keys` are the store keys
 /// of the CRDs among them.
 pub(crate) async fn restore_deleted_objects(
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     bundle: fn() -> Vec<Vec<String>>,
     keys: Vec<Key>,
     client: Client,
 ) {
-    let Registry { store, kinds, .. } = &*registry;
+    let ObjectRegistry { store, kinds, .. } = &*registry;
     let metrics =
         Key::from(object_keys::object(aggregation::GROUP, "apiservices", "", METRICS_API_SERVICE));
     let leases = Key::from(object_keys::object("", "namespaces", "", NODE_LEASE_NAMESPACE));

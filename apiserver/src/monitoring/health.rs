@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::masters;
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 
 /// After a successful read of the store, readiness checks reuse the result for this long.
 const READ_CACHE_DURATION: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ impl HealthState {
         &self,
         path: &str,
         query: &str,
-        registry: &Registry,
+        registry: &ObjectRegistry,
     ) -> Option<Response<Body>> {
         let mut parts = path.trim_start_matches('/').splitn(2, '/');
         let page = parts.next()?;

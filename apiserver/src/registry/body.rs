@@ -26,12 +26,12 @@ const MAX_DISCARDED_BYTES: usize = 4 * MAX_BODY_BYTES;
 
 /// Reads a whole request body. Fails if the body is larger than `MAX_BODY_BYTES`.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
-    read_with_reservation(body, |_| Ok(())).await
+    read_reserving_memory(body, |_| Ok(())).await
 }
 
 /// Reads a whole request body, like `read`, and calls `reserve` with the size of each chunk. If
 /// `reserve` returns an error, reading stops with that error.
-pub(crate) async fn read_with_reservation(
+pub(crate) async fn read_reserving_memory(
     mut body: Body,
     mut reserve: impl FnMut(usize) -> Result<(), ApiError>,
 ) -> Result<Bytes, ApiError> {

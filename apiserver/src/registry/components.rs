@@ -15,7 +15,10 @@ use crate::stored::object;
 pub(super) const DEPRECATION_WARNING: &str = "v1 ComponentStatus is deprecated in v1.19+";
 
 /// Returns the encoded ComponentStatus of every component, under the names that Kubernetes uses.
-pub(super) fn list_statuses(resource: &Resource, has_leader: bool) -> Result<Vec<Bytes>, ApiError> {
+pub(super) fn list_component_statuses(
+    resource: &Resource,
+    has_leader: bool,
+) -> Result<Vec<Bytes>, ApiError> {
     let names = ["controller-manager", "etcd-0", "scheduler"];
     names
         .into_iter()
@@ -26,7 +29,7 @@ pub(super) fn list_statuses(resource: &Resource, has_leader: bool) -> Result<Vec
 /// Returns the encoded ComponentStatus with the given name, or `None` if there is no such
 /// component.
 pub(super) fn get_status(resource: &Resource, has_leader: bool, name: &str) -> Option<Bytes> {
-    let statuses = list_statuses(resource, has_leader).ok()?;
+    let statuses = list_component_statuses(resource, has_leader).ok()?;
     statuses.into_iter().find(|bytes| {
         object::decode(bytes).is_ok_and(|component| object::meta(&component, "name") == name)
     })

@@ -22,12 +22,12 @@ use crate::stored::object;
 /// Converts the objects of one kind between the stored version and the version of a request.
 /// Cloning is cheap.
 #[derive(Clone)]
-pub(crate) struct Converter {
+pub(crate) struct ApiVersionConverter {
     resource: &'static Resource,
     services: Arc<ServiceClient>,
 }
 
-impl Converter {
+impl ApiVersionConverter {
     /// Creates a converter for one kind. `resource` is the catalogue entry of the kind's stored
     /// version.
     pub(crate) fn new(resource: &'static Resource, services: &Arc<ServiceClient>) -> Self {
@@ -52,7 +52,10 @@ impl Converter {
     /// Converts a list of stored objects to the API version of the request. If a webhook is needed,
     /// a single call converts all objects. Objects that cannot be decoded are left out, so that
     /// they do not make the whole list fail.
-    pub(super) async fn convert_list(&self, mut list: Vec<Bytes>) -> Result<Vec<Bytes>, ApiError> {
+    pub(super) async fn convert_list_to_request_version(
+        &self,
+        mut list: Vec<Bytes>,
+    ) -> Result<Vec<Bytes>, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else { return Ok(list) };
         let mut indexes = Vec::new();
         let mut objects = Vec::new();
@@ -104,13 +107,16 @@ impl Converter {
 
     /// Converts an object to the storage version of its kind, and encodes it as a draft for the
     /// store.
-    pub(super) async fn to_storage_draft(&self, object: &Value) -> Result<Draft, ApiError> {
+    pub(super) async fn encode_in_storage_version(
+        &self,
+        object: &Value,
+    ) -> Result<Draft, ApiError> {
         let Some(kind) = self.resource.behaviour.custom() else {
-            return object::encode_draft(self.resource, object);
+            return object::encode_for_store(self.resource, object);
         };
         let version = kind.storage_version();
         if version == kind.api_version() {
-            return object::encode_draft_in_version(self.resource, &version, object);
+            return object::encode_for_store_in_version(self.resource, &version, object);
         }
         let mut converted = Vec::new();
         if kind.definition().converts_by_webhook {
@@ -120,7 +126,7 @@ impl Converter {
         // Apply the defaults now, because clients that read the storage version get the stored
         // bytes unchanged.
         kind.default_stored(&mut stored);
-        object::encode_draft_in_version(self.resource, &version, &stored)
+        object::encode_for_store_in_version(self.resource, &version, &stored)
     }
 
     async fn to_request_version(

@@ -9,7 +9,7 @@ use skiff_api::shape::Struct;
 use skiff_api::untyped::Place as _;
 
 use super::verbs::create::set_namespace;
-use super::{Call, Registry, body, managed};
+use super::{ObjectRegistry, ResourceCall, body, managed};
 use crate::error::ApiError;
 use crate::stored::object;
 
@@ -56,11 +56,11 @@ pub(super) const TOKEN_REQUEST: BodyType = BodyType::Subresource {
     behaviour: &Typed::<TokenRequest>::PLAIN,
 };
 
-impl Registry {
+impl ObjectRegistry {
     /// Decodes a request body that must have the kind of the resource in the request's path.
     pub(super) fn decode_body(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         bytes: &[u8],
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
@@ -71,7 +71,11 @@ impl Registry {
 impl BodyType {
     /// Decodes a request body as this type, adds the resulting warnings to the call, and sets the
     /// object's namespace from the request's path.
-    pub(super) fn parse_request_body(self, call: &Call, bytes: &[u8]) -> Result<Value, ApiError> {
+    pub(super) fn parse_request_body(
+        self,
+        call: &ResourceCall,
+        bytes: &[u8],
+    ) -> Result<Value, ApiError> {
         let mut warnings = Vec::new();
         let mut object = self.decode_body(call, bytes, &mut warnings)?;
         call.record_warnings(warnings);
@@ -83,7 +87,7 @@ impl BodyType {
     /// request's `fieldValidation` option specifies.
     fn decode_body(
         self,
-        call: &Call,
+        call: &ResourceCall,
         bytes: &[u8],
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
@@ -119,7 +123,7 @@ impl BodyType {
         Ok(unknown)
     }
 
-    pub(super) fn shape(self) -> Option<&'static Struct> {
+    pub(super) fn field_schema(self) -> Option<&'static Struct> {
         match self {
             Self::Resource(resource) => resource.behaviour.shape(),
             Self::Subresource { behaviour, .. } => behaviour.shape(),
@@ -204,7 +208,7 @@ fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String>
 }
 
 /// Checks that the object's name equals the name in the request's path.
-pub(super) fn check_name_matches_path(call: &Call, object: &Value) -> Result<(), ApiError> {
+pub(super) fn check_name_matches_path(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let name = &call.info.name;
     let message = match object::meta(object, "name") {
         given if given == name => return Ok(()),

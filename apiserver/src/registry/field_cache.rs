@@ -22,10 +22,10 @@ type FieldValues = Vec<(String, Option<String>)>;
 
 /// A cache of the field values that field selectors use. All watches share it.
 #[derive(Clone, Default)]
-pub(crate) struct FieldCache(Arc<Mutex<RecentObjects>>);
+pub(crate) struct FieldCache(Arc<Mutex<CachedFieldValues>>);
 
 #[derive(Default)]
-struct RecentObjects {
+struct CachedFieldValues {
     fields_by_version: HashMap<(Key, Revision), FieldValues>,
     /// The cached object versions in the order in which they were added, oldest first.
     order: VecDeque<(Key, Revision)>,
@@ -34,7 +34,7 @@ struct RecentObjects {
 impl FieldCache {
     /// Returns the values of `fields` in the entry's object. If they are not all cached, calls
     /// `read` and caches its result.
-    pub(super) fn get_or_read(
+    pub(super) fn get_or_read_field_values(
         &self,
         entry: &Entry,
         fields: &[&str],
@@ -106,9 +106,12 @@ mod tests {
         let cache = FieldCache::default();
         let pod = empty_entry("/pods/a/p", 7);
         let node = || Ok(single_field("spec.nodeName", "n1"));
-        assert_eq!(cache.get_or_read(&pod, &["spec.nodeName"], node).unwrap(), node().unwrap());
         assert_eq!(
-            cache.get_or_read(&pod, &["spec.nodeName"], unexpected_read).unwrap(),
+            cache.get_or_read_field_values(&pod, &["spec.nodeName"], node).unwrap(),
+            node().unwrap()
+        );
+        assert_eq!(
+            cache.get_or_read_field_values(&pod, &["spec.nodeName"], unexpected_read).unwrap(),
             node().unwrap()
         );
         let both = || {
@@ -116,8 +119,11 @@ mod tests {
                 .concat())
         };
         let fields = ["spec.nodeName", "status.phase"];
-        assert_eq!(cache.get_or_read(&pod, &fields, both).unwrap(), both().unwrap());
-        assert_eq!(cache.get_or_read(&pod, &fields, unexpected_read).unwrap(), both().unwrap());
+        assert_eq!(cache.get_or_read_field_values(&pod, &fields, both).unwrap(), both().unwrap());
+        assert_eq!(
+            cache.get_or_read_field_values(&pod, &fields, unexpected_read).unwrap(),
+            both().unwrap()
+        );
         assert_eq!(cache.0.lock().fields_by_version.len(), 1);
     }
 
@@ -127,7 +133,8 @@ mod tests {
         let fields = ["spec.nodeName"];
         for (key, revision, node) in [("p", 7, "n1"), ("q", 7, "n2"), ("p", 8, "n3")] {
             let read = || Ok(single_field("spec.nodeName", node));
-            let values = cache.get_or_read(&empty_entry(key, revision), &fields, read).unwrap();
+            let values =
+                cache.get_or_read_field_values(&empty_entry(key, revision), &fields, read).unwrap();
             assert_eq!(values, single_field("spec.nodeName", node), "{key} {revision}");
         }
     }
@@ -136,12 +143,15 @@ mod tests {
     fn evicts_the_oldest_and_caches_no_errors() {
         let cache = FieldCache::default();
         let fields = ["f"];
-        let broken =
-            cache.get_or_read(&empty_entry("p", 1), &fields, || Err(ApiError::internal("damaged")));
+        let broken = cache.get_or_read_field_values(&empty_entry("p", 1), &fields, || {
+            Err(ApiError::internal("damaged"))
+        });
         assert!(broken.is_err());
         for revision in 1..=MAX_CACHED_OBJECTS as u64 + 1 {
             cache
-                .get_or_read(&empty_entry("p", revision), &fields, || Ok(single_field("f", "v")))
+                .get_or_read_field_values(&empty_entry("p", revision), &fields, || {
+                    Ok(single_field("f", "v"))
+                })
                 .unwrap();
         }
         assert_eq!(cache.0.lock().fields_by_version.len(), MAX_CACHED_OBJECTS);
@@ -151,7 +161,7 @@ mod tests {
             read = true;
             Ok(single_field("f", "v"))
         };
-        cache.get_or_read(&empty_entry("p", 1), &fields, again).unwrap();
+        cache.get_or_read_field_values(&empty_entry("p", 1), &fields, again).unwrap();
         assert!(read);
     }
 }

@@ -11,9 +11,9 @@ use skiff_api::selector::{FieldSelector, LabelSelector};
 use skiff_store::{Entry, Tag};
 
 use super::field_cache::FieldCache;
-use super::{Call, takeover};
+use super::{ResourceCall, takeover};
 use crate::error::ApiError;
-use crate::stored::object::ParseExtent;
+use crate::stored::object::FieldParseMode;
 use crate::stored::{labels, object};
 
 const NODE_NAME_FIELD: &str = "spec.nodeName";
@@ -41,7 +41,7 @@ pub(crate) struct SelectorFilter {
 impl SelectorFilter {
     /// Parses the selectors of a call. Fails with status 400 if a selector has invalid syntax or
     /// uses an unsupported field.
-    pub(crate) fn from_call(call: &Call) -> Result<Self, ApiError> {
+    pub(crate) fn from_request_selectors(call: &ResourceCall) -> Result<Self, ApiError> {
         let options = &call.options;
         let labels = LabelSelector::parse(&options.label_selector)
             .map_err(|err| ApiError::bad_request(format!("unable to parse requirement: {err}")))?;
@@ -85,7 +85,7 @@ impl SelectorFilter {
                 && !requirement.value.is_empty()
         });
         let tag = node_requirement.and_then(|node| Tag::new("nodeName", &node.value));
-        let hides_stand_ins = takeover::must_hide_stand_ins(call);
+        let hides_stand_ins = takeover::must_hide_preinstalled_objects(call);
         Ok(Self {
             stored: call.stored,
             labels,
@@ -130,7 +130,7 @@ impl SelectorFilter {
         if self.tag.as_ref().is_some_and(|tag| !tag.is_in(&entry.value)) {
             return false;
         }
-        if self.hides_stand_ins && takeover::entry_is_stand_in(entry) {
+        if self.hides_stand_ins && takeover::entry_is_unchanged_preinstalled_object(entry) {
             return false;
         }
         let (namespace, name) = namespace_and_name(self.stored, &entry.key);
@@ -164,7 +164,7 @@ impl SelectorFilter {
             self.read_field_values(entry, &Vec::from_iter(wanted.iter().chain(others).copied()))
         };
         let values = match &self.cache {
-            Some(cache) => cache.get_or_read(entry, &wanted, read_for_all_watches),
+            Some(cache) => cache.get_or_read_field_values(entry, &wanted, read_for_all_watches),
             None => self.read_field_values(entry, &wanted),
         };
         let Ok(values) = values else { return false };
@@ -184,13 +184,13 @@ impl SelectorFilter {
         let may_be_in_part =
             |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
         let wanted = |part: &str| match self.legacy_version {
-            Some(_) => ParseExtent::Everything,
+            Some(_) => FieldParseMode::Everything,
             None if fields.iter().any(|field| may_be_in_part(part, field)) => {
-                ParseExtent::WithoutLists
+                FieldParseMode::WithoutLists
             }
-            None => ParseExtent::Nothing,
+            None => FieldParseMode::Nothing,
         };
-        let object = object::decode_parts(&entry.value, &wanted)?;
+        let object = object::decode_top_level_fields(&entry.value, &wanted)?;
         let legacy_view = self
             .legacy_version
             .map(|view| (view, object::convert_to_version(view, object.clone())));

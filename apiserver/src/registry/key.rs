@@ -7,7 +7,7 @@ use crate::stored::object_keys;
 
 /// The key prefix of a kind's objects in one namespace, or of all its objects if
 /// `namespace` is empty or the kind is cluster-scoped.
-pub(crate) fn collection_prefix(resource: &Resource, namespace: &str) -> String {
+pub(crate) fn collection_key_prefix(resource: &Resource, namespace: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::prefix(resource.group, resource.plural, namespace)
 }
@@ -17,7 +17,7 @@ pub(crate) fn collection_prefix(resource: &Resource, namespace: &str) -> String 
 pub(crate) fn selected_range(resource: &Resource, namespace: &str, name: &str) -> KeyRange {
     let spans_namespaces = resource.namespaced && namespace.is_empty();
     if name.is_empty() || spans_namespaces {
-        return KeyRange::prefix(&collection_prefix(resource, namespace));
+        return KeyRange::prefix(&collection_key_prefix(resource, namespace));
     }
     KeyRange::one(&object_key(resource, namespace, name))
 }

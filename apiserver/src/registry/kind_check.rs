@@ -1,7 +1,7 @@
 //! Ensures that every stored object has the kind that its key specifies.
 //!
 //! Reads return the stored bytes without checking them, so an object of the wrong kind would reach
-//! every client and controller. [`check_written_kinds`] refuses to commit such an object.
+//! every client and controller. [`check_kinds_match_keys`] refuses to commit such an object.
 //!
 //! [`repair_stored_kinds`] converts such objects if a store already contains them. They come from
 //! release `6608394`, which stores a PodDisruptionBudget as a Pod after an eviction, and a pod as a
@@ -18,7 +18,7 @@ use crate::stored::object_keys;
 
 /// Checks that each object that a transaction writes has the kind that its key specifies. That kind
 /// must be either built in or `request_resource`.
-pub(crate) fn check_written_kinds(
+pub(crate) fn check_kinds_match_keys(
     txn: &Txn,
     request_resource: &'static Resource,
 ) -> Result<(), StoreError> {
@@ -81,7 +81,7 @@ fn reencode_as_kind(kind: &'static Resource, entry: &Entry) -> Result<Draft, Api
     object.put(&["kind"], kind.kind);
     object.put(&["apiVersion"], kind.api_version());
     kind.decode(&mut object).map_err(ApiError::internal)?;
-    object::encode_draft(kind, &object)
+    object::encode_for_store(kind, &object)
 }
 
 #[cfg(test)]
@@ -100,9 +100,9 @@ mod tests {
             ("nonsense", false),
         ];
         for (key, is_accepted) in cases {
-            let write = Write::Put(key.into(), object::encode_draft(pods, &json!({})).unwrap());
+            let write = Write::Put(key.into(), object::encode_for_store(pods, &json!({})).unwrap());
             assert_eq!(
-                check_written_kinds(&Txn::default().write(write), pods).is_ok(),
+                check_kinds_match_keys(&Txn::default().write(write), pods).is_ok(),
                 is_accepted,
                 "{key}"
             );

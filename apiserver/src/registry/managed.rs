@@ -13,7 +13,7 @@ use serde_json::Value;
 use skiff_api::catalogue::Part;
 use skiff_api::managed::{Conflict, Managers, Writer, compare};
 
-use super::Call;
+use super::ResourceCall;
 use super::verbs::patch;
 use crate::error::{ApiError, Cause};
 use crate::request::options::MAX_FIELD_MANAGER_LENGTH;
@@ -31,7 +31,7 @@ pub(super) struct FieldWriter {
 }
 
 impl FieldWriter {
-    pub(super) fn from_call(call: &Call) -> Self {
+    pub(super) fn for_request(call: &ResourceCall) -> Self {
         Self {
             manager: field_manager_name(call),
             subresource: call.info.subresource.clone(),
@@ -52,7 +52,7 @@ impl FieldWriter {
 
 /// Returns the name of the call's field manager: the `fieldManager` option, or else the client's
 /// name from the `User-Agent` header.
-fn field_manager_name(call: &Call) -> String {
+fn field_manager_name(call: &ResourceCall) -> String {
     if !call.options.field_manager.is_empty() {
         return call.options.field_manager.clone();
     }
@@ -64,7 +64,7 @@ fn field_manager_name(call: &Call) -> String {
 }
 
 /// Whether a call is a server-side apply.
-pub(super) fn is_server_side_apply(call: &Call) -> bool {
+pub(super) fn is_server_side_apply(call: &ResourceCall) -> bool {
     call.info.verb == "patch" && super::body::media_type(&call.headers) == patch::APPLY_PATCH
 }
 
@@ -95,7 +95,7 @@ pub(super) fn put_managed_fields(object: &mut Value, list: Option<Value>) {
 /// Computes the field managers of a new object. `given` is the `managedFields` list that the
 /// request contained.
 pub(super) fn managers_of_new_object(
-    call: &Call,
+    call: &ResourceCall,
     object: &Value,
     given: Option<Value>,
 ) -> Managers {
@@ -105,7 +105,7 @@ pub(super) fn managers_of_new_object(
         managers.create(
             object,
             types.object(),
-            &FieldWriter::from_call(call).as_ref(),
+            &FieldWriter::for_request(call).as_ref(),
             |owned_fields| {
                 // Clients cannot set the status of a new object.
                 if has_status {
@@ -129,7 +129,7 @@ impl ManagedFields {
     /// Computes the managed fields after an update. `before` is the `managedFields` list of the
     /// stored object, and `given` is the list that the request contained.
     pub(super) fn after_update(
-        call: &Call,
+        call: &ResourceCall,
         part: Part,
         old: &Value,
         new: &Value,
@@ -159,7 +159,7 @@ impl ManagedFields {
             return Self::Unchanged(before);
         }
         let mut managers = Managers::given_or_live(given.as_ref(), before.as_ref());
-        managers.update(changes, &FieldWriter::from_call(call).as_ref());
+        managers.update(changes, &FieldWriter::for_request(call).as_ref());
         Self::Replaced { managers, before }
     }
 
@@ -178,14 +178,14 @@ impl ManagedFields {
     pub(super) fn attach_to(self, object: &mut Value) -> Result<(), ApiError> {
         match self {
             Self::Unchanged(list) => put_managed_fields(object, list),
-            Self::Replaced { managers, .. } => attach_managers(object, managers)?,
+            Self::Replaced { managers, .. } => set_managed_fields(object, managers)?,
         }
         Ok(())
     }
 }
 
 /// Writes `managers` into the object's `metadata.managedFields`, unless there are no managers.
-pub(super) fn attach_managers(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
+pub(super) fn set_managed_fields(object: &mut Value, managers: Managers) -> Result<(), ApiError> {
     if !managers.is_empty() {
         let list = serde_json::to_value(managers)
             .map_err(|_| ApiError::internal("managed fields could not be encoded"))?;
@@ -199,7 +199,7 @@ const MAX_CONFLICT_PATH_BYTES: usize = 256 * 1024;
 
 /// Builds the 409 error for a server-side apply that would change fields that other field managers
 /// own.
-pub(super) fn apply_conflict_error(conflicts: &[Conflict]) -> ApiError {
+pub(super) fn field_manager_conflict_error(conflicts: &[Conflict]) -> ApiError {
     let count: usize = conflicts.iter().map(|conflict| conflict.fields.len()).sum();
     let mut bytes_left = MAX_CONFLICT_PATH_BYTES;
     let listed: Vec<(&str, Vec<String>)> = conflicts

@@ -12,7 +12,7 @@ use skiff_observability::cluster::Mark;
 use skiff_observability::kind::Kind;
 use skiff_store::{KeyRange, Revision, Store, StoreError};
 
-use super::Call;
+use super::ResourceCall;
 use crate::request::id;
 use crate::stored::object_keys;
 
@@ -41,13 +41,13 @@ struct RecentRevisions {
 impl RevisionRecorder {
     /// Watches the store and records the time of each change to a traced kind, until the store
     /// closes.
-    pub(crate) async fn record_change_times(&self, store: &Store) {
-        while let Err(StoreError::Compacted { .. }) = self.record_change_times_from_now(store).await
-        {
-        }
+    pub(crate) async fn record_revision_times(&self, store: &Store) {
+        while let Err(StoreError::Compacted { .. }) =
+            self.watch_store_and_record_revision_times(store).await
+        {}
     }
 
-    async fn record_change_times_from_now(&self, store: &Store) -> Result<(), StoreError> {
+    async fn watch_store_and_record_revision_times(&self, store: &Store) -> Result<(), StoreError> {
         let mut watch = store.watch(KeyRange::all(), store.revision())?;
         self.0.lock().times = VecDeque::from([(watch.revision(), Timestamp::now())]);
         let is_traced = |key: &str| {
@@ -56,13 +56,13 @@ impl RevisionRecorder {
         };
         loop {
             if let Some(last) = watch.next().await?.iter().rfind(|event| is_traced(event.key())) {
-                self.0.lock().record_time_if_newer(last.revision);
+                self.0.lock().record_time_of_new_revision(last.revision);
             }
         }
     }
 
     /// Records which request wrote `revision`, if a trace can start with that request.
-    pub(crate) fn record_request(&self, call: &Call, revision: Revision) {
+    pub(crate) fn record_request(&self, call: &ResourceCall, revision: Revision) {
         let starts_trace = match call.info.subresource.as_str() {
             "" => call.user.leader_term().is_none() && call.info.verb != "delete",
             subresource => subresource == "scale",
@@ -92,9 +92,9 @@ impl RevisionRecorder {
     /// Returns the recorded time and request of a revision.
     pub(crate) fn look_up_revision(&self, revision: Revision) -> Mark {
         let mut recent = self.0.lock();
-        // The caller may have seen this revision before the `record_change_times` task has, so
+        // The caller may have seen this revision before the `record_revision_times` task has, so
         // record the revision here too.
-        recent.record_time_if_newer(revision);
+        recent.record_time_of_new_revision(revision);
         let index = recent.times.partition_point(|(last, _)| *last < revision);
         let time = recent.times.get(index).filter(|_| index > 0).map(|(_, time)| *time);
         let request =
@@ -104,7 +104,7 @@ impl RevisionRecorder {
 }
 
 impl RecentRevisions {
-    fn record_time_if_newer(&mut self, revision: Revision) {
+    fn record_time_of_new_revision(&mut self, revision: Revision) {
         if self.times.back().is_some_and(|(last, _)| *last < revision) {
             if self.times.len() == MAX_TIMESTAMPS {
                 self.times.pop_front();

@@ -5,7 +5,7 @@
 //! registry implements each verb only once. Everything that differs between kinds, such as defaults
 //! and validation rules, comes from the catalogue of kinds.
 //!
-//! A request on a resource becomes a [`Call`]. The call's verb selects the file in `verbs/` that
+//! A request on a resource becomes a [`ResourceCall`]. The call's verb selects the file in `verbs/` that
 //! serves the call. Every write has the same steps: decode, default, mutate, validate, commit with
 //! conditions, and retry after a conflict. Reads return the bytes that are saved in the store.
 
@@ -54,9 +54,9 @@ use crate::stored::object;
 use crate::stream::Streams;
 
 pub(crate) use body::{
-    read as read_body, read_with_reservation as read_body_within, try_parse_any_format as peek_body,
+    read as read_body, read_reserving_memory as read_body_within, try_parse_any_format as peek_body,
 };
-pub(crate) use convert::Converter;
+pub(crate) use convert::ApiVersionConverter;
 
 /// Gives the fuzz tests in `crate::fuzzing` access to the registry's private parsers.
 #[cfg(any(test, feature = "fuzzing"))]
@@ -86,7 +86,7 @@ pub(crate) mod fuzzing {
 }
 
 /// Reads and writes objects of all kinds. All requests share one registry.
-pub(crate) struct Registry {
+pub(crate) struct ObjectRegistry {
     /// The database that contains all objects.
     pub(crate) store: Store,
     /// Rejects writes when the store is too full.
@@ -121,7 +121,7 @@ pub(crate) struct Registry {
 
 /// An authorized request on a resource, with everything that the registry needs to serve it.
 #[derive(Clone)]
-pub(crate) struct Call {
+pub(crate) struct ResourceCall {
     /// The request's verb, resource, namespace and object name.
     pub(crate) info: RequestInfo,
     /// The user as whom the request acts.
@@ -131,7 +131,7 @@ pub(crate) struct Call {
     /// The catalogue entry of the same kind, in the API version in which objects are stored.
     pub(crate) stored: &'static Resource,
     /// Converts custom resources between the stored version and the requested version.
-    pub(crate) converter: Converter,
+    pub(crate) converter: ApiVersionConverter,
     /// The options from the URL's query, such as `dryRun` and `labelSelector`.
     pub(crate) options: QueryOptions,
     /// The format in which the client wants the response.
@@ -189,7 +189,7 @@ fn check_path_fits_resource(
     Ok(resource)
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Finds the catalogue entry of the resource in the request's path. Fails with a 404 if the API
     /// server does not serve such a resource.
     pub(crate) async fn resolve_resource(
@@ -215,12 +215,12 @@ impl Registry {
     /// Commits the transaction of a write request to the store.
     pub(super) async fn commit(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         mut txn: skiff_store::Txn,
     ) -> Result<skiff_store::Committed, skiff_store::StoreError> {
         // Reads return the stored bytes unchecked, so each object must have the kind that its
         // key specifies.
-        kind_check::check_written_kinds(&txn, call.stored)?;
+        kind_check::check_kinds_match_keys(&txn, call.stored)?;
 
         // The controllers and the scheduler run on the leader, and act for one Raft term. This
         // condition rejects their writes as soon as another master has become the leader.
@@ -248,7 +248,7 @@ impl Registry {
     /// so that a simple `get` does not need as much memory as an `update`.
     pub(crate) async fn serve(
         self: &Arc<Self>,
-        call: Call,
+        call: ResourceCall,
         parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
@@ -273,7 +273,7 @@ impl Registry {
 
         // Helm does not install over an existing object, so it must not see the CRDs and the
         // APIService that Skiff provides in place of add-ons.
-        self.hide_stand_in_from_helm(&call).await?;
+        self.hide_preinstalled_object_from_helm(&call).await?;
 
         match call.info.verb {
             "get" => self.get(&call).await,
@@ -304,7 +304,7 @@ impl Registry {
 
     /// Returns the request as admission sees it: with the API version in which the kind is stored,
     /// and with `name` as the object's name.
-    fn request_info_for_admission(call: &Call, name: &str) -> RequestInfo {
+    fn request_info_for_admission(call: &ResourceCall, name: &str) -> RequestInfo {
         let mut info = call.info.clone();
         call.stored.group.clone_into(&mut info.api_group);
         call.stored.version.clone_into(&mut info.api_version);
@@ -317,7 +317,7 @@ impl Registry {
     /// if there is one.
     fn admission_attributes<'a>(
         &'a self,
-        call: &'a Call,
+        call: &'a ResourceCall,
         info: &'a RequestInfo,
         operation: Operation,
         old: Option<&'a Value>,
@@ -341,7 +341,7 @@ impl Registry {
     }
 }
 
-impl Call {
+impl ResourceCall {
     /// Returns a copy of this call that refers to the object `name`.
     fn with_name(&self, name: &str) -> Self {
         let mut call = self.clone();
@@ -368,7 +368,7 @@ impl Call {
     }
 
     /// Describes this call's write, so that the store's size quota can allow or reject the write.
-    fn change_for_store_quota<'a>(
+    fn describe_write_for_store_quota<'a>(
         &'a self,
         old: Option<&'a Value>,
         new: &'a Value,

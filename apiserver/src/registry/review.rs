@@ -5,18 +5,18 @@ use http::{Response, StatusCode};
 use serde_json::Value;
 
 use super::decode::BodyType;
-use super::view::{ListMeta, ResponseView};
-use super::{Call, Registry, body, components, view};
+use super::view::{ListMeta, ResponseFormat};
+use super::{ObjectRegistry, ResourceCall, body, components, view};
 use crate::authn::token_review;
 use crate::error::ApiError;
 use crate::request::negotiate::{Form, OFFERED};
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a request for a kind that is not stored, such as a review, a Binding or a
     /// ComponentStatus.
     pub(super) async fn serve_unstored_kind(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         match (call.info.resource.as_str(), call.info.verb) {
@@ -30,15 +30,15 @@ impl Registry {
             (_, "list") => {
                 call.recorder.warn(components::DEPRECATION_WARNING);
                 let meta = ListMeta { revision: self.store.revision().0, ..ListMeta::default() };
-                let items = components::list_statuses(call.resource, self.has_leader())?;
-                return ResponseView::from_call(call).list_response(items, &meta);
+                let items = components::list_component_statuses(call.resource, self.has_leader())?;
+                return ResponseFormat::from_call(call).list_response(items, &meta);
             }
             (_, "get") => {
                 call.recorder.warn(components::DEPRECATION_WARNING);
                 let status =
                     components::get_status(call.resource, self.has_leader(), &call.info.name);
                 let status = status.ok_or_else(|| call.not_found(&call.info.name))?;
-                return ResponseView::from_call(call).object_response(StatusCode::OK, &status);
+                return ResponseFormat::from_call(call).object_response(StatusCode::OK, &status);
             }
             _ => return Err(ApiError::method_not_allowed()),
         }
@@ -47,7 +47,7 @@ impl Registry {
         if call.stored.kind.ends_with("AccessReview") {
             call.reject_if_invalid(&review, call.stored.behaviour.validate_create(&review))?;
         }
-        let review = self.review_unstored_object(call, review).await?;
+        let review = self.run_webhooks_on_unstored_object(call, review).await?;
         let mut response: Value = match call.info.resource.as_str() {
             "tokenreviews" if review["spec"]["token"].is_null() => {
                 return Err(ApiError::bad_request(
@@ -74,7 +74,7 @@ impl Registry {
             _ => return Err(ApiError::method_not_allowed()),
         };
         call.resource.encode(&mut response);
-        view::value_response(call, StatusCode::CREATED, &response)
+        view::response_in_requested_encoding(call, StatusCode::CREATED, &response)
     }
 
     fn has_leader(&self) -> bool {

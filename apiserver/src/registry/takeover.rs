@@ -17,7 +17,7 @@ use skiff_api::meta;
 use skiff_api::untyped::{Place as _, items, text};
 use skiff_store::{Entry, Snapshot};
 
-use super::{Call, Registry};
+use super::{ObjectRegistry, ResourceCall};
 use crate::authz::Attributes;
 use crate::error::ApiError;
 use crate::extensions::crds::is_crd_resource;
@@ -40,17 +40,17 @@ pub(crate) const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automa
 /// The name of the APIService that metrics-server installs.
 pub(crate) const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a creation that failed with the error `refused`. If it failed because a stand-in (an
     /// unchanged bundled object) has the same name, the new object replaces the stand-in. Otherwise
     /// the error is returned.
-    pub(super) async fn create_over_stand_in(
+    pub(super) async fn replace_preinstalled_object_on_create(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: &[u8],
         mut refused: ApiError,
     ) -> Result<Bytes, ApiError> {
-        if refused.reason != "AlreadyExists" || !resource_has_stand_ins(call) {
+        if refused.reason != "AlreadyExists" || !targets_crd_or_api_service(call) {
             return Err(refused);
         }
         let mut new = self.decode_body(call, body, &mut Vec::new())?;
@@ -58,11 +58,12 @@ impl Registry {
         remove_map_key(&mut new, "/metadata", "uid");
         let call = call.with_name(meta::name(&new));
         let update = Attributes { verb: "update", ..Attributes::new(&call.user, &call.info) };
-        let make_replacement = |old: &Value, _: &Entry| match is_stand_in(old) {
+        let make_replacement = |old: &Value, _: &Entry| match is_unchanged_preinstalled_object(old)
+        {
             true => Ok(new.clone()),
             false => Err(call.object_modified_error(&call.info.name)),
         };
-        if !self.target_is_stand_in(&call).await? {
+        if !self.targets_unchanged_preinstalled_object(&call).await? {
             return Err(refused);
         }
         let replaced = async {
@@ -84,19 +85,25 @@ impl Registry {
 
     /// Fails with status 404 if Helm tries to read or delete a stand-in (an unchanged bundled
     /// object).
-    pub(super) async fn hide_stand_in_from_helm(&self, call: &Call) -> Result<(), ApiError> {
+    pub(super) async fn hide_preinstalled_object_from_helm(
+        &self,
+        call: &ResourceCall,
+    ) -> Result<(), ApiError> {
         if matches!(call.info.verb, "get" | "delete")
-            && must_hide_stand_ins(call)
-            && self.target_is_stand_in(call).await?
+            && must_hide_preinstalled_objects(call)
+            && self.targets_unchanged_preinstalled_object(call).await?
         {
             return Err(call.not_found(&call.info.name));
         }
         Ok(())
     }
 
-    async fn target_is_stand_in(&self, call: &Call) -> Result<bool, ApiError> {
+    async fn targets_unchanged_preinstalled_object(
+        &self,
+        call: &ResourceCall,
+    ) -> Result<bool, ApiError> {
         let entry = self.latest_snapshot().await?.get(&call.store_key(&call.info.name));
-        Ok(entry.is_some_and(|entry| entry_is_stand_in(&entry)))
+        Ok(entry.is_some_and(|entry| entry_is_unchanged_preinstalled_object(&entry)))
     }
 }
 
@@ -106,22 +113,22 @@ impl Registry {
 /// Helm refuses to install over an existing object unless the object has the name of Helm's
 /// release. No request reveals that name in advance, so the installation succeeds only if the
 /// object seems to be absent.
-pub(super) fn must_hide_stand_ins(call: &Call) -> bool {
+pub(super) fn must_hide_preinstalled_objects(call: &ResourceCall) -> bool {
     let user_agent_prefix = || call.headers.get(USER_AGENT)?.as_bytes().get(..5);
-    resource_has_stand_ins(call)
+    targets_crd_or_api_service(call)
         && user_agent_prefix().is_some_and(|name| name.eq_ignore_ascii_case(b"helm/"))
 }
 
-pub(super) fn entry_is_stand_in(entry: &Entry) -> bool {
+pub(super) fn entry_is_unchanged_preinstalled_object(entry: &Entry) -> bool {
     let contains = |needle: &str| memchr::memmem::find(&entry.value, needle.as_bytes()).is_some();
     // Search the raw bytes first, so that most entries need not be decoded.
     let may_be_stand_in = contains(INSTALLED_ANNOTATION) || contains(METRICS_API_SERVICE);
-    may_be_stand_in && decode(entry).is_some_and(|object| is_stand_in(&object))
+    may_be_stand_in && decode(entry).is_some_and(|object| is_unchanged_preinstalled_object(&object))
 }
 
 /// Returns the hash with which a bundled object was installed. Returns `None` if the object is not
 /// bundled, is terminating, or has had its spec changed since then.
-pub(crate) fn installed_hash(object: &Value) -> Option<&str> {
+pub(crate) fn preinstalled_content_hash(object: &Value) -> Option<&str> {
     let (generation, hash) = meta::annotation(object, INSTALLED_ANNOTATION)?.split_once('/')?;
     let is_unchanged = object["metadata"]["generation"] == generation.parse::<i64>().ok()?;
     (is_unchanged && !meta::is_deleting(object)).then_some(hash)
@@ -129,9 +136,9 @@ pub(crate) fn installed_hash(object: &Value) -> Option<&str> {
 
 /// Removes the API server as the field manager of a bundled stand-in's spec, so that a server-side
 /// apply can change the spec without a conflict.
-pub(super) fn release_stand_in_fields(call: &Call, old: &mut Value) {
-    if resource_has_stand_ins(call)
-        && is_stand_in(old)
+pub(super) fn remove_field_manager_of_preinstalled_spec(call: &ResourceCall, old: &mut Value) {
+    if targets_crd_or_api_service(call)
+        && is_unchanged_preinstalled_object(old)
         && let Some(Value::Array(managers)) = old.pointer_mut("/metadata/managedFields")
     {
         for server_entry in managers.iter_mut().filter(|entry| entry["manager"] == "kube-apiserver")
@@ -147,12 +154,15 @@ pub(super) fn release_stand_in_fields(call: &Call, old: &mut Value) {
 /// annotation `api-approved.kubernetes.io`, because Kubernetes would reject a CRD that does not
 /// bring its own approval.
 pub(super) fn merge_base_for_apply<'a>(
-    call: &Call,
+    call: &ResourceCall,
     old: &'a Value,
     applied: &Value,
 ) -> Cow<'a, Value> {
     let mut base = Cow::Borrowed(old);
-    if is_crd_resource(call.stored) && is_stand_in(old) && applied["spec"]["versions"].is_array() {
+    if is_crd_resource(call.stored)
+        && is_unchanged_preinstalled_object(old)
+        && applied["spec"]["versions"].is_array()
+    {
         remove_map_key(base.to_mut(), "/metadata/annotations", "api-approved.kubernetes.io");
     }
     base
@@ -160,8 +170,8 @@ pub(super) fn merge_base_for_apply<'a>(
 
 /// Completes an update that turns a stand-in (an unchanged bundled object) into the user's own
 /// object.
-pub(super) fn complete_takeover(
-    call: &Call,
+pub(super) fn finish_replacing_preinstalled_object(
+    call: &ResourceCall,
     state: &Snapshot,
     new: &mut Value,
     old: &Value,
@@ -169,9 +179,9 @@ pub(super) fn complete_takeover(
     if is_crd_resource(call.stored) && meta::annotation(old, INHERITED_ANNOTATION).is_some() {
         new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }
-    if !resource_has_stand_ins(call)
-        || !is_stand_in(old)
-        || new["spec"] == old["spec"] && !must_hide_stand_ins(call)
+    if !targets_crd_or_api_service(call)
+        || !is_unchanged_preinstalled_object(old)
+        || new["spec"] == old["spec"] && !must_hide_preinstalled_objects(call)
     {
         return Ok(());
     }
@@ -179,7 +189,7 @@ pub(super) fn complete_takeover(
     remove_map_key(new, "/metadata/labels", BOOTSTRAPPING_LABEL);
     remove_map_key(new, "/metadata/labels", AUTOMANAGED_LABEL);
     if is_crd_resource(call.stored) {
-        return hand_over_custom_resources(call, state, new, old);
+        return carry_custom_resources_over_to_new_crd(call, state, new, old);
     }
     // Remove the APIService's conditions, because the new extension server is not available until
     // it has been checked.
@@ -192,12 +202,17 @@ pub(super) fn complete_takeover(
 ///
 /// The custom resources must be kept. Helm believes that it created the CRD, so it cannot know that
 /// they are older than its release.
-pub(super) fn stand_in_after_helm_delete(call: &Call, old: &Value) -> Option<Value> {
-    if !is_crd_resource(call.stored) || !must_hide_stand_ins(call) || meta::is_deleting(old) {
+pub(super) fn crd_to_keep_after_helm_delete(call: &ResourceCall, old: &Value) -> Option<Value> {
+    if !is_crd_resource(call.stored)
+        || !must_hide_preinstalled_objects(call)
+        || meta::is_deleting(old)
+    {
         return None;
     }
     // A concurrent deletion may already have turned the CRD into a stand-in.
-    if meta::annotation(old, INHERITED_ANNOTATION).is_none() && !is_stand_in(old) {
+    if meta::annotation(old, INHERITED_ANNOTATION).is_none()
+        && !is_unchanged_preinstalled_object(old)
+    {
         return None;
     }
     let mut new = old.clone();
@@ -207,18 +222,19 @@ pub(super) fn stand_in_after_helm_delete(call: &Call, old: &Value) -> Option<Val
     Some(new)
 }
 
-/// Returns whether the entry is a CRD that Helm deleted and that [`stand_in_after_helm_delete`]
+/// Returns whether the entry is a CRD that Helm deleted and that [`crd_to_keep_after_helm_delete`]
 /// kept as a stand-in.
 pub(crate) fn is_returned_by_helm(entry: &Entry) -> bool {
     memchr::memmem::find(&entry.value, RETURNED_BY_HELM.as_bytes()).is_some()
-        && decode(entry).is_some_and(|crd| installed_hash(&crd) == Some(RETURNED_BY_HELM))
+        && decode(entry)
+            .is_some_and(|crd| preinstalled_content_hash(&crd) == Some(RETURNED_BY_HELM))
 }
 
 /// Prepares a new CRD to inherit the custom resources of the bundled CRD that it replaces. Fails if
 /// the new schema would prune a field of an existing object. Also removes the entries of
 /// `status.storedVersions` that are no longer needed.
-fn hand_over_custom_resources(
-    call: &Call,
+fn carry_custom_resources_over_to_new_crd(
+    call: &ResourceCall,
     state: &Snapshot,
     new: &mut Value,
     old: &Value,
@@ -230,7 +246,7 @@ fn hand_over_custom_resources(
         [old, &*new].map(|crd| &storage_version_of(crd)["schema"]["openAPIV3Schema"]);
     let mut has_user_objects = false;
     for mut object in state.range(&range).filter_map(|entry| decode(entry)) {
-        if installed_hash(&object).is_some() {
+        if preinstalled_content_hash(&object).is_some() {
             continue;
         }
         has_user_objects = true;
@@ -294,15 +310,15 @@ fn storage_version_of(definition: &Value) -> &Value {
     versions.find(|version| version["storage"] == true).unwrap_or(&Value::Null)
 }
 
-fn resource_has_stand_ins(call: &Call) -> bool {
+fn targets_crd_or_api_service(call: &ResourceCall) -> bool {
     is_crd_resource(call.stored)
         || (call.stored.group, call.stored.plural) == ("apiregistration.k8s.io", "apiservices")
 }
 
-fn is_stand_in(object: &Value) -> bool {
+fn is_unchanged_preinstalled_object(object: &Value) -> bool {
     let is_built_in_metrics = meta::name(object) == METRICS_API_SERVICE
         && meta::label(object, AUTOMANAGED_LABEL).is_some();
-    (is_built_in_metrics || installed_hash(object).is_some())
+    (is_built_in_metrics || preinstalled_content_hash(object).is_some())
         && object["spec"]["service"].is_null()
         && meta::annotation(object, HELM_RELEASE_ANNOTATION).is_none()
 }

@@ -13,22 +13,22 @@ use skiff_api::catalogue::{Column, Resource};
 use skiff_api::table::SCALE;
 use skiff_api::untyped::Place as _;
 
-use super::{Call, WriteReply};
+use super::{ResourceCall, WriteReply};
 use crate::error::{self, ApiError};
 use crate::request::negotiate::{Encoding, Form};
-use crate::request::options::IncludeObject;
+use crate::request::options::ObjectDetailInTableRow;
 use crate::request::pod_identity;
 use crate::request::response::{add_warning_headers, json_response};
 use crate::stored::object;
 
 /// The API version and the format in which one response shows its objects.
 #[derive(Clone, Copy)]
-pub(crate) struct ResponseView {
+pub(crate) struct ResponseFormat {
     pub(crate) resource: &'static Resource,
     pub(crate) stored: &'static Resource,
     pub(crate) form: Form,
     pub(crate) encoding: Encoding,
-    pub(crate) include_object: IncludeObject,
+    pub(crate) include_object: ObjectDetailInTableRow,
     pub(crate) pretty: bool,
 }
 
@@ -52,8 +52,8 @@ impl ListMeta {
     }
 }
 
-impl ResponseView {
-    pub(crate) fn from_call(call: &Call) -> Self {
+impl ResponseFormat {
+    pub(crate) fn from_call(call: &ResourceCall) -> Self {
         Self {
             resource: call.resource,
             stored: call.stored,
@@ -116,11 +116,11 @@ impl ResponseView {
     fn table_row(&self, stored: Value, version: &str) -> Value {
         let cells = self.stored.behaviour.row(&stored, Timestamp::now());
         match self.include_object {
-            IncludeObject::None => json!({"cells": cells, "object": null}),
-            IncludeObject::Metadata => {
+            ObjectDetailInTableRow::None => json!({"cells": cells, "object": null}),
+            ObjectDetailInTableRow::Metadata => {
                 json!({"cells": cells, "object": partial_object_metadata(&stored, version)})
             }
-            IncludeObject::Object => {
+            ObjectDetailInTableRow::Object => {
                 json!({"cells": cells, "object": object::convert_to_version(self.resource, stored)})
             }
         }
@@ -230,7 +230,10 @@ fn build_table(columns: &[Column], version: &str, metadata: Value, rows: Vec<Val
 }
 
 /// Builds a response that contains a Scale object, in the form that the client requested.
-pub(crate) fn scale_response(call: &Call, scale: Value) -> Result<Response<Body>, ApiError> {
+pub(crate) fn scale_response(
+    call: &ResourceCall,
+    scale: Value,
+) -> Result<Response<Body>, ApiError> {
     let shown = match call.output.form {
         Form::Object | Form::PodIdentity | Form::Discovery(_) => scale,
         Form::Partial(version) => partial_object_metadata(&scale, version),
@@ -238,32 +241,32 @@ pub(crate) fn scale_response(call: &Call, scale: Value) -> Result<Response<Body>
             let cells = (SCALE.row)(&scale, Timestamp::now());
             let metadata = json!({"resourceVersion": object::meta(&scale, "resourceVersion")});
             let object = match call.options.include_object {
-                IncludeObject::None => Value::Null,
-                IncludeObject::Metadata => partial_object_metadata(&scale, version),
-                IncludeObject::Object => scale,
+                ObjectDetailInTableRow::None => Value::Null,
+                ObjectDetailInTableRow::Metadata => partial_object_metadata(&scale, version),
+                ObjectDetailInTableRow::Object => scale,
             };
             let row = json!({"cells": cells, "object": object});
             build_table(SCALE.columns, version, metadata, vec![row])
         }
     };
-    value_response(call, StatusCode::OK, &shown)
+    response_in_requested_encoding(call, StatusCode::OK, &shown)
 }
 
 /// Builds the HTTP response to a write, with the written object in the version and format that the
 /// client requested.
 pub(crate) async fn response_to_write(
-    call: &Call,
+    call: &ResourceCall,
     reply: WriteReply,
 ) -> Result<Response<Body>, ApiError> {
     let bytes = call.converter.convert_bytes(reply.bytes).await?;
-    let mut response = ResponseView::from_call(call).object_response(reply.code, &bytes)?;
+    let mut response = ResponseFormat::from_call(call).object_response(reply.code, &bytes)?;
     add_warning_headers(response.headers_mut(), &reply.warnings);
     Ok(response)
 }
 
 /// Builds a response that contains `value`, in the encoding that the client requested.
-pub(crate) fn value_response(
-    call: &Call,
+pub(crate) fn response_in_requested_encoding(
+    call: &ResourceCall,
     code: StatusCode,
     value: &Value,
 ) -> Result<Response<Body>, ApiError> {

@@ -50,7 +50,7 @@ pub(crate) struct QueryOptions {
     pub(crate) field_manager: String,
     /// The `includeObject` parameter, which selects how much of each object the rows of a Table
     /// contain.
-    pub(crate) include_object: IncludeObject,
+    pub(crate) include_object: ObjectDetailInTableRow,
 }
 
 /// A client's options for a deletion.
@@ -97,7 +97,7 @@ impl Default for FieldValidationOption {
 
 /// Selects how much of an object is included in the object's row of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum IncludeObject {
+pub(crate) enum ObjectDetailInTableRow {
     None,
     #[default]
     Metadata,
@@ -179,9 +179,9 @@ impl QueryOptions {
                 "fieldManager" => options.field_manager = text(),
                 "includeObject" => {
                     options.include_object = match &*value {
-                        "None" => IncludeObject::None,
-                        "" | "Metadata" => IncludeObject::Metadata,
-                        "Object" => IncludeObject::Object,
+                        "None" => ObjectDetailInTableRow::None,
+                        "" | "Metadata" => ObjectDetailInTableRow::Metadata,
+                        "Object" => ObjectDetailInTableRow::Object,
                         _ => {
                             return Err(ApiError::bad_request(format!(
                                 "unrecognized includeObject value: {value:?}"

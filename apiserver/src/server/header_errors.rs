@@ -4,7 +4,7 @@
 //! its buffer with the status 431. It does so before Skiff's service sees the request, and these
 //! responses have no body. `kubectl` would then show an error without a message.
 //!
-//! [`HeaderErrorRewriter`] wraps the connection, and recognizes such a response when the library
+//! [`OversizedHeaderResponseRewriter`] wraps the connection, and recognizes such a response when the library
 //! writes it. The wrapper sends a response with a `Status` body instead.
 //!
 //! This works only for HTTP/1.1. `kubectl exec` and similar commands use HTTP/1.1, and their URLs
@@ -26,7 +26,7 @@ const MAX_LIBRARY_ERROR_BYTES: usize = 512;
 
 /// A wrapper around a connection that adds a `Status` body to the HTTP library's 414 and 431
 /// responses.
-pub(crate) struct HeaderErrorRewriter<S> {
+pub(crate) struct OversizedHeaderResponseRewriter<S> {
     stream: S,
     /// Once this flag is set, nothing is rewritten any more. It is set when the connection carries
     /// data that this server did not generate, such as a tunnel or a pod's response.
@@ -35,14 +35,17 @@ pub(crate) struct HeaderErrorRewriter<S> {
     pending_replacement: Vec<u8>,
 }
 
-impl<S: AsyncWrite + Unpin> HeaderErrorRewriter<S> {
+impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
     /// Wraps `stream`. Error responses are rewritten until the flag `pass_through` is set.
     pub(crate) fn new(stream: S, pass_through: TunnelFlag) -> Self {
         Self { stream, pass_through, pending_replacement: Vec::new() }
     }
 
     /// Writes the remaining bytes of the replacement response, if there are any.
-    fn poll_write_replacement(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_pending_error_response(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         while !self.pending_replacement.is_empty() {
             let written =
                 ready!(Pin::new(&mut self.stream).poll_write(context, &self.pending_replacement))?;
@@ -102,7 +105,7 @@ fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
     Some(response.into_bytes())
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HeaderErrorRewriter<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for OversizedHeaderResponseRewriter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -112,13 +115,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderErrorRewriter<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrorRewriter<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for OversizedHeaderResponseRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_write_replacement(context))?;
+        ready!(self.poll_write_pending_error_response(context))?;
         if self.try_replace_error_response(bytes) {
             // Report the original response as written. The next write or flush sends the
             // replacement.
@@ -132,7 +135,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrorRewriter<S> {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_write_replacement(context))?;
+        ready!(self.poll_write_pending_error_response(context))?;
         if let Some(first) = buffers.iter().find(|buffer| !buffer.is_empty())
             && self.try_replace_error_response(first)
         {
@@ -146,12 +149,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderErrorRewriter<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_write_replacement(context))?;
+        ready!(self.poll_write_pending_error_response(context))?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_write_replacement(context))?;
+        ready!(self.poll_write_pending_error_response(context))?;
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 impl TunnelFlag {
     /// Sets the flag for all of its clones. An `IoTimeout` that has this flag stops timing its
     /// writes.
-    pub(crate) fn set(&self) {
+    pub(crate) fn mark_as_tunnel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
@@ -237,7 +237,7 @@ mod tests {
     async fn tunnels_have_no_write_time_out() {
         let (server, mut client) = tokio::io::duplex(16);
         let (mut server, tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
-        tunnel.set();
+        tunnel.mark_as_tunnel();
         let writer = tokio::spawn(async move { server.write_all(&[0; 64]).await });
         tokio::time::sleep(WRITE_TIMEOUT * 100).await;
         assert!(!writer.is_finished());

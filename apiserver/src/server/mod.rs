@@ -50,7 +50,7 @@ use crate::monitoring::audit::ClientAddress;
 use crate::pki::tls::PEER_PROTOCOL;
 use crate::pki::{PEER_USER, Pki};
 use crate::server::handler::ApiService;
-use crate::server::header_errors::HeaderErrorRewriter;
+use crate::server::header_errors::OversizedHeaderResponseRewriter;
 use crate::server::io_timeout::{IoTimeout, TunnelFlag};
 
 /// The time that a client has to complete the TLS handshake.
@@ -286,7 +286,7 @@ async fn serve_connection(
 
     // Add a `Status` body to the errors that the HTTP library sends by itself.
     let pass_through = TunnelFlag::default();
-    let stream = HeaderErrorRewriter::new(stream, pass_through.clone());
+    let stream = OversizedHeaderResponseRewriter::new(stream, pass_through.clone());
 
     // Let the HTTP library read requests, and pass each request to the API service.
     let state = Arc::clone(&service.0);
@@ -402,8 +402,8 @@ impl ConnectionHandler {
 
             if status == StatusCode::SWITCHING_PROTOCOLS {
                 // The connection now carries another protocol, for example for `kubectl exec`.
-                tunnel.set();
-                pass_through.set();
+                tunnel.mark_as_tunnel();
+                pass_through.mark_as_tunnel();
             } else if is_last_request {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(header::CONNECTION, close);
@@ -415,7 +415,7 @@ impl ConnectionHandler {
                 status,
                 StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
             ) {
-                pass_through.set();
+                pass_through.mark_as_tunnel();
             }
 
             if status == StatusCode::UNAUTHORIZED

@@ -30,7 +30,7 @@ use crate::monitoring::metrics::Metrics;
 use crate::pki::Pki;
 use crate::registry::field_cache::FieldCache;
 use crate::registry::marks::RevisionRecorder;
-use crate::registry::{Registry, gateway};
+use crate::registry::{ObjectRegistry, gateway};
 use crate::server::handler::{Additions, ApiService, MAX_CONCURRENT_LARGE_BODIES, ServerState};
 use crate::stored::Objects;
 use crate::stream::Streams;
@@ -44,7 +44,7 @@ pub(super) fn build_registry(
     agent_tls: Arc<rustls::ClientConfig>,
     store: skiff_store::Store,
     closing: &CancellationToken,
-) -> Arc<Registry> {
+) -> Arc<ObjectRegistry> {
     let objects = Objects::new(store.clone());
     let roles = Arc::new(PolicyCache::new(store.clone()));
     let authenticator =
@@ -53,7 +53,7 @@ pub(super) fn build_registry(
     let services =
         ServiceClient::new(objects.clone(), Arc::clone(&agent_tls), front_proxy, config.advertise);
     let services = Arc::new(services);
-    Arc::new(Registry {
+    Arc::new(ObjectRegistry {
         kinds: Arc::new(KindRegistry::new(store.clone())),
         store_quota: StoreQuota::new(store.clone(), limits),
         watch_limit: WatchLimit::new(limits.watches_per_user),
@@ -80,12 +80,12 @@ pub(super) fn build_registry(
 pub(super) fn build_service(
     mode: ServerMode,
     config: Config,
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     pki: &Arc<Pki>,
     audit: Option<Arc<AuditLog>>,
     advertise: SocketAddr,
 ) -> Result<ApiService, StartError> {
-    let Registry { store, kinds, service_client: services, admission, .. } = &*registry;
+    let ObjectRegistry { store, kinds, service_client: services, admission, .. } = &*registry;
     let large = Arc::new(Semaphore::new(MAX_CONCURRENT_LARGE_BODIES));
     let scheduling = Arc::new(SchedulingExplainer::new(Arc::clone(pki)));
     let observability = TraceAndDashboardService::new(

@@ -14,7 +14,7 @@ use crate::bootstrap::attempt;
 use crate::config::ServerMode;
 use crate::error::ApiError;
 use crate::masters::Masters;
-use crate::registry::{Registry, kind_check};
+use crate::registry::{ObjectRegistry, kind_check};
 use crate::request::user::UserInfo;
 use crate::server::handler::{ApiService, ServerState};
 
@@ -44,7 +44,7 @@ impl ApiServer {
                 drop(self.spawn(keep_running("initial objects", retry)));
             }
         }
-        self.service.0.catch_up().await;
+        self.service.0.catch_up_with_other_masters().await;
         if self.service.0.mode == ServerMode::Cluster {
             self.install_add_on_objects().await;
         }
@@ -57,7 +57,7 @@ impl ApiServer {
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move {
             keep_running("times of revisions", || {
-                registry.marks.record_change_times(&registry.store)
+                registry.marks.record_revision_times(&registry.store)
             })
             .await;
         });
@@ -86,7 +86,7 @@ impl ApiServer {
         });
         let _ = tokio::time::timeout(ADMISSION_TIMEOUT, storage_class_task).await;
         let crd_keys = self.install_bundled_objects().await;
-        self.start_restoring_stand_ins(crd_keys);
+        self.start_restoring_preinstalled_objects(crd_keys);
         self.start_publishing_cluster_info();
     }
 
@@ -94,7 +94,7 @@ impl ApiServer {
     /// installed CRDs. A failure is only logged, because the cluster works without these objects.
     async fn install_bundled_objects(&self) -> Vec<skiff_store::Key> {
         let mut keys = Vec::new();
-        let Registry { store, kinds, .. } = &*self.service.0.registry;
+        let ObjectRegistry { store, kinds, .. } = &*self.service.0.registry;
         for batch in (self.service.0.config.bundled)() {
             while let Err(error) = bootstrap::bundled::ensure_bundled_objects(store, kinds, &batch)
                 .await
@@ -136,7 +136,7 @@ impl ApiServer {
 
     /// While this master is the leader, restores the bundled stand-ins for add-ons and the
     /// namespace `kube-node-lease` whenever they are deleted.
-    fn start_restoring_stand_ins(&self, keys: Vec<skiff_store::Key>) {
+    fn start_restoring_preinstalled_objects(&self, keys: Vec<skiff_store::Key>) {
         self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let registry = Arc::clone(&state.registry);
             bootstrap::restore::restore_deleted_objects(

@@ -128,7 +128,7 @@ pub async fn serve_with(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
-    serve_in_mode(ServerMode::Cluster, config, limits, pki, store).await
+    start_cluster_or_standalone_server(ServerMode::Cluster, config, limits, pki, store).await
 }
 
 /// Like [`serve_with`], but for an API server that runs without a scheduler, controllers or nodes.
@@ -140,10 +140,10 @@ pub async fn serve_alone(
     pki: Arc<Pki>,
     store: skiff_store::Store,
 ) -> Result<ApiServer, StartError> {
-    serve_in_mode(ServerMode::Standalone, config, limits, pki, store).await
+    start_cluster_or_standalone_server(ServerMode::Standalone, config, limits, pki, store).await
 }
 
-async fn serve_in_mode(
+async fn start_cluster_or_standalone_server(
     mode: ServerMode,
     config: Config,
     limits: Limits,
@@ -184,8 +184,8 @@ async fn serve_in_mode(
 
     // Keep the caches of RBAC roles and custom kinds current until all requests have finished,
     // because the last requests during shutdown still need them.
-    api.start_role_and_kind_caches(&shutdown.drained);
-    api.start_catching_up();
+    api.start_updating_rbac_and_crd_caches(&shutdown.drained);
+    api.start_catching_up_with_store();
     api.start_leader_tasks();
     let service = api.service.clone();
     let pki = Arc::clone(&api.pki);

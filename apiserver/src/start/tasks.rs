@@ -46,7 +46,7 @@ impl ApiServer {
 
     /// Keeps the caches of RBAC rules and custom kinds up to date, until the token `drained` is
     /// cancelled.
-    pub(super) fn start_role_and_kind_caches(&self, drained: &CancellationToken) {
+    pub(super) fn start_updating_rbac_and_crd_caches(&self, drained: &CancellationToken) {
         let state = Arc::clone(&self.service.0);
         let until = drained.clone();
         self.tasks
@@ -58,10 +58,11 @@ impl ApiServer {
 
     /// Opens the API to all users as soon as this master has caught up with the store. If this
     /// master is the only voter, that happens before this function returns.
-    pub(super) fn start_catching_up(&self) {
+    pub(super) fn start_catching_up_with_store(&self) {
         let state = Arc::clone(&self.service.0);
-        if tokio::task::unconstrained(state.catch_up()).now_or_never().is_none() {
-            self.spawn(async move { state.catch_up().await });
+        if tokio::task::unconstrained(state.catch_up_with_other_masters()).now_or_never().is_none()
+        {
+            self.spawn(async move { state.catch_up_with_other_masters().await });
         }
     }
 

@@ -38,7 +38,7 @@ pub struct Objects {
     store: Store,
     parsed: Arc<[CacheSlot]>,
     pub(crate) own_node: OwnNode,
-    pub(crate) node_ranges: Arc<node_ranges::NodeRanges>,
+    pub(crate) node_ranges: Arc<node_ranges::NodePodCidrCache>,
 }
 
 impl Objects {

@@ -14,13 +14,13 @@ use serde_json::Value;
 use skiff_api::untyped::items;
 use skiff_store::{Entry, Key, Store, StoreError, Watch};
 
-use super::object::{self, ParseExtent};
+use super::object::{self, FieldParseMode};
 use super::object_keys;
 
 #[derive(Default)]
-pub(crate) struct NodeRanges(Mutex<Option<(CidrIndex, Watch)>>);
+pub(crate) struct NodePodCidrCache(Mutex<Option<(CidrIndex, Watch)>>);
 
-impl NodeRanges {
+impl NodePodCidrCache {
     /// Returns the name of a Node whose pod CIDR overlaps `range`, if there is one. The Node named
     /// `except` is ignored.
     pub(crate) fn find_overlapping_node(
@@ -103,9 +103,10 @@ impl CidrIndex {
 }
 
 fn stored_cidrs(node: &Entry) -> impl Iterator<Item = IpNet> + use<> {
-    let only_spec =
-        |part: &str| if part == "spec" { ParseExtent::Everything } else { ParseExtent::Nothing };
-    let node = object::decode_parts(&node.value, &only_spec).unwrap_or_default();
+    let only_spec = |part: &str| {
+        if part == "spec" { FieldParseMode::Everything } else { FieldParseMode::Nothing }
+    };
+    let node = object::decode_top_level_fields(&node.value, &only_spec).unwrap_or_default();
     pod_cidrs(&node).into_iter().map(|cidr| cidr.trunc())
 }
 
@@ -127,7 +128,7 @@ mod tests {
     #[tokio::test]
     async fn the_index_follows_the_nodes() {
         let store = Store::memory().await.unwrap();
-        let ranges = NodeRanges::default();
+        let ranges = NodePodCidrCache::default();
         let key = |name| Key::from(object_keys::object("", "nodes", "", name));
         let commit = async |write| store.commit(Txn::default().write(write)).await.unwrap();
         let put = async |name, cidrs: &[&str]| {

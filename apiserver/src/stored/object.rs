@@ -19,7 +19,7 @@ pub(crate) use skiff_api::meta::{rfc3339 as timestamp, text as meta};
 use skiff_api::shape::{Field, Full, Shape, left_out};
 use skiff_store::{Draft, Entry, Write};
 
-pub(crate) use super::parts::ParseExtent;
+pub(crate) use super::parts::FieldParseMode;
 use crate::error::ApiError;
 
 const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
@@ -39,22 +39,22 @@ pub fn write_of(key: &str, object: &Value) -> Result<Write, ApiError> {
         super::object_keys::split(key).ok_or_else(ApiError::no_such_resource)?;
     let kind = skiff_api::catalogue::find(group, "v1", plural);
     let kind = kind.ok_or_else(ApiError::no_such_resource)?;
-    Ok(Write::Put(key.into(), encode_draft(kind, object)?))
+    Ok(Write::Put(key.into(), encode_for_store(kind, object)?))
 }
 
 /// Encodes an object for a write to the store. The result has a gap where the store inserts the
 /// revision.
-pub(crate) fn encode_draft(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {
-    encode_draft_in_version(resource, &resource.api_version(), object)
+pub(crate) fn encode_for_store(resource: &Resource, object: &Value) -> Result<Draft, ApiError> {
+    encode_for_store_in_version(resource, &resource.api_version(), object)
 }
 
-/// Like [`encode_draft`], but writes `api_version` instead of the API version of `resource`.
-pub(crate) fn encode_draft_in_version(
+/// Like [`encode_for_store`], but writes `api_version` instead of the API version of `resource`.
+pub(crate) fn encode_for_store_in_version(
     resource: &Resource,
     api_version: &str,
     object: &Value,
 ) -> Result<Draft, ApiError> {
-    let (bytes, revision_offset) = encode_in_version(resource, api_version, object, "")?;
+    let (bytes, revision_offset) = encode_object_in_version(resource, api_version, object, "")?;
     if bytes.len() > skiff_api::custom::MAX_OBJECT_BYTES {
         return Err(ApiError::too_large(skiff_api::custom::MAX_OBJECT_BYTES));
     }
@@ -68,10 +68,10 @@ pub(crate) fn encode(
     object: &Value,
     revision: &str,
 ) -> Result<(Bytes, u32), ApiError> {
-    encode_in_version(resource, &resource.api_version(), object, revision)
+    encode_object_in_version(resource, &resource.api_version(), object, revision)
 }
 
-fn encode_in_version(
+fn encode_object_in_version(
     resource: &Resource,
     api_version: &str,
     object: &Value,
@@ -159,7 +159,7 @@ pub(crate) fn stored_kind_and_version(bytes: &[u8]) -> Option<(&str, &str)> {
 /// Returns the JSON text of `metadata` within a stored object's bytes. Returns `None` if any part
 /// of the object is invalid JSON.
 pub(crate) fn metadata_text(bytes: &[u8]) -> Option<&[u8]> {
-    super::parts::parse_selected_fields(bytes, &|_| ParseExtent::Nothing).ok()?;
+    super::parts::parse_selected_fields(bytes, &|_| FieldParseMode::Nothing).ok()?;
     let head = bytes[..revision_digits(bytes)?.start].strip_suffix(REVISION_FIELD)?;
     let from_metadata = head.ends_with(br#""metadata":{"#).then(|| &bytes[head.len() - 1..])?;
     let mut values = serde_json::Deserializer::from_slice(from_metadata).into_iter::<IgnoredAny>();
@@ -233,9 +233,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Value, ApiError> {
 }
 
 /// Parses only some top-level fields of a stored object.
-pub(crate) fn decode_parts(
+pub(crate) fn decode_top_level_fields(
     bytes: &[u8],
-    wanted: &dyn Fn(&str) -> ParseExtent,
+    wanted: &dyn Fn(&str) -> FieldParseMode,
 ) -> Result<Value, ApiError> {
     // If partial parsing fails, run the full parser, which logs and reports the error.
     super::parts::parse_selected_fields(bytes, wanted).or_else(|_| decode(bytes))
@@ -314,7 +314,7 @@ mod tests {
             "metadata": {"name": "a", "resourceVersion": "7", "annotations": {"resourceVersion": "x"}},
             "spec": {"containers": [], "x": "\"resourceVersion\":\""},
         });
-        let draft = encode_draft(pods, &object).unwrap();
+        let draft = encode_for_store(pods, &object).unwrap();
         assert!(!draft.encrypted);
         let revision_offset = draft.revision_at.unwrap() as usize;
         let mut bytes = draft.bytes.to_vec();

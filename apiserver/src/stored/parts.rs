@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 /// Specifies how much of a top-level field's value must be parsed.
 #[derive(Clone, Copy)]
-pub(crate) enum ParseExtent {
+pub(crate) enum FieldParseMode {
     Nothing,
     /// Parse everything except lists, which become null. This is enough for field selectors, which
     /// never look inside a list.
@@ -21,7 +21,7 @@ pub(crate) enum ParseExtent {
 /// everywhere.
 pub(super) fn parse_selected_fields(
     bytes: &[u8],
-    wanted: &dyn Fn(&str) -> ParseExtent,
+    wanted: &dyn Fn(&str) -> FieldParseMode,
 ) -> serde_json::Result<Value> {
     let mut parser = serde_json::Deserializer::from_str(validate_utf8(bytes)?);
     let parts = parser.deserialize_map(SelectedFieldsVisitor(wanted))?;
@@ -34,7 +34,7 @@ pub(super) fn validate_utf8(bytes: &[u8]) -> serde_json::Result<&str> {
     std::str::from_utf8(bytes).map_err(serde::de::Error::custom)
 }
 
-struct SelectedFieldsVisitor<'a>(&'a dyn Fn(&str) -> ParseExtent);
+struct SelectedFieldsVisitor<'a>(&'a dyn Fn(&str) -> FieldParseMode);
 
 impl<'de> Visitor<'de> for SelectedFieldsVisitor<'_> {
     type Value = Map<String, Value>;
@@ -47,20 +47,20 @@ impl<'de> Visitor<'de> for SelectedFieldsVisitor<'_> {
         let mut parts = Map::new();
         while let Some(name) = fields.next_key::<String>()? {
             match (self.0)(&name) {
-                ParseExtent::Nothing => _ = fields.next_value::<SkippedValue>()?,
-                ParseExtent::WithoutLists => {
-                    _ = parts.insert(name, fields.next_value_seed(WithoutLists)?)
+                FieldParseMode::Nothing => _ = fields.next_value::<SkippedValue>()?,
+                FieldParseMode::WithoutLists => {
+                    _ = parts.insert(name, fields.next_value_seed(ListSkippingVisitor)?)
                 }
-                ParseExtent::Everything => _ = parts.insert(name, fields.next_value()?),
+                FieldParseMode::Everything => _ = parts.insert(name, fields.next_value()?),
             }
         }
         Ok(parts)
     }
 }
 
-struct WithoutLists;
+struct ListSkippingVisitor;
 
-impl<'de> DeserializeSeed<'de> for WithoutLists {
+impl<'de> DeserializeSeed<'de> for ListSkippingVisitor {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -76,7 +76,7 @@ macro_rules! values {
     )+};
 }
 
-impl<'de> Visitor<'de> for WithoutLists {
+impl<'de> Visitor<'de> for ListSkippingVisitor {
     type Value = Value;
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,7 +94,9 @@ impl<'de> Visitor<'de> for WithoutLists {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Value, A::Error> {
-        SelectedFieldsVisitor(&|_| ParseExtent::WithoutLists).visit_map(fields).map(Value::Object)
+        SelectedFieldsVisitor(&|_| FieldParseMode::WithoutLists)
+            .visit_map(fields)
+            .map(Value::Object)
     }
 }
 
@@ -152,9 +154,9 @@ mod tests {
     #[test]
     fn other_fields_are_skipped_unless_they_are_damaged() {
         let wanted = |name: &str| match name {
-            "a" => ParseExtent::Everything,
-            "flat" => ParseExtent::WithoutLists,
-            _ => ParseExtent::Nothing,
+            "a" => FieldParseMode::Everything,
+            "flat" => FieldParseMode::WithoutLists,
+            _ => FieldParseMode::Nothing,
         };
         let read = |text: &str| parse_selected_fields(text.as_bytes(), &wanted).ok();
         let flat =

@@ -16,7 +16,7 @@ pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
 
 /// Returns whether the pod's workload was created before the time in [`VALIDATED_SINCE`]. The
 /// workload is the pod's controller, or that controller's Deployment or CronJob.
-pub(crate) fn predates_validation(objects: &Objects, pod: &Value) -> bool {
+pub(crate) fn is_workload_older_than_pod_validation(objects: &Objects, pod: &Value) -> bool {
     let system = objects.get("", "namespaces", "", "kube-system").unwrap_or_default();
     let since = meta::annotation(&system, VALIDATED_SINCE).and_then(meta::parse_time);
     let direct_owner = controlling_owner(objects, pod);

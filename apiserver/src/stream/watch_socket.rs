@@ -28,7 +28,7 @@ impl WatchSocket {
     /// Accepts the WebSocket, and sends each line of the `watch` response as one message. The
     /// chunks of that response must consist of whole lines. An error response is returned unchanged
     /// as plain HTTP.
-    pub(crate) fn serve(self, watch: Response<Body>) -> Response<Body> {
+    pub(crate) fn send_watch_over_web_socket(self, watch: Response<Body>) -> Response<Body> {
         if watch.status() != StatusCode::OK {
             return watch;
         }

@@ -23,7 +23,7 @@ use skiff_observability::traffic::{Report, Reports, Revisions};
 use tokio::time::timeout;
 
 use super::{TraceAndDashboardService, TraceOrDashboardRequest, logs};
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::request::user::UserInfo;
 use crate::stored::object_keys;
 
@@ -322,7 +322,7 @@ impl<'a> DiagnosticDataFetcher<'a> {
 
 /// A client for sending requests to the agents of nodes.
 struct AgentClient {
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     timeout: Duration,
 }
 

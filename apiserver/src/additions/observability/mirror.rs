@@ -12,7 +12,7 @@ use skiff_store::{Entry, Event, KeyRange, Revision, StoreError, Watch};
 
 use super::places::{self, TraceOrDashboardPermit};
 use crate::error::{ApiError, internal};
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::stored::object_keys;
 
 /// To find out when each step of a rollout happened, `skiffctl trace` needs earlier versions of the
@@ -37,7 +37,7 @@ pub(super) struct ObjectSelection {
 impl ObjectSelection {
     /// Estimates how much memory a cache of these objects needs, in MiB. The estimate has an upper
     /// limit. The server uses it to limit how many traces and dashboards are open at the same time.
-    pub(super) fn estimate_cache_size_mib(&self, registry: &Registry) -> usize {
+    pub(super) fn estimate_cache_size_mib(&self, registry: &ObjectRegistry) -> usize {
         let snapshot = registry.store.snapshot();
         let entries = self.store_key_ranges().into_iter().flat_map(|range| snapshot.range(&range));
         places::weight_of_objects(&mut entries.map(|entry| entry.value.len()))
@@ -60,7 +60,7 @@ pub(super) struct WatchedObjectCache {
     /// empties the set when it has handled them.
     pub(super) changed: BTreeSet<Key>,
     selection: ObjectSelection,
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     watch: Watch,
     /// The watch events that were received but are not yet applied.
     pending: Vec<Arc<Event>>,
@@ -82,7 +82,7 @@ impl WatchedObjectCache {
     /// Creates a cache, and fills it with the store's objects that match `selection`. It also reads
     /// the earlier versions of these objects from the last `replayed_revisions` revisions.
     pub(super) async fn load(
-        registry: &Arc<Registry>,
+        registry: &Arc<ObjectRegistry>,
         selection: ObjectSelection,
         replayed_revisions: u64,
         permit: Option<TraceOrDashboardPermit>,

@@ -37,7 +37,7 @@ use crate::additions::scheduling::SchedulingExplainer;
 use crate::authz::Attributes;
 use crate::error::{ApiError, internal};
 use crate::pki::Pki;
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::request::info::param;
 use crate::request::response::json_response;
 use crate::request::user::UserInfo;
@@ -53,7 +53,7 @@ const PACKET_POLL_PERIOD: Duration = Duration::from_secs(3);
 
 /// The state that all requests for traces, the dashboard and state metrics share.
 pub(crate) struct TraceAndDashboardService {
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
     /// Limits how many responses for `/metrics/state` are computed at the same time, because each
@@ -67,7 +67,7 @@ pub(crate) struct TraceAndDashboardService {
 
 impl TraceAndDashboardService {
     pub(crate) fn new(
-        registry: Arc<Registry>,
+        registry: Arc<ObjectRegistry>,
         scheduling: Arc<SchedulingExplainer>,
         pki: Arc<Pki>,
         large_work_permits: Arc<Semaphore>,

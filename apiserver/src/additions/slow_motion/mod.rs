@@ -27,7 +27,7 @@ use skiff_store::KeyRange;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::error::ApiError;
 use crate::pki::PEER_USER;
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::request::in_process;
 use crate::request::info::RequestInfo;
 use crate::request::user::{NODES, UserInfo};
@@ -50,7 +50,7 @@ pub type CurrentPass = fn() -> Option<(&'static str, String, Arc<OnceLock<Vec<St
 /// user lets them continue. The mode exists only in a lab, which is a simulated cluster on one
 /// computer.
 pub(crate) struct ComponentPauser {
-    registry: Arc<Registry>,
+    registry: Arc<ObjectRegistry>,
     scheduling: Arc<SchedulingExplainer>,
     current_pass: CurrentPass,
     queue: queue::PausedActionQueue,
@@ -58,7 +58,7 @@ pub(crate) struct ComponentPauser {
 
 impl ComponentPauser {
     pub(crate) fn new(
-        registry: Arc<Registry>,
+        registry: Arc<ObjectRegistry>,
         scheduling: Arc<SchedulingExplainer>,
         current_pass: CurrentPass,
     ) -> Self {

@@ -6,7 +6,7 @@ use skiff_api::untyped::Place as _;
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
-use crate::stored::object::ParseExtent;
+use crate::stored::object::FieldParseMode;
 use crate::stored::{Objects, object};
 
 const TOPOLOGY_LABEL_PREFIX: &str = "topology.kubernetes.io/";
@@ -36,10 +36,11 @@ pub(crate) fn copy_topology_labels(objects: &Objects, node: &str, target: &mut V
         memchr::memmem::find(&entry.value, TOPOLOGY_LABEL_PREFIX.as_bytes()).is_some()
     });
     let only_metadata = |part: &str| match part {
-        "metadata" => ParseExtent::WithoutLists,
-        _ => ParseExtent::Nothing,
+        "metadata" => FieldParseMode::WithoutLists,
+        _ => FieldParseMode::Nothing,
     };
-    let Some(Ok(node)) = entry.map(|entry| object::decode_parts(&entry.value, &only_metadata))
+    let Some(Ok(node)) =
+        entry.map(|entry| object::decode_top_level_fields(&entry.value, &only_metadata))
     else {
         return;
     };

@@ -130,7 +130,7 @@ pub(crate) fn plan_quota_updates(
             ApiError::internal("the catalogue has no entry for the resource resourcequotas")
         })?;
         plan.compares.push(Compare::Unchanged(entry.key.clone(), entry.modified));
-        plan.writes.push(Write::Put(entry.key.clone(), object::encode_draft(kind, &quota)?));
+        plan.writes.push(Write::Put(entry.key.clone(), object::encode_for_store(kind, &quota)?));
     }
     Ok(plan)
 }

@@ -1,6 +1,6 @@
 //! Approves and signs CertificateSigningRequests.
 //!
-//! `plan_request` decides what to do with a request. `run_signer` watches the requests and writes
+//! `plan_signing_step` decides what to do with a request. `run_signer` watches the requests and writes
 //! the results. Three signer names are supported:
 //!
 //! | signer | approved by | issues |
@@ -50,7 +50,7 @@ use skiff_http::x509::SigningRequest;
 
 use self::plan::{
     NODE_SERVING, NamesAndAddresses, RequestedIdentity, SignerRuleViolation, SigningStep,
-    is_pending_for_skiff, node_name_from_user, plan_request, read_requested_identity,
+    is_pending_for_skiff, node_name_from_user, plan_signing_step, read_requested_identity,
 };
 use self::waiting::{WaitingRequests, reported_addresses};
 use super::Pki;
@@ -90,7 +90,7 @@ pub(crate) async fn run_signer(
                 let name = request.metadata.name.clone().unwrap_or_default();
                 (name, false, signer.apply_request(&request).await)
             }
-            name = signer.waiting.next_request_to_recheck(&signer.nodes) => {
+            name = signer.waiting.next_signing_request_to_recheck(&signer.nodes) => {
                 let result = signer.reload_and_apply_request(&name).await;
                 (name, false, result)
             }
@@ -179,7 +179,7 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
         let reserved =
             reserved_api_server_names(&self.pki, (self.masters)(), is_from_this_machine(request));
         let joining = joining_node_name(request, &requested);
-        let mut step = plan_request(request, requested, &allowed_node_names, &reserved);
+        let mut step = plan_signing_step(request, requested, &allowed_node_names, &reserved);
         if let Some(node) = joining
             && matches!(step, SigningStep::Approve(_))
             && let Some(node) = self.nodes.get_opt(&node).await?

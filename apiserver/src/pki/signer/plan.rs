@@ -95,7 +95,7 @@ pub(super) struct NamesAndAddresses {
 /// Decides the next step for a signing request. `node_names` contains the names and addresses of
 /// the requesting node. `reserved` contains the API server's names and addresses, which no node may
 /// have in its certificate.
-pub(super) fn plan_request(
+pub(super) fn plan_signing_step(
     request: &CertificateSigningRequest,
     requested: Result<RequestedIdentity, SignerRuleViolation>,
     node_names: &NamesAndAddresses,

@@ -96,7 +96,7 @@ fn requests_are_checked_by_signer() {
     for (name, signer, (user, group), requested, usage, expected) in cases {
         let plan = |conditions: &[&str]| {
             let request = signing_request(signer, user, group, usage, conditions);
-            plan_request(&request, Ok(requested.clone()), &node_names, &reserved)
+            plan_signing_step(&request, Ok(requested.clone()), &node_names, &reserved)
         };
         let step = match plan(&[]) {
             SigningStep::Wait if matches!(plan(&["Approved"]), SigningStep::Fail(_)) => {
@@ -118,7 +118,7 @@ fn only_approved_requests_are_signed() {
     let requested = requested_identity("jane", "dev", &[], &[]);
     let plan = |conditions: &[&str]| {
         let request = signing_request(USER_CLIENT, "jane", "dev", "client auth", conditions);
-        plan_request(&request, Ok(requested.clone()), &none, &none)
+        plan_signing_step(&request, Ok(requested.clone()), &none, &none)
     };
     let SigningStep::Sign(leaf) = plan(&["Approved"]) else { panic!("not signed") };
     assert_eq!(leaf, Leaf::client("jane", &["dev"]));
@@ -139,7 +139,8 @@ fn requested_validity_is_limited() {
         let mut request = signing_request(USER_CLIENT, "jane", "dev", "client auth", &["Approved"]);
         request.spec.expiration_seconds = requested_seconds;
         let requested = requested_identity("jane", "dev", &[], &[]);
-        let SigningStep::Sign(leaf) = plan_request(&request, Ok(requested), &none, &none) else {
+        let SigningStep::Sign(leaf) = plan_signing_step(&request, Ok(requested), &none, &none)
+        else {
             panic!()
         };
         assert_eq!(leaf.validity, expected_validity);
@@ -187,7 +188,7 @@ fn the_addresses_of_every_master_are_reserved() {
         NamesAndAddresses { addresses: [other].into(), ..NamesAndAddresses::default() };
     let requested = requested_identity("system:node:n1", NODES, &[], &["192.0.2.11"]);
     let request = signing_request(NODE_SERVING, "system:node:n1", NODES, "server auth", &[]);
-    let step = plan_request(&request, Ok(requested), &node_names, &reserved);
+    let step = plan_signing_step(&request, Ok(requested), &node_names, &reserved);
     assert_eq!(step, SigningStep::Fail("192.0.2.11 is an address of the API server".to_owned()));
 }
 

@@ -28,7 +28,7 @@ pub(super) struct WaitingRequests {
 impl WaitingRequests {
     /// Waits until a node gains or loses an address that a waiting request asks for, and returns
     /// the name of that request. This method is cancel-safe.
-    pub(super) async fn next_request_to_recheck(&mut self, api: &Api<Node>) -> String {
+    pub(super) async fn next_signing_request_to_recheck(&mut self, api: &Api<Node>) -> String {
         if self.requests.is_empty() {
             *self = Self::default();
             return std::future::pending().await;

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::named::RouteReferences;
 use self::named::{ReferencedObjects, affects_referenced_objects};
-use super::Registry;
+use super::ObjectRegistry;
 use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 use crate::request::options::QueryOptions;
@@ -44,12 +44,12 @@ const WITHHELD_SECRET_TYPES: [&str; 3] =
 /// Serves a list or watch of Secrets or ConfigMaps for the gateway or the mesh. The request must
 /// already be authorized.
 pub(crate) async fn serve_list_or_watch(
-    registry: &Arc<Registry>,
+    registry: &Arc<ObjectRegistry>,
     user: &UserInfo,
     info: &RequestInfo,
     options: &QueryOptions,
 ) -> Result<Response<Body>, ApiError> {
-    let view = RestrictedView {
+    let view = ReferencedObjectReader {
         registry: Arc::clone(registry),
         resource: registry.resolve_resource(info).await?,
         is_for_mesh: user.name == skiff_api::mesh::USER,
@@ -75,18 +75,18 @@ pub(crate) async fn serve_list_or_watch(
 }
 
 /// The Secrets or ConfigMaps that the gateway or the mesh is allowed to see.
-struct RestrictedView {
-    registry: Arc<Registry>,
+struct ReferencedObjectReader {
+    registry: Arc<ObjectRegistry>,
     resource: &'static Resource,
     is_for_mesh: bool,
 }
 
-impl RestrictedView {
+impl ReferencedObjectReader {
     fn referenced_objects(&self, snapshot: &Snapshot) -> ReferencedObjects {
         if self.is_for_mesh {
-            return self.registry.gateway_routes.referenced_by_mesh(snapshot);
+            return self.registry.gateway_routes.config_maps_referenced_by_mesh(snapshot);
         }
-        self.registry.gateway_routes.referenced_by_gateway(
+        self.registry.gateway_routes.objects_referenced_by_gateway(
             snapshot,
             self.resource.kind,
             self.resource.plural,
@@ -131,7 +131,7 @@ impl RestrictedView {
 
 /// One open watch of Secrets or ConfigMaps by a gateway or a mesh proxy.
 struct RestrictedWatch {
-    view: RestrictedView,
+    view: ReferencedObjectReader,
     user: UserInfo,
     /// The objects that the client has. They were the referenced objects at `revision`.
     client_objects: ReferencedObjects,
@@ -146,7 +146,7 @@ struct RestrictedWatch {
 
 impl RestrictedWatch {
     fn open(
-        view: RestrictedView,
+        view: ReferencedObjectReader,
         user: &UserInfo,
         newest: &Snapshot,
         options: &QueryOptions,

@@ -27,7 +27,7 @@ impl RouteReferences {
     }
 
     /// Returns the objects of one kind that routes or the gateway's settings refer to.
-    pub(super) fn referenced_by_gateway(
+    pub(super) fn objects_referenced_by_gateway(
         &self,
         snapshot: &Snapshot,
         kind: &str,
@@ -47,7 +47,7 @@ impl RouteReferences {
 
     /// Returns the ConfigMap with the mesh's settings, and the ConfigMaps that TrafficPolicies
     /// refer to.
-    pub(super) fn referenced_by_mesh(&self, snapshot: &Snapshot) -> ReferencedObjects {
+    pub(super) fn config_maps_referenced_by_mesh(&self, snapshot: &Snapshot) -> ReferencedObjects {
         let policies = self.0.iter().zip(SOURCES).filter(|(_, (group, ..))| *group == POLICY_GROUP);
         let policies = Vec::from_iter(policies.flat_map(|(source, _)| source.read(snapshot)));
         named(&Vec::from_iter(policies.iter().map(Arc::as_ref)))

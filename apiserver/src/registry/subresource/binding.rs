@@ -8,19 +8,19 @@ use skiff_api::catalogue::{self, FieldError, FieldReason};
 use skiff_api::conditions;
 use skiff_api::untyped::{Place as _, text};
 
-use super::created_status;
+use super::http_201_status_object;
 use crate::admission::plugins::pod_topology;
 use crate::error::ApiError;
 use crate::registry::verbs::update::{BINDING_PART, check_uid};
-use crate::registry::{Call, Registry, body, decode, view};
+use crate::registry::{ObjectRegistry, ResourceCall, body, decode, view};
 use crate::stored::object;
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a POST of a Binding, which assigns a pod to a node. The request goes either to the
     /// pod's `binding` subresource or to the collection `bindings`.
     pub(crate) async fn bind_pod(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let mut binding = decode::BINDING.parse_request_body(call, &body::read(body).await?)?;
@@ -37,18 +37,24 @@ impl Registry {
             ));
         }
         let pods = catalogue::find("", "v1", "pods").ok_or_else(ApiError::no_such_resource)?;
-        let binding = self.review_unstored_object(&call.with_name(pod_name), binding).await?;
-        let call = Call { reviewed: true, ..call.with_resource_and_name(pods, pod_name) };
+        let binding =
+            self.run_webhooks_on_unstored_object(&call.with_name(pod_name), binding).await?;
+        let call = ResourceCall { reviewed: true, ..call.with_resource_and_name(pods, pod_name) };
         let now = object::timestamp(Timestamp::now());
         self.replace(&call, pod_name, BINDING_PART, |old, _| plan_bind(&call, old, &binding, &now))
             .await?;
-        view::value_response(&call, StatusCode::CREATED, &created_status())
+        view::response_in_requested_encoding(&call, StatusCode::CREATED, &http_201_status_object())
     }
 }
 
 /// Checks that the stored pod `old` can be bound, and returns the pod with the binding's node
 /// assigned.
-fn plan_bind(call: &Call, old: &Value, binding: &Value, now: &str) -> Result<Value, ApiError> {
+fn plan_bind(
+    call: &ResourceCall,
+    old: &Value,
+    binding: &Value,
+    now: &str,
+) -> Result<Value, ApiError> {
     let name = call.info.name.as_str();
     let conflict = |why: String| ApiError::conflict("", "pods/binding", name, &why);
     let target = binding.get("target").unwrap_or(&Value::Null);

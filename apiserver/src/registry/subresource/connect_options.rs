@@ -7,14 +7,14 @@
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items, truthy};
 
-use crate::registry::Call;
+use crate::registry::ResourceCall;
 
 const OPTION_FIELDS: [&str; 7] =
     ["container", "command", "stdin", "stdout", "stderr", "tty", "ports"];
 
 /// Builds the options object for a streaming call, such as `PodExecOptions`, from the call's URL
 /// query.
-pub(crate) fn options_from_request(call: &Call, query: &str) -> Value {
+pub(crate) fn options_from_request(call: &ResourceCall, query: &str) -> Value {
     let mut options = match call.info.subresource.as_str() {
         "proxy" => json!({ "path": format!("/{}", call.info.rest) }),
         _ => parse_query(query),

@@ -19,7 +19,7 @@ use skiff_store::KeyRange;
 use crate::admission::Operation;
 use crate::error::{ApiError, Cause};
 use crate::registry::verbs::update::check_uid;
-use crate::registry::{Call, Registry, body, decode, key, view};
+use crate::registry::{ObjectRegistry, ResourceCall, body, decode, key, view};
 use crate::request::options::DeleteOptions;
 use crate::request::user::UserInfo;
 use crate::stored::object;
@@ -46,11 +46,11 @@ enum EvictionPermission {
     NeedsBudget(String),
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a POST of an Eviction, which deletes the pod if its PodDisruptionBudget allows it.
     pub(crate) async fn evict_pod(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
@@ -70,10 +70,10 @@ impl Registry {
                 // pod, unless the client specified a `resourceVersion`.
                 Err(error) if error.reason == "Conflict" && options.resource_version.is_none() => {}
                 Ok(()) => {
-                    return view::value_response(
+                    return view::response_in_requested_encoding(
                         call,
                         StatusCode::CREATED,
-                        &super::created_status(),
+                        &super::http_201_status_object(),
                     );
                 }
                 Err(refused) => return Err(refused),
@@ -82,7 +82,11 @@ impl Registry {
         Err(call.object_modified_error(name))
     }
 
-    async fn try_evict(&self, call: &Call, options: &DeleteOptions) -> Result<(), ApiError> {
+    async fn try_evict(
+        &self,
+        call: &ResourceCall,
+        options: &DeleteOptions,
+    ) -> Result<(), ApiError> {
         let name = call.info.name.as_str();
         let snapshot = self.latest_snapshot().await?;
         let entry = snapshot.get(&call.store_key(name)).ok_or_else(|| call.not_found(name))?;
@@ -97,7 +101,7 @@ impl Registry {
         let budget_resource = catalogue::find("policy", "v1", "poddisruptionbudgets")
             .ok_or_else(ApiError::no_such_resource)?;
         let range =
-            KeyRange::prefix(&key::collection_prefix(budget_resource, &call.info.namespace));
+            KeyRange::prefix(&key::collection_key_prefix(budget_resource, &call.info.namespace));
         let budgets = snapshot.range(&range).filter_map(|entry| object::decode_entry(entry).ok());
         let budgets: Vec<Value> = budgets.collect();
 
@@ -160,7 +164,7 @@ fn eviction_permission(pod: &Value, budgets: &[Value]) -> Result<EvictionPermiss
     let desired = count("desiredHealthy");
     let always_allows_unhealthy = budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
     let has_enough_healthy = healthy >= desired && desired > 0;
-    if !is_ready(pod) && (always_allows_unhealthy || has_enough_healthy) {
+    if !is_pod_ready(pod) && (always_allows_unhealthy || has_enough_healthy) {
         return Ok(EvictionPermission::AllowedIfUnchanged);
     }
     Ok(EvictionPermission::NeedsBudget(object::meta(budget, "name").to_owned()))
@@ -174,7 +178,7 @@ fn budget_selects_pod(budget: &Value, pod: &Value) -> bool {
         && LabelSelector::from_value(selector).is_ok_and(|selector| selector.matches_object(pod))
 }
 
-fn is_ready(pod: &Value) -> bool {
+fn is_pod_ready(pod: &Value) -> bool {
     conditions::is_true(conditions::of(&pod["status"]), "Ready")
 }
 

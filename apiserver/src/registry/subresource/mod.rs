@@ -13,15 +13,15 @@ use skiff_api::untyped::Place as _;
 
 use super::verbs::delete;
 use super::verbs::update::check_uid;
-use super::{Call, Registry, body, decode, managed, view};
+use super::{ObjectRegistry, ResourceCall, body, decode, managed, view};
 use crate::admission::Operation;
 use crate::error::{ApiError, invalid_field};
 use crate::stored::object;
 
-impl Registry {
+impl ObjectRegistry {
     pub(super) async fn serve_subresource(
         &self,
-        call: Call,
+        call: ResourceCall,
         parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
@@ -56,7 +56,7 @@ impl Registry {
     /// admission, except for `log`, and then connects the client to the target.
     async fn serve_stream(
         &self,
-        call: Call,
+        call: ResourceCall,
         mut parts: http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
@@ -96,9 +96,9 @@ impl Registry {
 
     /// Runs admission webhooks on an object that a client sends but that is not stored, such as a
     /// Binding. Returns the object with the webhooks' changes.
-    pub(super) async fn review_unstored_object(
+    pub(super) async fn run_webhooks_on_unstored_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         object: Value,
     ) -> Result<Value, ApiError> {
         let info = Self::request_info_for_admission(call, &call.info.name);
@@ -107,7 +107,11 @@ impl Registry {
     }
 
     /// Handles a POST of a TokenRequest, which issues a token for a ServiceAccount.
-    async fn create_token(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
+    async fn create_token(
+        &self,
+        call: &ResourceCall,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
         let bytes = body::read(body).await?;
         let mut request = decode::TOKEN_REQUEST.parse_request_body(call, &bytes)?;
         let name = call.info.name.as_str();
@@ -131,13 +135,13 @@ impl Registry {
         let request = self.admission.review(&attributes, request).await?;
         let response =
             self.authenticator.request_token(&call.info.namespace, &call.info.name, request)?;
-        view::value_response(call, StatusCode::CREATED, &response)
+        view::response_in_requested_encoding(call, StatusCode::CREATED, &response)
     }
 }
 
 /// Returns the `Status` with code 201 that answers a create request which stores no object of its
 /// own, such as a binding. Kubernetes responds in the same way.
-pub(super) fn created_status() -> Value {
+pub(super) fn http_201_status_object() -> Value {
     let mut status = delete::success_status(Value::Null);
     status.put(&["code"], json!(201));
     status

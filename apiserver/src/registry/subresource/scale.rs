@@ -11,7 +11,7 @@ use crate::error::ApiError;
 use crate::registry::decode::SCALE;
 use crate::registry::verbs::apply::ApplyConfiguration;
 use crate::registry::verbs::patch::PatchRequest;
-use crate::registry::{Call, Registry, body, managed, view};
+use crate::registry::{ObjectRegistry, ResourceCall, body, managed, view};
 use crate::stored::object;
 use crate::stored::scale::{apply_scale_to, is_replicas_unset, scale_of, scale_paths};
 
@@ -19,11 +19,11 @@ use crate::stored::scale::{apply_scale_to, is_replicas_unset, scale_of, scale_pa
 /// Scale cannot distinguish a missing value from 0.
 const UNSET_REPLICAS: i32 = i32::MIN;
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a GET, PUT or PATCH of the `scale` subresource.
     pub(crate) async fn serve_scale(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let paths = scale_paths(call.resource).ok_or_else(ApiError::no_such_resource)?;
@@ -47,7 +47,7 @@ impl Registry {
     /// Handles a PUT or PATCH of the `scale` subresource, and returns the resulting Scale.
     async fn write_scale(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         paths: &'static ScalePaths,
         body: Body,
     ) -> Result<Value, ApiError> {

@@ -13,12 +13,12 @@ use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 
 use super::create::set_namespace;
-use super::update::part_written_by;
+use super::update::object_part_written_by_request;
 use crate::error::ApiError;
 use crate::registry::body::{self, BodySource};
 use crate::registry::decode::{SCALE, check_name_matches_path};
 use crate::registry::managed::{self, FieldWriter};
-use crate::registry::{Call, Registry, WriteReply, takeover};
+use crate::registry::{ObjectRegistry, ResourceCall, WriteReply, takeover};
 use crate::stored::{object, scale};
 
 /// The maximum number of attempts to apply an object that other clients keep deleting and creating
@@ -37,16 +37,20 @@ pub(crate) struct ApplyConfiguration {
     force: bool,
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a server-side apply, which is a PATCH with the media type
     /// `application/apply-patch+yaml`. Creates the object if it does not exist.
-    pub(crate) async fn apply(&self, call: &Call, bytes: &Bytes) -> Result<WriteReply, ApiError> {
+    pub(crate) async fn apply(
+        &self,
+        call: &ResourceCall,
+        bytes: &Bytes,
+    ) -> Result<WriteReply, ApiError> {
         let mut warnings = Vec::new();
         // Read the configuration, which contains the fields that this client wants to manage.
         let sent = parse_configuration(call, bytes, &mut warnings)?;
         let config = ApplyConfiguration::new(call, sent)?;
         let name = call.info.name.as_str();
-        let part = part_written_by(call);
+        let part = object_part_written_by_request(call);
         let key = call.store_key(name);
         for _ in 0..MAX_ATTEMPTS {
             // Create the object if it is missing.
@@ -80,7 +84,7 @@ impl Registry {
 
     async fn create_from_configuration(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         config: &ApplyConfiguration,
     ) -> Result<Bytes, ApiError> {
         self.authorize_create(call).await?;
@@ -98,7 +102,7 @@ impl Registry {
                 &config.writer.as_ref(),
                 config.force,
             )
-            .map_err(|conflicts| managed::apply_conflict_error(&conflicts))?;
+            .map_err(|conflicts| managed::field_manager_conflict_error(&conflicts))?;
         normalize_merged_object(call, &mut object)?;
         self.create_object(call, object, Some(managers)).await
     }
@@ -107,7 +111,7 @@ impl Registry {
 impl ApplyConfiguration {
     /// Validates the configuration that a client sent for the call's object, and converts it to the
     /// stored version.
-    pub(crate) fn new(call: &Call, sent: Value) -> Result<Self, ApiError> {
+    pub(crate) fn new(call: &ResourceCall, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
         let types = types.ok_or_else(ApiError::no_such_resource)?;
         let wanted = meta::Gvk {
@@ -132,15 +136,15 @@ impl ApplyConfiguration {
         }
         check_name_matches_path(call, &stored)?;
         set_namespace(call, &mut stored)?;
-        call.stored.behaviour.restrict(&mut stored, part_written_by(call));
+        call.stored.behaviour.restrict(&mut stored, object_part_written_by_request(call));
         let force = call.options.force.unwrap_or(false);
-        Ok(Self { sent, stored, types, writer: FieldWriter::from_call(call), force })
+        Ok(Self { sent, stored, types, writer: FieldWriter::for_request(call), force })
     }
 
     /// Parses the Scale in a server-side apply, and converts it into a configuration of the
     /// workload that is scaled.
     pub(crate) fn from_scale(
-        call: &Call,
+        call: &ResourceCall,
         paths: &ScalePaths,
         bytes: &Bytes,
         warnings: &mut Vec<String>,
@@ -148,7 +152,7 @@ impl ApplyConfiguration {
         let sent = parse_configuration(call, bytes, warnings)?;
         let wanted = meta::Gvk { group: "autoscaling", version: "v1", kind: "Scale" };
         check_group_version_kind(&sent, wanted)?;
-        let shape = SCALE.shape().ok_or_else(ApiError::no_such_resource)?;
+        let shape = SCALE.field_schema().ok_or_else(ApiError::no_such_resource)?;
         rules::check(&sent, shape).map_err(|why| schema_mismatch_error(call, wanted, &why))?;
         let mut config = json!({
             "apiVersion": call.resource.api_version(),
@@ -168,7 +172,7 @@ impl ApplyConfiguration {
 
     /// Merges the configuration into a stored object. The returned object includes the updated
     /// `managedFields`.
-    pub(crate) fn apply_to(&self, call: &Call, old: &Value) -> Result<Value, ApiError> {
+    pub(crate) fn apply_to(&self, call: &ResourceCall, old: &Value) -> Result<Value, ApiError> {
         let mut live = old.clone();
         let before = managed::take_managed_fields(&mut live);
         let mut managers = before.as_ref().and_then(Managers::parse).unwrap_or_default();
@@ -185,18 +189,19 @@ impl ApplyConfiguration {
             }
             applied => applied,
         };
-        let mut object = applied.map_err(|conflicts| managed::apply_conflict_error(&conflicts))?;
+        let mut object =
+            applied.map_err(|conflicts| managed::field_manager_conflict_error(&conflicts))?;
         if by_kubectl && writer.subresource.is_empty() {
             rules::sync_last_applied(&mut object, &self.sent);
         }
         normalize_merged_object(call, &mut object)?;
-        managed::attach_managers(&mut object, managers)?;
+        managed::set_managed_fields(&mut object, managers)?;
         Ok(object)
     }
 
     /// Converts the object from the `last-applied-configuration` annotation of client-side apply to
     /// the stored version. Returns `None` if that object's API version differs from the call's.
-    fn read_last_applied(call: &Call, mut applied: Value) -> Option<Value> {
+    fn read_last_applied(call: &ResourceCall, mut applied: Value) -> Option<Value> {
         if applied.get("apiVersion")?.as_str()? != call.resource.api_version() {
             return None;
         }
@@ -209,7 +214,7 @@ impl ApplyConfiguration {
 
 /// Parses the body of a server-side apply, which may be YAML or JSON.
 fn parse_configuration(
-    call: &Call,
+    call: &ResourceCall,
     bytes: &Bytes,
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
@@ -234,7 +239,7 @@ fn parse_configuration(
 }
 
 /// Normalizes the result of a merge according to the type of its kind.
-fn normalize_merged_object(call: &Call, object: &mut Value) -> Result<(), ApiError> {
+fn normalize_merged_object(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     call.stored.behaviour.normalize(object).map(drop).map_err(ApiError::bad_request)
 }
 
@@ -249,7 +254,7 @@ fn check_group_version_kind(sent: &Value, wanted: meta::Gvk<'_>) -> Result<(), A
 
 /// Builds the error for a configuration that does not match the schema of its kind. The status is
 /// 500, as in Kubernetes, although the client caused the error.
-fn schema_mismatch_error(call: &Call, kind: meta::Gvk<'_>, why: &str) -> ApiError {
+fn schema_mismatch_error(call: &ResourceCall, kind: meta::Gvk<'_>, why: &str) -> ApiError {
     let namespace = &call.info.namespace;
     let name = &call.info.name;
     let kind = format_gvk(kind);

@@ -30,7 +30,7 @@ use crate::admission::{Attributes, Operation, cel_policy};
 use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
-use crate::registry::{Call, Registry, WriteReply, body, managed};
+use crate::registry::{ObjectRegistry, ResourceCall, WriteReply, body, managed};
 use crate::request::info::RequestInfo;
 use crate::request::user::CONTROLLER_MANAGER;
 use crate::stored::{Objects, object, workload};
@@ -46,9 +46,13 @@ const NAME_SUFFIX_LENGTH: usize = 5;
 /// characters of a DNS label.
 const MAX_NAME_PREFIX_LENGTH: usize = 63 - NAME_SUFFIX_LENGTH;
 
-impl Registry {
+impl ObjectRegistry {
     /// Serves a POST to a collection: decodes the object in the body, and creates that object.
-    pub(crate) async fn create(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
+    pub(crate) async fn create(
+        &self,
+        call: &ResourceCall,
+        body: Body,
+    ) -> Result<WriteReply, ApiError> {
         // The path must refer to a collection. If the kind is namespaced, the path must also
         // specify the namespace.
         let has_name = !call.info.name.is_empty();
@@ -65,7 +69,10 @@ impl Registry {
             Ok(stored_bytes) => stored_bytes,
             // If the name belongs to an object that Skiff provides in place of an add-on, the
             // new object may replace it. All other errors are returned unchanged.
-            Err(error) => Box::pin(self.create_over_stand_in(call, &body_bytes, error)).await?,
+            Err(error) => {
+                Box::pin(self.replace_preinstalled_object_on_create(call, &body_bytes, error))
+                    .await?
+            }
         };
         Ok(WriteReply { code: StatusCode::CREATED, bytes: stored_bytes, warnings })
     }
@@ -77,7 +84,7 @@ impl Registry {
     /// managers that it has computed.
     pub(crate) async fn create_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         mut object: Value,
         applied_managers: Option<Managers>,
     ) -> Result<Bytes, ApiError> {
@@ -112,7 +119,7 @@ impl Registry {
         if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
             // A Service gets its cluster IPs and node ports before validating admission runs, so
             // a separate function performs the remaining steps.
-            managed::attach_managers(&mut object, managers)?;
+            managed::set_managed_fields(&mut object, managers)?;
             let creation =
                 self.create_service(call, &attributes, object, name_prefix, start_revision);
             return Box::pin(creation).await;
@@ -124,12 +131,12 @@ impl Registry {
             // The status that the client sent was dropped, but readers expect the default status.
             kind.default_stored(&mut object);
         }
-        managed::attach_managers(&mut object, managers)?;
+        managed::set_managed_fields(&mut object, managers)?;
         self.commit_new_object(call, &attributes, object, custom_kind, name_prefix).await
     }
 
     /// If the new object is a CRD, sets the accepted names and the conditions in its status.
-    fn set_status_if_crd(&self, call: &Call, object: &mut Value) {
+    fn set_status_if_crd(&self, call: &ResourceCall, object: &mut Value) {
         if crds::is_crd_resource(call.stored) {
             self.kinds.set_crd_status(object, &object::timestamp(Timestamp::now()));
         }
@@ -142,7 +149,7 @@ impl Registry {
     /// the name was generated, if any. It is updated if a webhook changes the name or the prefix.
     async fn run_mutating_admission(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         object: &mut Value,
         unmutated: &Value,
         name_prefix: &mut Option<String>,
@@ -212,7 +219,12 @@ impl Registry {
 }
 
 /// Gives default values to the fields that the client omitted.
-fn fill_in_defaults(call: &Call, custom_kind: Option<&Kind>, is_apply: bool, object: &mut Value) {
+fn fill_in_defaults(
+    call: &ResourceCall,
+    custom_kind: Option<&Kind>,
+    is_apply: bool,
+    object: &mut Value,
+) {
     match custom_kind {
         // In a server-side apply of a custom resource, `null` does not count as an omitted field.
         Some(kind) if is_apply => kind.default_applied(object),
@@ -225,7 +237,7 @@ fn fill_in_defaults(call: &Call, custom_kind: Option<&Kind>, is_apply: bool, obj
 /// Writes this name into `info`. Sets `name_prefix` to the prefix from which the name was
 /// generated, or to `None` if the name was not generated.
 fn update_name_after_webhook(
-    call: &Call,
+    call: &ResourceCall,
     object: &mut Value,
     info: &mut RequestInfo,
     name_prefix: &mut Option<String>,
@@ -259,14 +271,14 @@ fn update_name_after_webhook(
 /// Validates a new object by the rules of its kind, and fails with a 422 if the object is invalid.
 /// `unmutated` is the object as it was before mutating admission.
 fn validate_new_object(
-    call: &Call,
+    call: &ResourceCall,
     objects: &Objects,
     object: &Value,
     unmutated: Value,
 ) -> Result<(), ApiError> {
     let mut errors = call.stored.behaviour.validate_create(object);
     if !errors.is_empty() && is_from_controller_or_node(call) {
-        errors = validate_derived_object(call, objects, object, unmutated);
+        errors = validate_object_from_controller_or_node(call, objects, object, unmutated);
     }
     warn_of_finalizers(call, object, &Value::Null);
 
@@ -283,7 +295,7 @@ fn validate_new_object(
     call.reject_if_invalid(object, errors)
 }
 
-fn is_from_controller_or_node(call: &Call) -> bool {
+fn is_from_controller_or_node(call: &ResourceCall) -> bool {
     call.user.name == CONTROLLER_MANAGER || call.user.in_group("system:nodes")
 }
 
@@ -291,8 +303,8 @@ fn is_from_controller_or_node(call: &Call) -> bool {
 ///
 /// Controllers copy stored templates, and nodes create mirror pods from the files of static pods.
 /// Such a template or file may be older than a validation rule, and must continue to work.
-fn validate_derived_object(
-    call: &Call,
+fn validate_object_from_controller_or_node(
+    call: &ResourceCall,
     objects: &Objects,
     object: &Value,
     unmutated: Value,
@@ -305,7 +317,7 @@ fn validate_derived_object(
     // An old template does not excuse the errors that a LimitRange or a webhook has added to a
     // controller's pod. Only workloads that were created before Skiff validated pods are exempt.
     let is_controller_pod = call.user.name == CONTROLLER_MANAGER && call.stored.plural == "pods";
-    if is_controller_pod && !workload::predates_validation(objects, object) {
+    if is_controller_pod && !workload::is_workload_older_than_pod_validation(objects, object) {
         return call.stored.validate_mutations(object, unmutated);
     }
     Vec::new()
@@ -313,7 +325,7 @@ fn validate_derived_object(
 
 /// Warns the client if a write adds a finalizer to a custom resource, and most built-in kinds would
 /// reject that finalizer's name.
-pub(crate) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
+pub(crate) fn warn_of_finalizers(call: &ResourceCall, object: &Value, old: &Value) {
     if call.stored.behaviour.custom().is_some() {
         for warning in finalizer_warnings(object, old) {
             call.recorder.warn(warning);
@@ -324,7 +336,7 @@ pub(crate) fn warn_of_finalizers(call: &Call, object: &Value, old: &Value) {
 /// Returns the call's custom kind as its CRD currently defines it, or `None` for a built-in kind.
 ///
 /// Fails with a 405 if the CRD is terminating, because no new objects may be created then.
-pub(crate) fn current_custom_kind(call: &Call) -> Result<Option<Kind>, ApiError> {
+pub(crate) fn current_custom_kind(call: &ResourceCall) -> Result<Option<Kind>, ApiError> {
     let kind = call.stored.behaviour.custom();
     let is_terminating = kind.as_ref().is_some_and(|kind| kind.definition().terminating);
     if is_terminating {
@@ -340,7 +352,7 @@ pub(crate) fn current_custom_kind(call: &Call) -> Result<Option<Kind>, ApiError>
 ///
 /// As in Kubernetes, a dry run passes this check. The value 0 and values that are not numbers count
 /// as no `resourceVersion`.
-fn check_no_resource_version(call: &Call, object: &Value) -> Result<(), ApiError> {
+fn check_no_resource_version(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let resource_version = object::meta(object, "resourceVersion").parse::<u64>().unwrap_or(0);
     if resource_version != 0 && !call.options.dry_run {
         return Err(ApiError::bad_request(
@@ -354,7 +366,10 @@ fn check_no_resource_version(call: &Call, object: &Value) -> Result<(), ApiError
 /// necessary, a generated name.
 ///
 /// Returns the prefix `generateName` if the name was generated from it, and `None` otherwise.
-fn set_server_metadata(call: &Call, object: &mut Value) -> Result<Option<String>, ApiError> {
+fn set_server_metadata(
+    call: &ResourceCall,
+    object: &mut Value,
+) -> Result<Option<String>, ApiError> {
     set_namespace(call, object)?;
     let name_prefix = object::meta(object, "generateName").to_owned();
     let metadata = object::meta_mut(object)?;
@@ -378,7 +393,7 @@ fn set_server_metadata(call: &Call, object: &mut Value) -> Result<Option<String>
 
 /// Gives the object the namespace from the request's path, or no namespace if the kind is
 /// cluster-scoped. Fails with a 400 if a namespaced object specifies a different namespace.
-pub(crate) fn set_namespace(call: &Call, object: &mut Value) -> Result<(), ApiError> {
+pub(crate) fn set_namespace(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     let metadata = object::meta_mut(object)?;
     if !call.resource.namespaced {
         metadata.remove("namespace");

@@ -18,7 +18,7 @@ use crate::admission::plugins::{namespace_lifecycle, resource_quota};
 use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
 use crate::extensions::crds;
-use crate::registry::{Call, Registry, convert, first_written_value, key, managed};
+use crate::registry::{ObjectRegistry, ResourceCall, convert, first_written_value, key, managed};
 use crate::stored::object;
 
 /// The maximum number of generated names that are tried for one object. Kubernetes has the same
@@ -29,14 +29,14 @@ const MAX_NAME_ATTEMPTS: usize = 8;
 /// compete for them.
 const MAX_ALLOCATION_ATTEMPTS: usize = 16;
 
-impl Registry {
+impl ObjectRegistry {
     /// Commits a new object that has passed validation, and returns the stored bytes. If a
     /// concurrent write makes the transaction fail, tries again where that can help.
     ///
     /// `name_prefix` is the prefix from which the object's name was generated, if any.
     pub(crate) async fn commit_new_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         attributes: &Attributes<'_>,
         mut object: Value,
         mut custom_kind: Option<Kind>,
@@ -57,7 +57,7 @@ impl Registry {
 
             // Prepare the next attempt, or give up if another attempt cannot help.
             match obstacle {
-                CreateObstacle::NameTaken => match &name_prefix {
+                CreationFailureCause::NameTaken => match &name_prefix {
                     Some(prefix) if name_attempts < MAX_NAME_ATTEMPTS => {
                         // Try another random name. Admission does not run again, so labels that
                         // were derived from the first name keep their values.
@@ -70,18 +70,18 @@ impl Registry {
                         return Err(self.already_exists_error(call, name));
                     }
                 },
-                CreateObstacle::NamespaceMissing => {
+                CreationFailureCause::NamespaceMissing => {
                     return Err(ApiError::not_found("", "namespaces", &call.info.namespace));
                 }
-                CreateObstacle::CrdChanged => {
+                CreationFailureCause::CrdChanged => {
                     custom_kind = self.revalidate_with_newest_crd(call, &mut object).await?;
                 }
-                CreateObstacle::ConcurrentWrite
+                CreationFailureCause::ConcurrentWrite
                     if allocation_attempts < MAX_ALLOCATION_ATTEMPTS =>
                 {
                     allocation_attempts += 1;
                 }
-                CreateObstacle::ConcurrentWrite => {
+                CreationFailureCause::ConcurrentWrite => {
                     let why = "failed to allocate addresses, ports or quota: \
                                too many writes at once, try again";
                     return Err(ApiError::internal(why));
@@ -97,7 +97,7 @@ impl Registry {
     /// values before the commit, all three steps run again.
     pub(crate) async fn create_service(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         attributes: &Attributes<'_>,
         requested: Value,
         name_prefix: Option<String>,
@@ -107,7 +107,9 @@ impl Registry {
         loop {
             // Choose free addresses and ports. The transaction is discarded, because only the
             // commit below reserves them.
-            let allocated = self.allocate_if_service(call, &requested, &mut Txn::default()).await?;
+            let allocated = self
+                .allocate_ips_and_ports_if_service(call, &requested, &mut Txn::default())
+                .await?;
             let service = allocated.unwrap_or_else(|| requested.clone());
 
             // Admission sees the Service without its `managedFields`.
@@ -131,14 +133,14 @@ impl Registry {
     /// addresses and ports, and counts the object in its ResourceQuotas.
     async fn try_create(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         attributes: &Attributes<'_>,
         object: &Value,
         custom_kind: Option<&Kind>,
     ) -> Result<CreateOutcome, ApiError> {
         // Conditions: the namespace is still active, the name is still free, and the CRD of a
         // custom resource has not changed.
-        let keys = ConditionKeys::new(call, object, custom_kind);
+        let keys = CreateTransactionKeys::new(call, object, custom_kind);
         let mut txn = Txn::default();
         if let Some(namespace_key) = &keys.namespace {
             let plan_condition = |snapshot: &Snapshot| {
@@ -153,7 +155,7 @@ impl Registry {
         }
 
         // Allocate: a Service reserves its cluster IPs and node ports.
-        let service = self.allocate_if_service(call, object, &mut txn).await?;
+        let service = self.allocate_ips_and_ports_if_service(call, object, &mut txn).await?;
         let final_object = service.as_ref().unwrap_or(object);
 
         // ResourceQuotas come last, so that they count only objects that pass all other checks.
@@ -165,7 +167,7 @@ impl Registry {
         // A dry run writes nothing. It only predicts the outcome of the commit.
         if call.options.dry_run {
             let newest = self.latest_snapshot().await?;
-            if let Some(obstacle) = keys.predict_obstacle(&newest) {
+            if let Some(obstacle) = keys.predict_creation_failure(&newest) {
                 return Ok(CreateOutcome::Blocked(obstacle));
             }
             let (bytes, _) = object::encode(call.stored, final_object, "")?;
@@ -173,14 +175,14 @@ impl Registry {
         }
 
         // Write: the object is the transaction's first write, so it is also the first result.
-        let draft = call.converter.to_storage_draft(final_object).await?;
+        let draft = call.converter.encode_in_storage_version(final_object).await?;
         txn.writes.insert(0, Write::Put(keys.object.clone(), draft));
 
         // A full store rejects new objects. But many clients create an object only to ensure that
         // it exists. These clients rely on the error `AlreadyExists`, so that error has priority.
-        let change = call.change_for_store_quota(None, final_object);
+        let change = call.describe_write_for_store_quota(None, final_object);
         if let Err(store_full) = self.store_quota.admit(change, &txn).await {
-            return match keys.predict_obstacle(&self.store.snapshot()) {
+            return match keys.predict_creation_failure(&self.store.snapshot()) {
                 Some(obstacle) => Ok(CreateOutcome::Blocked(obstacle)),
                 None => Err(store_full),
             };
@@ -199,17 +201,17 @@ impl Registry {
     /// Finds out why a commit failed, given the key whose condition was not met.
     async fn diagnose_conflict(
         &self,
-        keys: &ConditionKeys,
+        keys: &CreateTransactionKeys,
         failed_key: &Key,
-    ) -> Result<CreateObstacle, ApiError> {
-        let obstacle = keys.obstacle_for_failed_key(failed_key);
+    ) -> Result<CreationFailureCause, ApiError> {
+        let obstacle = keys.explain_conflict_on_key(failed_key);
 
         // The condition on the namespace also fails if the namespace was only modified. In that
         // case the namespace still exists, and another attempt can succeed.
-        if matches!(obstacle, CreateObstacle::NamespaceMissing) {
+        if matches!(obstacle, CreationFailureCause::NamespaceMissing) {
             let newest = self.latest_snapshot().await?;
             if newest.get(failed_key).is_some() {
-                return Ok(CreateObstacle::ConcurrentWrite);
+                return Ok(CreationFailureCause::ConcurrentWrite);
             }
         }
         Ok(obstacle)
@@ -220,9 +222,9 @@ impl Registry {
     ///
     /// Returns a copy of the Service that contains these values. Returns `None` for all other
     /// kinds.
-    async fn allocate_if_service(
+    async fn allocate_ips_and_ports_if_service(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         object: &Value,
         txn: &mut Txn,
     ) -> Result<Option<Value>, ApiError> {
@@ -260,7 +262,7 @@ impl Registry {
     /// as the newest CRD defines it.
     async fn revalidate_with_newest_crd(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         object: &mut Value,
     ) -> Result<Option<Kind>, ApiError> {
         self.kinds.refresh(&self.latest_snapshot().await?);
@@ -281,7 +283,7 @@ impl Registry {
     ///
     /// If the existing object is terminating, the message gets the same prefix as in Kubernetes.
     /// Clients look for this prefix to decide whether they should retry.
-    fn already_exists_error(&self, call: &Call, name: &str) -> ApiError {
+    fn already_exists_error(&self, call: &ResourceCall, name: &str) -> ApiError {
         let mut error = ApiError::already_exists(call.resource.group, call.resource.plural, name);
 
         let entry = self.store.snapshot().get(&call.store_key(name));
@@ -300,11 +302,11 @@ enum CreateOutcome {
     /// The object was created. The value is the object as it is saved in the store.
     Created(Bytes),
     /// Nothing was written, because a condition of the transaction was not met.
-    Blocked(CreateObstacle),
+    Blocked(CreationFailureCause),
 }
 
 /// The reason why an attempt to create an object was blocked.
-enum CreateObstacle {
+enum CreationFailureCause {
     /// The object's namespace does not exist.
     NamespaceMissing,
     /// Another object already has the same name.
@@ -317,7 +319,7 @@ enum CreateObstacle {
 }
 
 /// The store keys that the conditions of a create transaction refer to.
-struct ConditionKeys {
+struct CreateTransactionKeys {
     /// The key of the new object.
     object: Key,
     /// The key of the object's namespace, or `None` if the kind is cluster-scoped.
@@ -326,8 +328,8 @@ struct ConditionKeys {
     crd: Option<Key>,
 }
 
-impl ConditionKeys {
-    fn new(call: &Call, object: &Value, custom_kind: Option<&Kind>) -> Self {
+impl CreateTransactionKeys {
+    fn new(call: &ResourceCall, object: &Value, custom_kind: Option<&Kind>) -> Self {
         let namespace = if call.stored.namespaced { call.info.namespace.as_str() } else { "" };
         let name = object::meta(object, "name");
         Self {
@@ -342,28 +344,28 @@ impl ConditionKeys {
     }
 
     /// Returns the obstacle that a failed condition on `failed_key` indicates.
-    fn obstacle_for_failed_key(&self, failed_key: &Key) -> CreateObstacle {
+    fn explain_conflict_on_key(&self, failed_key: &Key) -> CreationFailureCause {
         if *failed_key == self.object {
-            CreateObstacle::NameTaken
+            CreationFailureCause::NameTaken
         } else if self.namespace.as_ref() == Some(failed_key) {
-            CreateObstacle::NamespaceMissing
+            CreationFailureCause::NamespaceMissing
         } else if self.crd.as_ref() == Some(failed_key) {
-            CreateObstacle::CrdChanged
+            CreationFailureCause::CrdChanged
         } else {
-            CreateObstacle::ConcurrentWrite
+            CreationFailureCause::ConcurrentWrite
         }
     }
 
     /// Predicts whether a missing namespace or a taken name would block a commit on `snapshot`.
     /// Returns `None` if neither would.
-    fn predict_obstacle(&self, snapshot: &Snapshot) -> Option<CreateObstacle> {
+    fn predict_creation_failure(&self, snapshot: &Snapshot) -> Option<CreationFailureCause> {
         if let Some(namespace_key) = &self.namespace
             && snapshot.get(namespace_key).is_none()
         {
-            return Some(CreateObstacle::NamespaceMissing);
+            return Some(CreationFailureCause::NamespaceMissing);
         }
         if snapshot.get(&self.object).is_some() {
-            return Some(CreateObstacle::NameTaken);
+            return Some(CreationFailureCause::NameTaken);
         }
         None
     }

@@ -26,7 +26,7 @@ use super::update::{check_uid, is_namespace, is_ready_for_removal};
 use crate::admission::{Attributes, Operation};
 use crate::allocate::ClusterIpAndNodePortAllocator;
 use crate::error::ApiError;
-use crate::registry::{Call, Registry, body, takeover, view};
+use crate::registry::{ObjectRegistry, ResourceCall, body, takeover, view};
 use crate::request::options::{DeleteOptions, PropagationPolicy};
 use crate::stored::object;
 
@@ -51,9 +51,13 @@ pub(crate) enum DeletionPlan {
     Pending,
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a DELETE request for one object.
-    pub(crate) async fn delete(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn delete(
+        &self,
+        call: &ResourceCall,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
         let options = &read_delete_options(call, body).await?;
         let name = call.info.name.as_str();
         if let Some(warning) = orphan_warning(call, options) {
@@ -63,7 +67,7 @@ impl Registry {
         let removed = object::decode(&bytes).ok();
         if removed.is_some() && (still_exists || call.resource.returns_deleted) {
             let bytes = call.converter.convert_bytes(bytes).await?;
-            return view::ResponseView::from_call(call).object_response(StatusCode::OK, &bytes);
+            return view::ResponseFormat::from_call(call).object_response(StatusCode::OK, &bytes);
         }
         let removed = removed.unwrap_or_default();
         let details = json!({
@@ -72,14 +76,14 @@ impl Registry {
             "kind": call.resource.plural,
             "uid": object::meta(&removed, "uid"),
         });
-        view::value_response(call, StatusCode::OK, &success_status(details))
+        view::response_in_requested_encoding(call, StatusCode::OK, &success_status(details))
     }
 
     /// Handles a DELETE request for a collection, which deletes all objects that match the
     /// request's selectors.
     pub(crate) async fn delete_collection(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         if call.resource.namespaced && call.info.namespace.is_empty() {
@@ -105,16 +109,16 @@ impl Registry {
             .try_collect()
             .await?;
         let items = results.into_iter().flatten().collect();
-        let items = call.converter.convert_list(items).await?;
+        let items = call.converter.convert_list_to_request_version(items).await?;
         meta.revision = self.store.revision().0;
-        view::ResponseView::from_call(call).list_response(items, &meta)
+        view::ResponseFormat::from_call(call).list_response(items, &meta)
     }
 
     /// Deletes one object. Returns a `bool` that is true if the object still exists, for example
     /// because it has finalizers, and the bytes of the object's last state.
     pub(crate) async fn delete_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         name: &str,
         options: &DeleteOptions,
     ) -> Result<(bool, Bytes), ApiError> {
@@ -126,7 +130,7 @@ impl Registry {
         loop {
             let snapshot =
                 if use_latest { self.latest_snapshot().await? } else { self.store.snapshot() };
-            match self.try_delete(call, &key, &snapshot, name, options).await {
+            match self.try_delete_object(call, &key, &snapshot, name, options).await {
                 Ok(DeleteOutcome::Removed(bytes)) => return Ok((false, bytes)),
                 Ok(DeleteOutcome::Marked(bytes)) => return Ok((true, bytes)),
                 Ok(DeleteOutcome::Pending(bytes)) if use_latest => return Ok((true, bytes)),
@@ -144,9 +148,9 @@ impl Registry {
         }
     }
 
-    async fn try_delete(
+    async fn try_delete_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         key: &Key,
         snapshot: &Snapshot,
         name: &str,
@@ -179,7 +183,7 @@ impl Registry {
         self.admission.validate(&attributes, &old).await?;
 
         let mut txn = Txn::default().when(Compare::Unchanged(key.clone(), entry.modified));
-        let plan = match takeover::stand_in_after_helm_delete(call, &old) {
+        let plan = match takeover::crd_to_keep_after_helm_delete(call, &old) {
             Some(stand_in) => DeletionPlan::Mark(stand_in),
             None => plan_delete(call.stored, &old, options, Timestamp::now()),
         };
@@ -205,8 +209,10 @@ impl Registry {
                     let status_conditions = conditions::of_mut(marked.place(&["status"]));
                     conditions::set_last(status_conditions, condition.clone());
                 }
-                txn.writes
-                    .push(Write::Put(key.clone(), call.converter.to_storage_draft(&marked).await?));
+                txn.writes.push(Write::Put(
+                    key.clone(),
+                    call.converter.encode_in_storage_version(&marked).await?,
+                ));
             }
         }
         Ok(match self.commit(call, txn).await {
@@ -226,7 +232,7 @@ impl Registry {
     /// finalizers and its grace period are unknown.
     async fn delete_unparsable_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         entry: &Entry,
         name: &str,
         options: &DeleteOptions,
@@ -269,7 +275,7 @@ impl Registry {
 
 /// Returns a warning if a Job is deleted without a propagation policy, because the Job's pods are
 /// then kept.
-fn orphan_warning(call: &Call, options: &DeleteOptions) -> Option<&'static str> {
+fn orphan_warning(call: &ResourceCall, options: &DeleteOptions) -> Option<&'static str> {
     let orphans_by_default =
         call.stored.orphans && options.policy.is_none() && call.stored.plural == "jobs";
     orphans_by_default.then_some(
@@ -293,7 +299,7 @@ enum DeleteOutcome {
     Failed(ApiError),
 }
 
-async fn read_delete_options(call: &Call, body: Body) -> Result<DeleteOptions, ApiError> {
+async fn read_delete_options(call: &ResourceCall, body: Body) -> Result<DeleteOptions, ApiError> {
     let bytes = body::read(body).await?;
     let sent =
         if bytes.is_empty() { Value::Null } else { body::parse(&call.headers, &bytes)?.value };
@@ -325,7 +331,7 @@ pub(crate) fn plan_delete(
     } else {
         options.policy
     };
-    let has_finalizers = set_policy_finalizers(&mut marked, policy);
+    let has_finalizers = set_propagation_policy_finalizers(&mut marked, policy);
     let is_terminating = object::is_deleting(object);
     if is_namespace(resource) {
         marked.put(&["status", "phase"], json!("Terminating"));
@@ -408,7 +414,10 @@ fn grace_seconds(resource: &Resource, object: &Value, requested: Option<i64>) ->
 
 /// Updates the object's finalizers to represent the propagation policy. Returns whether the object
 /// has any finalizers afterwards.
-fn set_policy_finalizers(object: &mut Value, policy: Option<PropagationPolicy>) -> bool {
+fn set_propagation_policy_finalizers(
+    object: &mut Value,
+    policy: Option<PropagationPolicy>,
+) -> bool {
     let mut finalizers: Vec<String> =
         object::finalizers(object).into_iter().map(str::to_owned).collect();
     let before = finalizers.clone();

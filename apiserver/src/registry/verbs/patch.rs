@@ -11,10 +11,10 @@ use skiff_api::patch::{PatchError, apply_json, apply_merge, apply_strategic, ope
 use skiff_api::shape::Struct;
 
 use super::create::set_namespace;
-use super::update::part_written_by;
+use super::update::object_part_written_by_request;
 use crate::error::{ApiError, invalid_field};
 use crate::registry::decode::{BodyType, check_name_matches_path};
-use crate::registry::{Call, Registry, WriteReply, body, managed};
+use crate::registry::{ObjectRegistry, ResourceCall, WriteReply, body, managed};
 use crate::stored::object;
 
 const JSON_PATCH: &str = "application/json-patch+json";
@@ -35,10 +35,14 @@ pub(crate) enum Patch {
     Strategic(Value),
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a PATCH of an object, or of a subresource that has the object's type, such as
     /// `status`.
-    pub(crate) async fn patch(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
+    pub(crate) async fn patch(
+        &self,
+        call: &ResourceCall,
+        body: Body,
+    ) -> Result<WriteReply, ApiError> {
         let bytes = body::read(body).await?;
         if managed::is_server_side_apply(call) {
             return self.apply(call, &bytes).await;
@@ -54,8 +58,9 @@ impl Registry {
             );
             patch.apply_to(call, shown, &mut warnings)
         };
-        let bytes =
-            self.replace(call, &call.info.name, part_written_by(call), make_patched).await?;
+        let bytes = self
+            .replace(call, &call.info.name, object_part_written_by_request(call), make_patched)
+            .await?;
         Ok(WriteReply { code: StatusCode::OK, bytes, warnings })
     }
 }
@@ -70,7 +75,7 @@ pub(crate) struct PatchRequest {
 
 impl PatchRequest {
     pub(crate) fn from_body(
-        call: &Call,
+        call: &ResourceCall,
         body_type: BodyType,
         bytes: &[u8],
     ) -> Result<Self, ApiError> {
@@ -88,12 +93,12 @@ impl PatchRequest {
     /// checks the result like the body of an update, and converts it to the stored version.
     pub(crate) fn apply_to(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         shown: Value,
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
         let original_version = object::meta(&shown, "resourceVersion").to_owned();
-        let mut new = self.patch.apply(shown, self.body_type.shape())?;
+        let mut new = self.patch.apply(shown, self.body_type.field_schema())?;
         // If the patch did not change `resourceVersion`, it does not require a specific version.
         // Clear the field, so that the patch can be applied to any version of the object.
         if object::meta(&new, "resourceVersion") == original_version {
@@ -136,7 +141,7 @@ impl PatchRequest {
 
 /// Rejects a PATCH request whose media type is not a known patch type. This must be checked before
 /// the request's options, because the valid options depend on the patch type.
-pub(crate) fn check_patch_media_type(call: &Call) -> Result<(), ApiError> {
+pub(crate) fn check_patch_media_type(call: &ResourceCall) -> Result<(), ApiError> {
     let known = [JSON_PATCH, MERGE_PATCH, STRATEGIC_MERGE_PATCH, APPLY_PATCH];
     if call.info.verb == "patch" && !known.contains(&body::media_type(&call.headers).as_str()) {
         return Err(ApiError::unsupported_media_type(&known));

@@ -22,8 +22,8 @@ use skiff_store::{Entry, Revision, Snapshot, StoreError};
 use crate::error::ApiError;
 use crate::registry::continue_token::ContinueToken;
 use crate::registry::filter::SelectorFilter;
-use crate::registry::view::{ListMeta, ResponseView};
-use crate::registry::{Call, Registry, key};
+use crate::registry::view::{ListMeta, ResponseFormat};
+use crate::registry::{ObjectRegistry, ResourceCall, key};
 use crate::request::options::{ResourceVersionMatch, invalid_list_options_error};
 
 /// A list with a selector examines this many objects, and then lets other requests on the same
@@ -38,17 +38,21 @@ pub(crate) struct ListPage {
     pub(crate) meta: ListMeta,
 }
 
-impl Registry {
+impl ObjectRegistry {
     /// Serves a GET request for a single object.
-    pub(crate) async fn get(&self, call: &Call) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn get(&self, call: &ResourceCall) -> Result<Response<Body>, ApiError> {
         let entry = self.read_entry(call, &call.info.name).await?;
         let bytes = call.converter.convert_bytes(entry.value.clone()).await?;
-        ResponseView::from_call(call).object_response(StatusCode::OK, &bytes)
+        ResponseFormat::from_call(call).object_response(StatusCode::OK, &bytes)
     }
 
     /// Reads the store entry of the object `name`, from a snapshot that is at least as new as the
     /// client requires. Fails with a 404 if the object does not exist.
-    pub(crate) async fn read_entry(&self, call: &Call, name: &str) -> Result<Arc<Entry>, ApiError> {
+    pub(crate) async fn read_entry(
+        &self,
+        call: &ResourceCall,
+        name: &str,
+    ) -> Result<Arc<Entry>, ApiError> {
         let snapshot = self.snapshot_not_older_than(call.options.resource_version).await?;
         snapshot.get(&call.store_key(name)).ok_or_else(|| call.not_found(name))
     }
@@ -78,19 +82,19 @@ impl Registry {
     }
 
     /// Serves a GET request for a collection of objects.
-    pub(crate) async fn list(&self, call: &Call) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn list(&self, call: &ResourceCall) -> Result<Response<Body>, ApiError> {
         let ListPage { entries, meta } = self.read_list_page(call).await?;
         let items: Vec<Bytes> = entries.iter().map(|entry| entry.value.clone()).collect();
         skiff_malloc::record_work(items.iter().map(Bytes::len).sum());
-        let items = call.converter.convert_list(items).await?;
-        ResponseView::from_call(call).list_response(items, &meta)
+        let items = call.converter.convert_list_to_request_version(items).await?;
+        ResponseFormat::from_call(call).list_response(items, &meta)
     }
 
     /// Reads one page of a list. The page contains the objects that match the call's selectors. It
     /// begins at the position in the `continue` token, and has at most `limit` objects.
-    pub(crate) async fn read_list_page(&self, call: &Call) -> Result<ListPage, ApiError> {
-        let filter = SelectorFilter::from_call(call)?;
-        let key_prefix = key::collection_prefix(call.stored, &call.info.namespace);
+    pub(crate) async fn read_list_page(&self, call: &ResourceCall) -> Result<ListPage, ApiError> {
+        let filter = SelectorFilter::from_request_selectors(call)?;
+        let key_prefix = key::collection_key_prefix(call.stored, &call.info.namespace);
         let options = &call.options;
         if options.send_initial_events.is_some() {
             return Err(invalid_list_options_error(
@@ -158,7 +162,7 @@ impl Registry {
 
     /// Returns the snapshot from which the first page of a list is read. The options
     /// `resourceVersion` and `resourceVersionMatch` select the snapshot.
-    async fn snapshot_for_first_page(&self, call: &Call) -> Result<Snapshot, ApiError> {
+    async fn snapshot_for_first_page(&self, call: &ResourceCall) -> Result<Snapshot, ApiError> {
         let options = &call.options;
         match (options.version_match, options.resource_version) {
             (Some(ResourceVersionMatch::Exact), Some(0)) => Err(invalid_list_options_error(
@@ -198,7 +202,7 @@ impl Registry {
     /// snapshot as for the first page.
     async fn snapshot_for_later_page(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         token: &ContinueToken,
     ) -> Result<Snapshot, ApiError> {
         // The token determines the revision, so the options must not specify another revision.

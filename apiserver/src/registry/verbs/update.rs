@@ -27,7 +27,9 @@ use crate::authz::Attributes;
 use crate::error::{ApiError, invalid_field};
 use crate::extensions::crds;
 use crate::registry::managed::{self, ManagedFields};
-use crate::registry::{Call, Registry, WriteReply, body, convert, first_written_value, takeover};
+use crate::registry::{
+    ObjectRegistry, ResourceCall, WriteReply, body, convert, first_written_value, takeover,
+};
 use crate::stored::object;
 
 /// The maximum number of attempts to change the same version of an object before the client gets a
@@ -41,17 +43,21 @@ pub(crate) const BINDING_PART: Part = Part::Other("binding");
 /// A function that computes the new version of an object from the stored version.
 type MakeNewObject<'a> = dyn FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send + 'a;
 
-impl Registry {
+impl ObjectRegistry {
     /// Handles a PUT of an object, or of a subresource that has the object's type, such as
     /// `status`.
-    pub(crate) async fn update(&self, call: &Call, body: Body) -> Result<WriteReply, ApiError> {
+    pub(crate) async fn update(
+        &self,
+        call: &ResourceCall,
+        body: Body,
+    ) -> Result<WriteReply, ApiError> {
         let name = call.info.name.as_str();
         let bytes = body::read(body).await?;
         let mut warnings = Vec::new();
         let mut new = self.decode_body(call, &bytes, &mut warnings)?;
         set_namespace(call, &mut new)?;
         remove_zero_resource_version(&mut new);
-        let part = part_written_by(call);
+        let part = object_part_written_by_request(call);
         if part == Part::Main
             && call.stored.created_by_update
             && self.latest_snapshot().await?.get(&call.store_key(name)).is_none()
@@ -86,7 +92,7 @@ impl Registry {
 
     /// Checks that the user may create the object. This is needed when an update or a server-side
     /// apply finds that the object does not exist.
-    pub(crate) async fn authorize_create(&self, call: &Call) -> Result<(), ApiError> {
+    pub(crate) async fn authorize_create(&self, call: &ResourceCall) -> Result<(), ApiError> {
         let create = Attributes { verb: "create", ..Attributes::new(&call.user, &call.info) };
         self.authorizer.require(&create).await
     }
@@ -98,19 +104,19 @@ impl Registry {
     /// object specifies a `resourceVersion`, the call then fails with a conflict.
     pub(crate) async fn replace(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         name: &str,
         part: Part,
         mut make: impl FnMut(&Value, &Entry) -> Result<Value, ApiError> + Send,
     ) -> Result<Bytes, ApiError> {
-        self.replace_with_retries(call, name, part, &mut make).await
+        self.replace_object_with_retries(call, name, part, &mut make).await
     }
 
     /// Implements [`Self::replace`]. This function is not generic, so it is compiled only once
     /// instead of once for each caller.
-    async fn replace_with_retries(
+    async fn replace_object_with_retries(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         name: &str,
         part: Part,
         make: &mut MakeNewObject<'_>,
@@ -128,7 +134,7 @@ impl Registry {
             let current_version = snapshot.get(&key).map(|entry| entry.modified);
             attempts = if current_version == previous_version { attempts + 1 } else { 1 };
             previous_version = current_version;
-            match self.try_replace(call, &key, part, &snapshot, make).await {
+            match self.try_replace_object(call, &key, part, &snapshot, make).await {
                 Ok(ReplaceOutcome::Written(bytes)) => return Ok(bytes),
                 Ok(ReplaceOutcome::Unchanged(bytes)) if use_latest => return Ok(bytes),
                 Err(refused) if use_latest => return Err(refused),
@@ -157,9 +163,9 @@ impl Registry {
     }
 
     /// Makes one attempt to change the object, starting from its version in `snapshot`.
-    async fn try_replace(
+    async fn try_replace_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         key: &Key,
         part: Part,
         snapshot: &Snapshot,
@@ -169,7 +175,7 @@ impl Registry {
         let entry = snapshot.get(key).ok_or_else(|| call.not_found(&call.info.name))?;
         let kind = call.stored.behaviour.custom();
         let mut old = decode_old_object(call, &entry).await?;
-        takeover::release_stand_in_fields(call, &mut old);
+        takeover::remove_field_manager_of_preinstalled_spec(call, &mut old);
         let (mut new, lists) = compute_new_object(call, part, &entry, &mut old, make)?;
 
         // Default: fill in the fields that the client left out, and record which fields the client
@@ -188,7 +194,7 @@ impl Registry {
         }
 
         // Validate: first the rules of the kind and then admission may reject the change.
-        takeover::complete_takeover(call, snapshot, &mut new, &old)?;
+        takeover::finish_replacing_preinstalled_object(call, snapshot, &mut new, &old)?;
         self.validate_updated_object(call, part, &mut new, &old)?;
         let allocations = self.plan_allocations(call, snapshot, &mut new, &old)?;
         self.admission.validate(&attributes, &new).await?;
@@ -213,7 +219,7 @@ impl Registry {
     /// update of `part` may not change.
     fn apply_update_defaults(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         part: Part,
         new: &mut Value,
         old: &Value,
@@ -249,7 +255,7 @@ impl Registry {
     /// Validates an update against the validation rules of the object's kind.
     fn validate_updated_object(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         part: Part,
         new: &mut Value,
         old: &Value,
@@ -275,7 +281,7 @@ impl Registry {
     /// plan is empty for other kinds.
     fn plan_allocations(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         snapshot: &Snapshot,
         new: &mut Value,
         old: &Value,
@@ -294,7 +300,7 @@ impl Registry {
     /// instead.
     async fn commit_update(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         key: &Key,
         mut txn: Txn,
         new: &Value,
@@ -308,12 +314,12 @@ impl Registry {
         let write = if is_removal {
             Write::Delete(key.clone())
         } else {
-            Write::Put(key.clone(), call.converter.to_storage_draft(new).await?)
+            Write::Put(key.clone(), call.converter.encode_in_storage_version(new).await?)
         };
         // The object must be the transaction's first write, so that the object's entry is the first
         // entry in the commit's result.
         txn.writes.insert(0, write);
-        self.store_quota.admit(call.change_for_store_quota(Some(old), new), &txn).await?;
+        self.store_quota.admit(call.describe_write_for_store_quota(Some(old), new), &txn).await?;
         match self.commit(call, txn).await {
             Ok(committed) if is_removal => {
                 let revision = committed.revision.to_string();
@@ -337,7 +343,7 @@ impl Registry {
 /// Returns whether a custom resource is stored in a version that is no longer its CRD's storage
 /// version. Such an object must be rewritten even if an update changes nothing, because migration
 /// tools rely on such updates.
-fn needs_storage_migration(call: &Call, entry: &Entry) -> bool {
+fn needs_storage_migration(call: &ResourceCall, entry: &Entry) -> bool {
     call.stored.behaviour.custom().is_some_and(|kind| {
         object::stored_kind_and_version(&entry.value)
             .is_some_and(|(_, version)| version != kind.storage_version())
@@ -345,7 +351,7 @@ fn needs_storage_migration(call: &Call, entry: &Entry) -> bool {
 }
 
 /// Decodes the stored object that a call is about to change.
-async fn decode_old_object(call: &Call, entry: &Entry) -> Result<Value, ApiError> {
+async fn decode_old_object(call: &ResourceCall, entry: &Entry) -> Result<Value, ApiError> {
     let mut old = call.converter.convert_value(object::decode_entry(entry)?).await?;
     object::canonicalize(call.stored, &mut old);
     // This checks the kind that is being written, which can differ from the kind of the client's
@@ -367,7 +373,7 @@ struct ManagedFieldsLists {
 /// stored object if they are set. Also returns the `managedFields` lists, which are detached from
 /// both objects.
 fn compute_new_object(
-    call: &Call,
+    call: &ResourceCall,
     part: Part,
     entry: &Entry,
     old: &mut Value,
@@ -422,7 +428,7 @@ fn remove_zero_resource_version(object: &mut Value) {
 
 /// Returns the part of the object that a call writes: the main object, its status, or another
 /// subresource.
-pub(crate) fn part_written_by(call: &Call) -> Part {
+pub(crate) fn object_part_written_by_request(call: &ResourceCall) -> Part {
     match call.info.subresource.as_str() {
         "" => Part::Main,
         "status" => Part::Status,
@@ -434,7 +440,7 @@ pub(crate) fn part_written_by(call: &Call) -> Part {
 
 /// Checks that the UID in a request, if there is one, equals the UID of the stored object.
 pub(crate) fn check_uid(
-    call: &Call,
+    call: &ResourceCall,
     name: &str,
     wanted: &str,
     stored: &str,
@@ -447,7 +453,7 @@ pub(crate) fn check_uid(
     Err(call.conflict(name, &why))
 }
 
-fn missing_resource_version_error(call: &Call, name: &str) -> ApiError {
+fn missing_resource_version_error(call: &ResourceCall, name: &str) -> ApiError {
     let error =
         invalid_field("metadata.resourceVersion", 0.into(), "must be specified for an update");
     ApiError::invalid(call.resource.group, call.resource.kind, name, vec![error])

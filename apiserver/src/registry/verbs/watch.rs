@@ -36,10 +36,10 @@ use tokio_util::sync::CancellationToken;
 use crate::authz::grant::WatchGrant;
 use crate::error::ApiError;
 use crate::extensions::crds::{self, ServedKinds};
-use crate::registry::convert::Converter;
+use crate::registry::convert::ApiVersionConverter;
 use crate::registry::filter::SelectorFilter;
-use crate::registry::view::ResponseView;
-use crate::registry::{Call, Registry, key};
+use crate::registry::view::ResponseFormat;
+use crate::registry::{ObjectRegistry, ResourceCall, key};
 use crate::request::negotiate::Form;
 use crate::request::options::{ResourceVersionMatch, invalid_list_options_error};
 use crate::request::pod_identity;
@@ -60,23 +60,24 @@ const INITIAL_CHUNK_BYTES: usize = 64 * 1024;
 /// The annotation of the bookmark which tells the client that all initial events have been sent.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-impl Registry {
+impl ObjectRegistry {
     /// Serves a GET request for a collection with `watch=true`. The response's body is a stream of
     /// events.
-    pub(crate) async fn watch(&self, call: &Call) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn watch(&self, call: &ResourceCall) -> Result<Response<Body>, ApiError> {
         check_watch_options(call)?;
-        let filter = SelectorFilter::from_call(call)?.with_cache(&self.field_cache);
+        let filter = SelectorFilter::from_request_selectors(call)?.with_cache(&self.field_cache);
         let range = key::selected_range(call.stored, &call.info.namespace, &call.info.name);
         let timeout = watch_timeout(call);
 
-        let writer = EventWriter { view: ResponseView::from_call(call), needs_table_columns: true };
+        let writer =
+            EventWriter { view: ResponseFormat::from_call(call), needs_table_columns: true };
         let mut stream = WatchStream {
             writer,
             converter: call.converter.clone(),
             filter,
             initial_events: InitialEvents { entries: Vec::new().into_iter(), end_revision: None },
             store_watch: None,
-            end_conditions: EndConditions {
+            end_conditions: WatchEndConditions {
                 deadline: Box::pin(tokio::time::sleep(timeout)),
                 server_closing: self.closing.clone(),
                 crd: WatchedCrd::for_resource(call.stored, self.kinds.subscribe_to_changes()),
@@ -108,7 +109,7 @@ impl Registry {
     /// Gives `stream` its initial events, if any, and its start position in the store's history.
     async fn start_watch(
         &self,
-        call: &Call,
+        call: &ResourceCall,
         range: KeyRange,
         stream: &mut WatchStream,
     ) -> Result<(), ApiError> {
@@ -170,7 +171,7 @@ impl Registry {
 
 /// Checks that the options `sendInitialEvents` and `resourceVersionMatch=NotOlderThan` are either
 /// both present or both absent. A watch allows no other value of `resourceVersionMatch`.
-fn check_watch_options(call: &Call) -> Result<(), ApiError> {
+fn check_watch_options(call: &ResourceCall) -> Result<(), ApiError> {
     let options = &call.options;
     let problem = match (options.send_initial_events, options.version_match) {
         (None, None) | (Some(_), Some(ResourceVersionMatch::NotOlderThan)) => return Ok(()),
@@ -186,7 +187,7 @@ fn check_watch_options(call: &Call) -> Result<(), ApiError> {
 }
 
 /// Returns the time after which the server closes the watch.
-fn watch_timeout(call: &Call) -> Duration {
+fn watch_timeout(call: &ResourceCall) -> Duration {
     if let Some(requested) = call.options.timeout
         && !requested.is_zero()
     {
@@ -203,13 +204,13 @@ struct WatchStream {
     /// Encodes events in the format that the client requested.
     writer: EventWriter,
     /// Converts custom resources into the requested API version.
-    converter: Converter,
+    converter: ApiVersionConverter,
     /// The client's label and field selectors.
     filter: SelectorFilter,
     initial_events: InitialEvents,
     /// The watch's position in the store's history. It is `None` until the watch has started.
     store_watch: Option<Watch>,
-    end_conditions: EndConditions,
+    end_conditions: WatchEndConditions,
     bookmarks: Bookmarks,
     /// The permission that is checked again before changes are sent. Only a node's watch of
     /// Secrets or ConfigMaps has such a permission.
@@ -230,7 +231,7 @@ struct InitialEvents {
 }
 
 /// The conditions under which the server closes a watch without an error.
-struct EndConditions {
+struct WatchEndConditions {
     /// This timer fires when the watch's timeout has passed.
     deadline: Pin<Box<Sleep>>,
     /// This token is cancelled when the server begins to shut down.
@@ -477,7 +478,7 @@ impl WatchStream {
 
 /// Writes watch events in the format that the client requested, such as whole objects or Tables.
 struct EventWriter {
-    view: ResponseView,
+    view: ResponseFormat,
     /// Whether the next Table must include the column definitions. They are no longer needed
     /// once the first object has been sent.
     needs_table_columns: bool,

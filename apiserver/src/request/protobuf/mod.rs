@@ -144,7 +144,7 @@ fn decode_fields_into(
             }
             Some(NumberedField::Field(name)) => {
                 let Some(field) = shape.field(name) else { continue };
-                add_field_occurrence(object, field, wire, depth)?;
+                decode_field_into_object(object, field, wire, depth)?;
             }
         }
     }
@@ -153,7 +153,7 @@ fn decode_fields_into(
 
 /// Decodes one occurrence of a field and adds it to `object`. A list or map field occurs once for
 /// each of its items.
-fn add_field_occurrence(
+fn decode_field_into_object(
     object: &mut Map<String, Value>,
     field: &Field,
     wire: WireValue<'_>,
@@ -187,7 +187,7 @@ fn add_field_occurrence(
             while let Some((number, wire)) = reader.next_field()? {
                 match number {
                     1 => key = lossy_string(wire.expect_bytes()?),
-                    2 => item = decode_map_value(element.shape(), wire, depth)?,
+                    2 => item = decode_protobuf_map_value(element.shape(), wire, depth)?,
                     _ => {}
                 }
             }
@@ -209,7 +209,7 @@ fn add_field_occurrence(
 
 /// Decodes the value of a map entry. If the value is a list, protobuf wraps it in a message of its
 /// own.
-fn decode_map_value(
+fn decode_protobuf_map_value(
     shape: Shape,
     wire: WireValue<'_>,
     depth: usize,

@@ -183,7 +183,7 @@ fn every_pointer_keeps_its_zero() {
                 _ => continue,
             };
             let mut object = Map::new();
-            add_field_occurrence(&mut object, field, zero, 0).unwrap();
+            decode_field_into_object(&mut object, field, zero, 0).unwrap();
             assert_eq!(!object.is_empty(), field.pointer, "{}.{}", shape.name, field.name);
         }
     }

@@ -23,7 +23,7 @@ use crate::request::user::{MASTERS, UserInfo};
 impl ServerState {
     /// Waits until this master has caught up with the other masters, and then allows all requests.
     /// Returns early if the store has stopped.
-    pub(crate) async fn catch_up(&self) {
+    pub(crate) async fn catch_up_with_other_masters(&self) {
         let store = &self.registry.store;
         while !self.has_caught_up.load(Ordering::Acquire) {
             // This read is linearizable: it succeeds only when this master's copy of the store
@@ -47,7 +47,7 @@ impl ServerState {
 
     /// Fails with a 503 if this master has not caught up yet, because outdated tokens or roles
     /// might allow the request. Administrators, other masters and health checks pass.
-    pub(super) fn check_caught_up(
+    pub(super) fn check_store_caught_up_since_start(
         &self,
         parts: &Parts,
         info: &RequestInfo,

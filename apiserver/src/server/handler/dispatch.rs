@@ -24,7 +24,7 @@ use crate::error::ApiError;
 use crate::extensions::aggregation::AggregatedApi;
 use crate::extensions::resource_metrics;
 use crate::limits::watches;
-use crate::registry::{self, Call, Converter};
+use crate::registry::{self, ApiVersionConverter, ResourceCall};
 use crate::request::in_process::SkipWebhooks;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::{Form, Output};
@@ -37,7 +37,7 @@ use crate::stream::watch_socket::WatchSocket;
 impl ServerState {
     /// Produces the response to an authorized request. If the request is a watch, also enforces the
     /// limit on its user's open watches, and serves a WebSocket if the client wants one.
-    pub(super) async fn dispatch(
+    pub(super) async fn dispatch_request(
         self: &Arc<Self>,
         info: RequestInfo,
         user: UserInfo,
@@ -68,7 +68,7 @@ impl ServerState {
             response = watches::attach_permit(permit, response);
         }
         if let Some(web_socket) = web_socket {
-            response = web_socket.serve(response);
+            response = web_socket.send_watch_over_web_socket(response);
         }
         Ok(response)
     }
@@ -110,7 +110,7 @@ impl ServerState {
             // needs no special handler, because its label selector already restricts the result.
             info.subresource.clear();
             if info.resource != "pods" {
-                return self.serve_gateway_read(&info, &user, &parts).await;
+                return self.serve_gateway_secrets_or_config_maps(&info, &user, &parts).await;
             }
         }
 
@@ -175,7 +175,7 @@ impl ServerState {
 
     /// Serves the gateway's list or watch of Secrets or ConfigMaps. The response contains only the
     /// objects that routes refer to.
-    async fn serve_gateway_read(
+    async fn serve_gateway_secrets_or_config_maps(
         &self,
         info: &RequestInfo,
         user: &UserInfo,
@@ -194,7 +194,7 @@ impl ServerState {
         parts: &mut Parts,
         as_pod_identities: bool,
         recorder: &Arc<Recorder>,
-    ) -> Result<Call, ApiError> {
+    ) -> Result<ResourceCall, ApiError> {
         let resource = self.registry.resolve_resource(&info).await?;
 
         // Choose the response's format from the `Accept` header. Streams have their own content
@@ -222,12 +222,12 @@ impl ServerState {
         }
 
         let stored = resource.stored();
-        Ok(Call {
+        Ok(ResourceCall {
             info,
             user,
             resource,
             stored,
-            converter: Converter::new(stored, &self.registry.service_client),
+            converter: ApiVersionConverter::new(stored, &self.registry.service_client),
             options,
             output,
             headers,

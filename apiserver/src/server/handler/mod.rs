@@ -54,7 +54,7 @@ use crate::masters::cluster_id::{self, Stamp};
 use crate::monitoring::audit::{AuditContext, AuditLog};
 use crate::monitoring::health::HealthState;
 use crate::monitoring::metrics::Metrics;
-use crate::registry::Registry;
+use crate::registry::ObjectRegistry;
 use crate::request::in_process::{self, SkipWebhooks};
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::accepts_gzip;
@@ -68,7 +68,7 @@ pub(crate) use limit::MAX_CONCURRENT_LARGE_BODIES;
 pub(crate) struct ServerState {
     pub(crate) config: Config,
     /// Reads and writes objects.
-    pub(crate) registry: Arc<Registry>,
+    pub(crate) registry: Arc<ObjectRegistry>,
     /// Finds out which user sent a request.
     pub(crate) authenticator: Arc<Authenticator>,
     /// Decides whether a user may make a request.
@@ -233,7 +233,8 @@ impl ServerState {
 
             // A watch, a stream or a write in a paused lab may last for hours. Such a request has
             // no timeout, and does not count as a request in flight.
-            if is_long_running(&info) || self.involves_slow_motion(&user, &info, &parts) {
+            if is_long_running(&info) || self.is_pause_control_or_paused_write(&user, &info, &parts)
+            {
                 return self
                     .serve_without_timeout(info, user, parts, body, audit.as_mut(), &recorder)
                     .await;
@@ -248,8 +249,9 @@ impl ServerState {
                 // Dispatch: the registry, discovery or a health check produces the response.
                 let state = Arc::clone(self);
                 let recorder = Arc::clone(&recorder);
-                let work =
-                    || async move { state.dispatch(info, user, parts, body, &recorder).await };
+                let work = || async move {
+                    state.dispatch_request(info, user, parts, body, &recorder).await
+                };
                 self.run_with_permits(permits, work).await
             });
             self.with_timeout(timed_steps).await
@@ -282,9 +284,9 @@ impl ServerState {
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
         if is_long_running(&info) {
-            return Box::pin(self.dispatch(info, user, parts, body, recorder)).await;
+            return Box::pin(self.dispatch_request(info, user, parts, body, recorder)).await;
         }
-        self.serve_in_slow_motion(&info, &user, &parts, body, audit, recorder).await
+        self.serve_pause_control_or_paused_write(&info, &user, &parts, body, audit, recorder).await
     }
 
     /// Returns the user as whom the request acts. This is the request's sender, unless the sender
@@ -295,7 +297,7 @@ impl ServerState {
         info: &RequestInfo,
         audit: Option<&mut AuditContext>,
     ) -> Result<UserInfo, ApiError> {
-        self.check_caught_up(parts, info)?;
+        self.check_store_caught_up_since_start(parts, info)?;
 
         // Identify the sender. The in-process client puts its user into the request's extensions,
         // which a network client cannot do. A network client has a certificate or a token.

@@ -32,20 +32,20 @@ use crate::request::user::UserInfo;
 impl ServerState {
     /// Returns whether the request is for a path of slow motion, or is a write that slow motion
     /// must delay.
-    pub(super) fn involves_slow_motion(
+    pub(super) fn is_pause_control_or_paused_write(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
         parts: &Parts,
     ) -> bool {
-        info.path.starts_with(PATH) || self.paused_sender(user, info, parts).is_some()
+        info.path.starts_with(PATH) || self.paused_component_of_request(user, info, parts).is_some()
     }
 
     /// Serves an authorized request that involves slow motion.
     ///
     /// The request may wait for hours. While it waits, it has no timeout and does not count as in
     /// flight. The future is boxed, so that the futures of all other requests stay small.
-    pub(super) fn serve_in_slow_motion<'a>(
+    pub(super) fn serve_pause_control_or_paused_write<'a>(
         self: &'a Arc<Self>,
         info: &'a RequestInfo,
         user: &'a UserInfo,
@@ -62,16 +62,16 @@ impl ServerState {
 
             if info.is_resource_request {
                 let body = read_body(body).await?;
-                self.serve_paused_write(info, user, parts, &body, recorder).await
+                self.serve_write_of_paused_component(info, user, parts, &body, recorder).await
             } else {
-                self.serve_slow_motion_path(info, user, body).await
+                self.serve_component_pause_api(info, user, body).await
             }
         })
     }
 
     /// If the request is a write that must wait, returns the name of the paused component that sent
     /// it.
-    fn paused_sender(
+    fn paused_component_of_request(
         &self,
         user: &UserInfo,
         info: &RequestInfo,
@@ -82,7 +82,7 @@ impl ServerState {
     }
 
     /// Serves the paths below `/skiff/slow`, with which clients query and control slow motion.
-    async fn serve_slow_motion_path(
+    async fn serve_component_pause_api(
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
@@ -132,7 +132,7 @@ impl ServerState {
 
     /// Delays the write of a paused component until the user lets the write continue, and then
     /// performs the write.
-    async fn serve_paused_write(
+    async fn serve_write_of_paused_component(
         self: &Arc<Self>,
         info: &RequestInfo,
         user: &UserInfo,
@@ -148,14 +148,14 @@ impl ServerState {
                     if is_dry_run { into_dry_run_request(parts.clone())? } else { parts.clone() };
                 let recorder = if is_dry_run { Arc::default() } else { Arc::clone(recorder) };
                 let body = Body::from(body.clone());
-                self.dispatch(info.clone(), user.clone(), parts, body, &recorder).await
+                self.dispatch_request(info.clone(), user.clone(), parts, body, &recorder).await
             };
             self.with_timeout(work).await.unwrap_or_else(ApiError::into_response)
         };
         let send = |is_dry_run| send(is_dry_run).boxed();
 
         if let Some(slow_motion) = self.additions.slow_motion.get()
-            && let Some(component) = self.paused_sender(user, info, parts)
+            && let Some(component) = self.paused_component_of_request(user, info, parts)
         {
             return slow_motion.delay_write(component, user, info, body, send).await;
         }
