@@ -83,7 +83,8 @@ pub(crate) struct FieldProblems {
     pub(super) field_messages: Vec<String>,
 }
 
-/// The field problems because of which strict validation rejects a body.
+/// The error for a request with `fieldValidation=Strict` whose body has duplicate or unknown
+/// fields. It contains the messages about these fields.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join(", "))]
 pub(super) struct StrictValidationError(Vec<String>);
@@ -119,8 +120,8 @@ pub(crate) struct ParsedBody<'a> {
 /// The information about a body's original encoding that is needed to report duplicate and unknown
 /// fields.
 pub(crate) enum BodySource<'a> {
-    /// A JSON body with its original text. If `may_repeat_keys` is false, the text certainly has no
-    /// duplicate keys.
+    /// The request body is JSON, and `text` is the body as the client sent it. If `may_repeat_keys`
+    /// is false, the text has no duplicate keys, and need not be searched for them.
     Json { text: &'a [u8], may_repeat_keys: bool },
     /// A YAML body, with the parser's messages about duplicate keys.
     Yaml(Vec<String>),
@@ -143,7 +144,7 @@ impl BodySource<'_> {
     }
 }
 
-/// A function from [`skiff_json`] that parses JSON bytes into a value.
+/// The type of the functions in [`skiff_json`] that parse JSON bytes into a `Value`.
 pub(super) type JsonReader = fn(&[u8]) -> serde_json::Result<Value>;
 
 /// Parses a request body that contains an object of a built-in kind.

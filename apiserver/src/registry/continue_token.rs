@@ -21,8 +21,8 @@ use crate::error::ApiError;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ContinueToken {
     v: String,
-    /// The revision at which the first page was read. The value -1 means that the list continues
-    /// with the newest state.
+    /// The store revision at which the first page of the paginated list was read. The value -1
+    /// means that the list continues with the newest state.
     pub(crate) rv: i64,
     /// The lowest possible key of the next page, relative to the list's prefix.
     pub(crate) start: String,

@@ -1,9 +1,9 @@
 //! Converts custom resources between the API versions of their kind.
 //!
-//! Every object passes through a converter on its way between the store and a client: after it is
-//! read from the store, and before it is written to the store. A conversion may have to wait for a
-//! conversion webhook. Objects of built-in kinds are returned at once, because they are stored in
-//! the version of their catalogue entry.
+//! Every object passes through a converter after it is read from the store, and before it is
+//! written to the store. A conversion may have to wait for a conversion webhook. Objects of
+//! built-in kinds pass through unchanged, because each built-in kind is always stored in one fixed
+//! version.
 
 use std::sync::Arc;
 
@@ -105,8 +105,8 @@ impl ApiVersionConverter {
         Ok(converted.into_iter().next().unwrap_or_default())
     }
 
-    /// Converts an object to the storage version of its kind, and encodes it as a draft for the
-    /// store.
+    /// Converts an object to the storage version of its kind, and encodes it. The result is a
+    /// `Draft`: the bytes to store, in which the store still has to fill in the `resourceVersion`.
     pub(super) async fn encode_in_storage_version(
         &self,
         object: &Value,

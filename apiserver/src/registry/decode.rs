@@ -106,8 +106,8 @@ impl BodyType {
         Ok(object)
     }
 
-    /// Normalizes `object` as this type and converts it to the stored version. Returns the paths of
-    /// the object's unknown fields.
+    /// Checks the fields of `object` against this body type, and rewrites the object in the form
+    /// and the API version in which it is stored. Returns the paths of the object's unknown fields.
     pub(super) fn decode(self, object: &mut Value) -> Result<Vec<String>, String> {
         let managed_fields = managed::take_managed_fields(object);
         let unknown = match self {

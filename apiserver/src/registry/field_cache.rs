@@ -13,8 +13,9 @@ use skiff_store::{Entry, Key, Revision};
 
 use crate::error::ApiError;
 
-/// The maximum number of cached object versions. Watches are normally at most one burst of changes
-/// apart. A watch that is further behind misses the cache and parses the objects itself.
+/// The maximum number of object versions in the cache. Most watches process the same change at
+/// about the same time, so a small cache is enough. A watch that falls further behind parses the
+/// objects itself.
 const MAX_CACHED_OBJECTS: usize = 512;
 
 /// The names and values of an object's fields that field selectors use.
@@ -32,8 +33,8 @@ struct CachedFieldValues {
 }
 
 impl FieldCache {
-    /// Returns the values of `fields` in the entry's object. If they are not all cached, calls
-    /// `read` and caches its result.
+    /// Returns the values of `fields` in the stored object `entry`. If the values are not all
+    /// cached, calls `read` and caches its result.
     pub(super) fn get_or_read_field_values(
         &self,
         entry: &Entry,

@@ -18,8 +18,8 @@ use crate::stored::{labels, object};
 
 const NODE_NAME_FIELD: &str = "spec.nodeName";
 
-/// The fields by which nodes and the scheduler select the pods that they watch. The first watch
-/// that parses a pod caches both fields for the other watches.
+/// The fields by which nodes and the scheduler select the pods that they watch. When a watch parses
+/// a pod, it caches the values of both fields, so that other watches need not parse the pod again.
 const WATCHED_POD_FIELDS: &[&str] = &[NODE_NAME_FIELD, "status.phase"];
 
 /// The label selector and field selector of one list or watch request.
@@ -77,7 +77,9 @@ impl SelectorFilter {
             });
         }
         let is_pods = call.stored.group.is_empty() && call.stored.plural == "pods";
-        // A pod without a node has no `nodeName` field, so an empty node name cannot be a tag.
+        // If the request selects the pods of one node, the filter can search each pod's JSON text
+        // for that `nodeName` before it parses the pod. This does not work for an empty node name,
+        // because a pod without a node has no `nodeName` field.
         let node_requirement = fields.requirements.iter().find(|requirement| {
             is_pods
                 && requirement.field == NODE_NAME_FIELD
@@ -97,11 +99,11 @@ impl SelectorFilter {
         })
     }
 
-    /// Makes the filter use the shared cache of field values, if that is possible. This is meant
-    /// for watches.
+    /// Lets the filter take the values for its field selector from `cache`, if possible, instead of
+    /// parsing each object. This is meant for watches, which all share one cache.
     pub(super) fn with_cache(self, cache: &FieldCache) -> Self {
-        // The cache contains only the fields of the stored version, so a selector that depends on
-        // the request's version cannot use the cache.
+        // The cache contains the fields of objects as they are stored. Do not use the cache if the
+        // selector reads fields that depend on the API version of the request.
         let cache =
             (self.legacy_version.is_none() && !self.reads_custom_fields()).then(|| cache.clone());
         Self { cache, ..self }
@@ -172,15 +174,15 @@ impl SelectorFilter {
         self.fields.matches(|field| value(field).map(Cow::Borrowed))
     }
 
-    /// Parses the entry's object, and returns the values of `fields` in it.
+    /// Parses the stored object `entry`, and returns the values of `fields` in that object.
     fn read_field_values(
         &self,
         entry: &Entry,
         fields: &[&str],
     ) -> Result<Vec<(String, Option<String>)>, ApiError> {
-        // Parse only the top-level parts of the object that can contain the fields. A field name
-        // with a dot is a path, so its part is known. Other fields, and the fields of old API
-        // versions, may be in any part.
+        // To save time, parse a top-level section of the object, such as `spec`, only if it can
+        // contain a wanted field. A name such as `spec.nodeName` begins with its section. A name
+        // without a dot, or a field of an old API version, may be in any section.
         let may_be_in_part =
             |part: &str, field: &str| field.split_once('.').is_none_or(|(first, _)| first == part);
         let wanted = |part: &str| match self.legacy_version {

@@ -1,11 +1,12 @@
-//! Ensures that every stored object has the kind that its key specifies.
+//! Ensures that every stored object has the right kind for its store key. For example, only a Pod
+//! may be stored under a pod's key.
 //!
 //! Reads return the stored bytes without checking them, so an object of the wrong kind would reach
 //! every client and controller. [`check_kinds_match_keys`] refuses to commit such an object.
 //!
-//! [`repair_stored_kinds`] converts such objects if a store already contains them. They come from
-//! release `6608394`, which stores a PodDisruptionBudget as a Pod after an eviction, and a pod as a
-//! Binding after a POST to `bindings`.
+//! A store may already contain such objects, and [`repair_stored_kinds`] corrects them. They are
+//! written by an old version of Skiff (commit `6608394`). That version stores a PodDisruptionBudget
+//! as a Pod after an eviction, and stores a pod as a Binding after a POST to `bindings`.
 
 use skiff_api::catalogue::{self, Resource};
 use skiff_api::meta::split_api_version;
@@ -42,8 +43,8 @@ pub(crate) fn check_kinds_match_keys(
     Ok(())
 }
 
-/// Finds the stored built-in objects whose kind does not match their key, and rewrites each with
-/// the kind of its key.
+/// Repairs the built-in objects that are stored with the wrong `kind`. The store key of an object
+/// shows which kind the object must have, and the object is rewritten with that kind.
 pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError> {
     let snapshot = store.snapshot_latest().await?;
     for kind in catalogue::all().filter(|kind| kind.legacy.is_none()) {

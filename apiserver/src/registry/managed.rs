@@ -83,7 +83,8 @@ pub(super) fn take_managed_fields(object: &mut Value) -> Option<Value> {
     metadata.remove(MANAGED_FIELDS)
 }
 
-/// Puts a detached list back into the object's `metadata.managedFields`.
+/// Puts `list` back into the object's `metadata.managedFields`, after `take_managed_fields` has
+/// removed it.
 pub(super) fn put_managed_fields(object: &mut Value, list: Option<Value>) {
     if let Some(list) = list
         && let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut)
@@ -121,7 +122,8 @@ pub(super) fn managers_of_new_object(
 pub(super) enum ManagedFields {
     /// The update does not change the stored `managedFields` list.
     Unchanged(Option<Value>),
-    /// The update replaces the stored `managedFields` list, which is `before`, with `managers`.
+    /// The update replaces the object's `managedFields` list. `before` is the stored list, and
+    /// `managers` is the new list.
     Replaced { managers: Managers, before: Option<Value> },
 }
 

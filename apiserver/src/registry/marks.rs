@@ -16,7 +16,7 @@ use super::ResourceCall;
 use crate::request::id;
 use crate::stored::object_keys;
 
-/// The maximum number of stored timestamps. Each takes 24 bytes.
+/// The maximum number of store revisions whose time is remembered. Each record takes 24 bytes.
 const MAX_TIMESTAMPS: usize = 8192;
 /// The maximum number of recorded requests. Each takes at most 200 bytes.
 const MAX_REQUESTS: usize = 256;
@@ -29,9 +29,9 @@ pub(crate) struct RevisionRecorder(Mutex<RecentRevisions>);
 
 #[derive(Default)]
 struct RecentRevisions {
-    /// The times at which revisions were first seen. An entry's time applies to all revisions after
-    /// the previous entry's revision, up to and including the entry's own revision. The first entry
-    /// therefore only tells where the recorded range starts.
+    /// The times at which this master first saw store revisions, oldest first. Each item covers a
+    /// range of revisions, which begins after the previous item's revision and ends with the item's
+    /// own revision. The first item only marks where the records begin.
     times: VecDeque<(Revision, Timestamp)>,
     /// For each recorded revision, the client's name and the id of the request that wrote the
     /// revision.
@@ -61,7 +61,9 @@ impl RevisionRecorder {
         }
     }
 
-    /// Records which request wrote `revision`, if a trace can start with that request.
+    /// Records which API request wrote the store revision `revision`, so that `skiffctl trace` can
+    /// show the request as the cause of a change. Only requests that can be the first step of a
+    /// trace are recorded.
     pub(crate) fn record_request(&self, call: &ResourceCall, revision: Revision) {
         let starts_trace = match call.info.subresource.as_str() {
             "" => call.user.leader_term().is_none() && call.info.verb != "delete",
@@ -92,8 +94,8 @@ impl RevisionRecorder {
     /// Returns the recorded time and request of a revision.
     pub(crate) fn look_up_revision(&self, revision: Revision) -> Mark {
         let mut recent = self.0.lock();
-        // The caller may have seen this revision before the `record_revision_times` task has, so
-        // record the revision here too.
+        // The background task `record_revision_times` may not have seen the requested revision yet.
+        // In that case, record the current time for the revision here.
         recent.record_time_of_new_revision(revision);
         let index = recent.times.partition_point(|(last, _)| *last < revision);
         let time = recent.times.get(index).filter(|_| index > 0).map(|(_, time)| *time);

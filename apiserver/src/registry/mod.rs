@@ -74,7 +74,8 @@ pub(crate) mod fuzzing {
         super::verbs::patch::Patch::parse(headers, bytes, skiff_json::read)?.apply(target, shape)
     }
 
-    /// Parses a request body into a JSON value, and also runs the search for problems in the body.
+    /// Parses a request body into a JSON value. Also runs the search for duplicate fields, so that
+    /// the fuzz tests cover that code too.
     pub(crate) fn parse_request_body(
         headers: &http::HeaderMap,
         bytes: &[u8],
@@ -85,7 +86,8 @@ pub(crate) mod fuzzing {
     }
 }
 
-/// Reads and writes objects of all kinds. All requests share one registry.
+/// Implements the API's verbs, such as `get` and `create`, for the objects of all kinds. All
+/// requests share one instance.
 pub(crate) struct ObjectRegistry {
     /// The database that contains all objects.
     pub(crate) store: Store,
@@ -190,8 +192,8 @@ fn check_path_fits_resource(
 }
 
 impl ObjectRegistry {
-    /// Finds the catalogue entry of the resource in the request's path. Fails with a 404 if the API
-    /// server does not serve such a resource.
+    /// Looks up the description of the resource that the request's path names, such as `pods`.
+    /// Fails with a 404 if the API server does not serve such a resource.
     pub(crate) async fn resolve_resource(
         &self,
         info: &RequestInfo,
@@ -218,8 +220,8 @@ impl ObjectRegistry {
         call: &ResourceCall,
         mut txn: skiff_store::Txn,
     ) -> Result<skiff_store::Committed, skiff_store::StoreError> {
-        // Reads return the stored bytes unchecked, so each object must have the kind that its
-        // key specifies.
+        // Check that each object has the right kind for its store key, for example that only a Pod
+        // is written under a pod's key. Reads return the stored bytes without such a check.
         kind_check::check_kinds_match_keys(&txn, call.stored)?;
 
         // The controllers and the scheduler run on the leader, and act for one Raft term. This
@@ -235,7 +237,8 @@ impl ObjectRegistry {
             self.marks.record_request(call, committed.revision);
         }
 
-        // A client that writes a CRD may use the CRD's kind as soon as it has the response.
+        // After a write to a CRD, reload the list of served kinds now, because the client may use
+        // the CRD's kind as soon as it has the response.
         if crds::is_crd_resource(call.stored) {
             self.kinds.refresh(&self.store.snapshot());
         }
@@ -271,8 +274,9 @@ impl ObjectRegistry {
             return Box::pin(self.serve_unstored_kind(&call, body)).await;
         }
 
-        // Helm does not install over an existing object, so it must not see the CRDs and the
-        // APIService that Skiff provides in place of add-ons.
+        // Skiff has built-in replacements for some add-ons, and provides their CRDs and APIService
+        // itself. Hide these objects from Helm, because Helm refuses to install a chart whose
+        // objects already exist.
         self.hide_preinstalled_object_from_helm(&call).await?;
 
         match call.info.verb {
@@ -349,7 +353,8 @@ impl ResourceCall {
         call
     }
 
-    /// Returns a copy of this call that refers to the object `name` of another built-in kind.
+    /// Returns a copy of this API request that refers to the object `name` of another built-in
+    /// `resource`.
     fn with_resource_and_name(&self, resource: &'static Resource, name: &str) -> Self {
         let stored = resource.stored();
         Self {

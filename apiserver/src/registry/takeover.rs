@@ -1,11 +1,14 @@
-//! Lets a CRD or APIService that a user installs replace the built-in object of the same name.
+//! Lets a CRD or APIService that a user installs replace Skiff's preinstalled object of the same
+//! name.
 //!
-//! Skiff bundles some CRDs and an APIService for its built-in metrics. Such an object is called a
-//! stand-in for as long as nobody has changed it. Kubernetes has none of these objects, so
-//! installers expect their names to be free.
+//! Skiff installs some CRDs itself, and an APIService for its built-in metrics. Kubernetes has none
+//! of these objects, so installers such as Helm expect their names to be free. As long as nobody
+//! has changed such a preinstalled object, it is called a *stand-in*, and a user's object may
+//! replace it.
 //!
-//! A takeover is always an update, so that the custom resources of a CRD are kept.
-//! `bootstrap::restore` brings a stand-in back when the object that replaced it is deleted.
+//! A stand-in is replaced by updating it, because deleting a CRD would also delete its custom
+//! resources. If the user's object is deleted later, `bootstrap::restore` installs the stand-in
+//! again.
 
 use std::borrow::Cow;
 
@@ -24,12 +27,15 @@ use crate::extensions::crds::is_crd_resource;
 use crate::stored::decode;
 use crate::stored::object_keys;
 
-/// The annotation that records how a bundled object was installed. Its value is `GENERATION/HASH`.
+/// The annotation on objects that Skiff preinstalls. Its value, `GENERATION/HASH`, identifies the
+/// installed content.
 pub(crate) const INSTALLED_ANNOTATION: &str = "skiff.dev/bundled";
-/// When Helm deletes a CRD with inherited custom resources, the CRD becomes a stand-in again. This
-/// value replaces the hash in its [`INSTALLED_ANNOTATION`] until the bundled CRD is restored.
+/// Marks a CRD that Helm has deleted, but that Skiff keeps because its custom resources existed
+/// before Helm installed it. This value replaces the hash in the CRD's [`INSTALLED_ANNOTATION`]
+/// until Skiff has restored its own version of the CRD.
 pub(crate) const RETURNED_BY_HELM: &str = "returned-by-helm";
-/// The annotation on a CRD that replaced a bundled CRD and inherited its custom resources.
+/// The annotation on a user's CRD that replaced a CRD preinstalled by Skiff, and kept the existing
+/// custom resources.
 const INHERITED_ANNOTATION: &str = "skiff.dev/inherited-objects";
 /// The annotation that Helm puts on the objects of a release.
 const HELM_RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
@@ -41,9 +47,9 @@ pub(crate) const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automa
 pub(crate) const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 
 impl ObjectRegistry {
-    /// Handles a creation that failed with the error `refused`. If it failed because a stand-in (an
-    /// unchanged bundled object) has the same name, the new object replaces the stand-in. Otherwise
-    /// the error is returned.
+    /// Handles a create request that failed with the error `refused`. The name may be taken by a
+    /// CRD or APIService that Skiff has preinstalled and nobody has changed. In that case, the new
+    /// object replaces the preinstalled object. Otherwise the error is returned.
     pub(super) async fn replace_preinstalled_object_on_create(
         &self,
         call: &ResourceCall,
@@ -83,8 +89,8 @@ impl ObjectRegistry {
         }
     }
 
-    /// Fails with status 404 if Helm tries to read or delete a stand-in (an unchanged bundled
-    /// object).
+    /// Fails with status 404 if Helm tries to read or delete a CRD or APIService that Skiff has
+    /// preinstalled and nobody has changed. Helm can then install its own version.
     pub(super) async fn hide_preinstalled_object_from_helm(
         &self,
         call: &ResourceCall,
@@ -107,12 +113,12 @@ impl ObjectRegistry {
     }
 }
 
-/// Returns whether stand-ins (unchanged bundled objects) must be hidden from this call. They are
-/// hidden if the client is Helm.
+/// Returns whether this request must not see the CRDs and APIServices that Skiff has preinstalled
+/// and nobody has changed. These objects are hidden if the client is Helm.
 ///
-/// Helm refuses to install over an existing object unless the object has the name of Helm's
-/// release. No request reveals that name in advance, so the installation succeeds only if the
-/// object seems to be absent.
+/// Helm refuses to install over an existing object, unless that object is marked with the name of
+/// Helm's release. Skiff cannot know that name in advance. So the installation only succeeds if the
+/// object seems not to exist.
 pub(super) fn must_hide_preinstalled_objects(call: &ResourceCall) -> bool {
     let user_agent_prefix = || call.headers.get(USER_AGENT)?.as_bytes().get(..5);
     targets_crd_or_api_service(call)
@@ -121,21 +127,24 @@ pub(super) fn must_hide_preinstalled_objects(call: &ResourceCall) -> bool {
 
 pub(super) fn entry_is_unchanged_preinstalled_object(entry: &Entry) -> bool {
     let contains = |needle: &str| memchr::memmem::find(&entry.value, needle.as_bytes()).is_some();
-    // Search the raw bytes first, so that most entries need not be decoded.
+    // An object that Skiff has preinstalled contains one of these two strings. Search the stored
+    // bytes for them first, so that most other objects need not be decoded.
     let may_be_stand_in = contains(INSTALLED_ANNOTATION) || contains(METRICS_API_SERVICE);
     may_be_stand_in && decode(entry).is_some_and(|object| is_unchanged_preinstalled_object(&object))
 }
 
-/// Returns the hash with which a bundled object was installed. Returns `None` if the object is not
-/// bundled, is terminating, or has had its spec changed since then.
+/// For an object that Skiff has preinstalled, returns the hash that was recorded in its annotation
+/// at installation. Returns `None` if Skiff did not install the object, if its spec has changed
+/// since then, or if it is terminating.
 pub(crate) fn preinstalled_content_hash(object: &Value) -> Option<&str> {
     let (generation, hash) = meta::annotation(object, INSTALLED_ANNOTATION)?.split_once('/')?;
     let is_unchanged = object["metadata"]["generation"] == generation.parse::<i64>().ok()?;
     (is_unchanged && !meta::is_deleting(object)).then_some(hash)
 }
 
-/// Removes the API server as the field manager of a bundled stand-in's spec, so that a server-side
-/// apply can change the spec without a conflict.
+/// If `old` is an object that Skiff has preinstalled and nobody has changed, removes the API server
+/// as the field manager of its spec. A user's server-side apply can then change the spec without a
+/// conflict.
 pub(super) fn remove_field_manager_of_preinstalled_spec(call: &ResourceCall, old: &mut Value) {
     if targets_crd_or_api_service(call)
         && is_unchanged_preinstalled_object(old)
@@ -150,9 +159,9 @@ pub(super) fn remove_field_manager_of_preinstalled_spec(call: &ResourceCall, old
 
 /// Returns the object into which a server-side apply merges `applied`.
 ///
-/// This is `old`, with one exception. A CRD that replaces a bundled stand-in does not inherit the
-/// annotation `api-approved.kubernetes.io`, because Kubernetes would reject a CRD that does not
-/// bring its own approval.
+/// This is the stored object `old`, with one exception. If the user's CRD replaces a CRD that Skiff
+/// has preinstalled, the annotation `api-approved.kubernetes.io` is left out. The user's CRD must
+/// have this annotation itself, as it must in Kubernetes.
 pub(super) fn merge_base_for_apply<'a>(
     call: &ResourceCall,
     old: &'a Value,
@@ -168,8 +177,8 @@ pub(super) fn merge_base_for_apply<'a>(
     base
 }
 
-/// Completes an update that turns a stand-in (an unchanged bundled object) into the user's own
-/// object.
+/// Completes an update with which a user replaces a CRD or APIService that Skiff has preinstalled.
+/// Removes the labels and the annotation that mark the object as Skiff's own.
 pub(super) fn finish_replacing_preinstalled_object(
     call: &ResourceCall,
     state: &Snapshot,
@@ -197,8 +206,9 @@ pub(super) fn finish_replacing_preinstalled_object(
     Ok(())
 }
 
-/// If Helm deletes a CRD that inherited custom resources from a bundled CRD, returns the stand-in
-/// to store instead of deleting the CRD.
+/// Handles Helm's deletion of a CRD that had replaced a CRD preinstalled by Skiff. If custom
+/// resources existed before that replacement, the CRD is not deleted. Instead, this function
+/// returns the CRD to store, which is marked as Skiff's own again.
 ///
 /// The custom resources must be kept. Helm believes that it created the CRD, so it cannot know that
 /// they are older than its release.
@@ -209,7 +219,8 @@ pub(super) fn crd_to_keep_after_helm_delete(call: &ResourceCall, old: &Value) ->
     {
         return None;
     }
-    // A concurrent deletion may already have turned the CRD into a stand-in.
+    // Keep the CRD if it has custom resources from before Helm's installation. Also keep it if a
+    // concurrent deletion has already marked it as preinstalled by Skiff again.
     if meta::annotation(old, INHERITED_ANNOTATION).is_none()
         && !is_unchanged_preinstalled_object(old)
     {
@@ -222,8 +233,9 @@ pub(super) fn crd_to_keep_after_helm_delete(call: &ResourceCall, old: &Value) ->
     Some(new)
 }
 
-/// Returns whether the entry is a CRD that Helm deleted and that [`crd_to_keep_after_helm_delete`]
-/// kept as a stand-in.
+/// Returns whether the stored object is a CRD that Helm has deleted, but that Skiff has kept to
+/// save its custom resources. Such a CRD has "returned" from Helm to Skiff; see
+/// [`crd_to_keep_after_helm_delete`].
 pub(crate) fn is_returned_by_helm(entry: &Entry) -> bool {
     memchr::memmem::find(&entry.value, RETURNED_BY_HELM.as_bytes()).is_some()
         && decode(entry)
@@ -264,8 +276,9 @@ fn carry_custom_resources_over_to_new_crd(
             return Err(ApiError::forbidden(call.stored.group, call.stored.plural, name, &why));
         }
     }
-    // Bundled custom resources also count as inherited. For example, a Gateway would stop working
-    // if its bundled GatewayClass were deleted together with the CRD.
+    // Annotate the new CRD if any custom resources already exist, so that they are kept when Helm
+    // deletes the CRD. Objects that Skiff has preinstalled count too. For example, a Gateway would
+    // stop working without Skiff's GatewayClass.
     if state.range(&range).next().is_some() {
         new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }

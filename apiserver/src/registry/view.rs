@@ -73,8 +73,8 @@ impl ResponseFormat {
         self.encoding == Encoding::Json && !self.pretty
     }
 
-    /// Converts one stored object to the version and form of this view, and returns it as JSON
-    /// bytes.
+    /// Converts one stored object to the API version and the representation that the client
+    /// requested, such as a Table or only the metadata. Returns the result as JSON bytes.
     pub(crate) fn object_json(&self, bytes: &Bytes) -> Result<Bytes, ApiError> {
         if self.can_send_stored_bytes() {
             return Ok(bytes.clone());

@@ -24,8 +24,8 @@ pub enum Form {
     /// Only the metadata of each object (`PartialObjectMetadata`). The value is the version of
     /// `meta.k8s.io`.
     Partial(&'static str),
-    /// Only the fields of a pod that NetworkPolicies refer to. The request's path selects this
-    /// form, not the `Accept` header.
+    /// The response shows only the fields of each pod that NetworkPolicies refer to. A client
+    /// selects this by requesting the resource `podidentities`, not with the `Accept` header.
     PodIdentity,
     /// The aggregated discovery document. The value is the version of `apidiscovery.k8s.io`.
     Discovery(&'static str),
@@ -44,7 +44,8 @@ pub enum Encoding {
 pub const OFFERED: &[&str] = &["application/json", "application/yaml"];
 
 impl Output {
-    /// The default format: complete objects, encoded as JSON.
+    /// The format of a response if the client does not ask for another format: complete objects,
+    /// encoded as JSON.
     pub const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json };
 
     /// Chooses the response format from the `Accept` header. As in Kubernetes, the first supported

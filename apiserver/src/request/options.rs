@@ -39,7 +39,8 @@ pub(crate) struct QueryOptions {
     /// The raw values of the `dryRun` parameter. They are validated later, because only writes
     /// reject unknown values.
     dry_run_modes: Vec<String>,
-    /// The raw value of the `fieldValidation` parameter, which is also validated only for writes.
+    /// The `fieldValidation` parameter as the client sent it. An unknown value is an error only in
+    /// a write request.
     validation_mode: String,
     /// The `pretty` parameter, which requests indented JSON.
     pub(crate) pretty: bool,
@@ -53,7 +54,8 @@ pub(crate) struct QueryOptions {
     pub(crate) include_object: ObjectDetailInTableRow,
 }
 
-/// A client's options for a deletion.
+/// The options that a client sends with a delete request, such as the grace period and the
+/// propagation policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeleteOptions {
     pub(crate) grace_period_seconds: Option<i64>,

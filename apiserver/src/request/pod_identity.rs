@@ -18,8 +18,9 @@ pub(crate) const GROUP: &str = "network.skiff.dev";
 pub(crate) const RESOURCE: &str = "podidentities";
 pub(crate) const API_VERSION: &str = "network.skiff.dev/v1";
 
-/// If `info` is a list or watch of pod identities, rewrites it into a list or watch of pods and
-/// returns true. Otherwise returns false.
+/// The resource `podidentities` shows pods with only the fields that NetworkPolicies and the mesh
+/// need. If `info` is a list or watch of that resource, rewrites it into a list or watch of pods
+/// and returns true. Otherwise returns false.
 pub(crate) fn rewrite_to_pod_request(info: &mut RequestInfo) -> bool {
     let is_served = info.api_group == GROUP
         && info.resource == RESOURCE

@@ -38,7 +38,8 @@ pub struct UserInfo {
 /// The user name of the API server itself.
 const LOOPBACK_USER: &str = "system:apiserver";
 
-/// The key in `UserInfo::extra` for the leader's term to which a user's writes are restricted.
+/// The key in `UserInfo::extra` under which a Raft term is stored. If a user has this key, the
+/// user's writes are accepted only during that term.
 const TERM_ATTRIBUTE: &str = "skiff.io/term";
 
 impl UserInfo {
@@ -62,18 +63,18 @@ impl UserInfo {
         self.name == LOOPBACK_USER && self.in_group(MASTERS)
     }
 
-    /// Restricts the user's writes to one `term` of the leading master. The writes are rejected as
-    /// soon as another master has become the leader.
+    /// Makes the user's writes valid only during the Raft term `term`, which is the period of one
+    /// leader. The writes are rejected as soon as another master has become the leader.
     ///
-    /// The attribute can only restrict a user, so it does no harm if a client sets it through
-    /// impersonation.
+    /// The term is stored in `extra`, which a client can also set through impersonation. This does
+    /// no harm, because a term can only restrict a user.
     pub fn in_term(mut self, term: u64) -> Self {
         self.extra.insert(TERM_ATTRIBUTE.to_owned(), vec![term.to_string()]);
         self
     }
 
-    /// Returns the leader's term to which [`UserInfo::in_term`] has restricted this user's writes,
-    /// if any.
+    /// If this user may write only during one Raft term (the period of one leading master), returns
+    /// that term.
     pub(crate) fn leader_term(&self) -> Option<u64> {
         self.extra.get(TERM_ATTRIBUTE)?.first()?.parse().ok()
     }

@@ -28,20 +28,24 @@ const MAX_LIBRARY_ERROR_BYTES: usize = 512;
 /// responses.
 pub(crate) struct OversizedHeaderResponseRewriter<S> {
     stream: S,
-    /// Once this flag is set, nothing is rewritten any more. It is set when the connection carries
-    /// data that this server did not generate, such as a tunnel or a pod's response.
+    /// Once this flag is set, 414 and 431 responses no longer get a `Status` body. It is set when
+    /// the connection carries data that this server did not generate, such as a tunnel or a pod's
+    /// response.
     pass_through: TunnelFlag,
-    /// The bytes of the replacement response that have not been written to the connection yet.
+    /// The unsent bytes of the response with a `Status` body, which is sent instead of the HTTP
+    /// library's empty error response.
     pending_replacement: Vec<u8>,
 }
 
 impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
-    /// Wraps `stream`. Error responses are rewritten until the flag `pass_through` is set.
+    /// Wraps `stream`, so that the HTTP library's empty 414 and 431 responses get a `Status` body.
+    /// This stops when the flag `pass_through` is set.
     pub(crate) fn new(stream: S, pass_through: TunnelFlag) -> Self {
         Self { stream, pass_through, pending_replacement: Vec::new() }
     }
 
-    /// Writes the remaining bytes of the replacement response, if there are any.
+    /// If an empty error response has been replaced by a response with a `Status` body, writes the
+    /// unsent bytes of the new response.
     fn poll_write_pending_error_response(
         &mut self,
         context: &mut Context<'_>,
@@ -57,8 +61,8 @@ impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// If `bytes` are an error response of the HTTP library, prepares a replacement and returns
-    /// `true`. The caller must then discard `bytes`.
+    /// If `bytes` are an empty 414 or 431 response from the HTTP library, queues a response with a
+    /// `Status` body in its place, and returns `true`. The caller must then discard `bytes`.
     fn try_replace_error_response(&mut self, bytes: &[u8]) -> bool {
         let Some(replacement) = error_response_with_body(bytes) else { return false };
         if self.pass_through.is_set() {
@@ -89,7 +93,8 @@ fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
         _ => return None,
     };
 
-    // The library's own errors are short, and consist only of headers.
+    // The error responses that hyper, the HTTP library, generates itself are short, and consist
+    // only of headers.
     let has_no_body = head.len() <= MAX_LIBRARY_ERROR_BYTES
         && head.ends_with(b"\r\n\r\n")
         && memchr::memmem::find(&head.to_ascii_lowercase(), b"\r\ncontent-length: 0\r\n").is_some();
@@ -123,8 +128,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for OversizedHeaderResponseRewriter<S> {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_write_pending_error_response(context))?;
         if self.try_replace_error_response(bytes) {
-            // Report the original response as written. The next write or flush sends the
-            // replacement.
+            // `bytes` are an empty error response, which is discarded but reported as written. The
+            // next write or flush sends the response with a `Status` body instead.
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)

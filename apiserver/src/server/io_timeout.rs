@@ -38,18 +38,19 @@ pub(crate) struct IoTimeout<S> {
     bytes_received: usize,
     /// The timer of the write that is currently blocked, or `None` if no write is blocked.
     blocked_write_timer: Option<Pin<Box<Sleep>>>,
-    /// Once this flag is set, writes have no timeout.
+    /// This flag is set when the connection becomes a tunnel, as for `kubectl exec`. Writes then
+    /// have no timeout, because a user may suspend a terminal for hours.
     tunnel: TunnelFlag,
 }
 
-/// A shared flag which says that a connection now carries foreign data, as in a tunnel for
-/// `kubectl exec`. The flag is never cleared.
+/// A shared flag which says that a connection now relays data that the API server did not generate,
+/// as in a tunnel for `kubectl exec`. The flag is never cleared.
 #[derive(Clone, Default)]
 pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 
 impl TunnelFlag {
-    /// Sets the flag for all of its clones. An `IoTimeout` that has this flag stops timing its
-    /// writes.
+    /// Marks the connection as a tunnel. All clones of this `TunnelFlag` see the change, and an
+    /// `IoTimeout` with such a clone turns off its write timeout.
     pub(crate) fn mark_as_tunnel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -120,14 +121,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for IoTimeout<S> {
         let filled_before = buffer.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
 
-        // Stop the timer as soon as the HTTP library can detect the HTTP version.
+        // Cancel the timeout for the client's first bytes as soon as enough bytes have arrived to
+        // detect the HTTP version.
         let bytes_read = buffer.filled().len() - filled_before;
         self.bytes_received = self.bytes_received.saturating_add(bytes_read);
         if self.bytes_received >= HTTP2_PREFACE_BYTES {
             self.first_read_timer = None;
         }
 
-        // While the first bytes are missing, a read waits only until the timer fires.
+        // If the client has not yet sent the first bytes of its first request, fail the read when
+        // the timeout for these bytes expires.
         if result.is_pending()
             && let Some(timer) = &mut self.first_read_timer
         {

@@ -53,7 +53,7 @@ use crate::server::handler::ApiService;
 use crate::server::header_errors::OversizedHeaderResponseRewriter;
 use crate::server::io_timeout::{IoTimeout, TunnelFlag};
 
-/// The time that a client has to complete the TLS handshake.
+/// The maximum time that a new connection may take for its TLS handshake with the API server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The server pings an idle HTTP/2 connection at this interval, and waits equally long for the
@@ -136,7 +136,8 @@ pub(crate) async fn run(
     server.client_connections.close();
     server.client_connections.wait().await;
 
-    // No request needs the other masters any more, so close their connections too.
+    // The Raft connections from other masters stayed open, so that the clients' last writes could
+    // be committed. All clients have finished now, so close the Raft connections too.
     server.context.shutdown.drained.cancel();
     server.connection_tasks.close();
     server.connection_tasks.wait().await;
@@ -147,7 +148,8 @@ struct Server {
     context: ConnectionContext,
     /// This semaphore has one permit for each further connection that may be opened.
     free_slots: Arc<Semaphore>,
-    /// The tasks of all connections, including the connections of other masters.
+    /// The tasks that serve this server's open TCP connections, both from API clients and from
+    /// other masters.
     connection_tasks: TaskTracker,
     /// Counts the open connections, except for the Raft connections of other masters.
     client_connections: TaskTracker,
@@ -170,7 +172,9 @@ impl Server {
     /// Starts a task for each new connection, until the shutdown begins.
     async fn accept_until_shutdown(&self, listener: &Listeners) {
         loop {
-            // Wait for a free slot first, so that excess connections remain in the backlog.
+            // The number of open connections is limited. Wait until there is room for another
+            // connection before accepting it. Until then, new connections wait in the kernel's
+            // listen queue.
             let next_connection = async {
                 let slot = Arc::clone(&self.free_slots).acquire_owned().await;
                 let accepted = listener.accept().await;
@@ -349,8 +353,8 @@ fn configure_http(header_timeout: Duration) -> auto::Builder<skiff_http::Executo
     http
 }
 
-/// Passes the requests of one connection to the API service, and adapts the connection to the
-/// responses.
+/// Passes the requests of one connection to the API service. Depending on a response, it may also
+/// close the connection or mark it as a tunnel.
 struct ConnectionHandler {
     service: ApiService,
     /// The result of verifying the client's certificate.
@@ -359,7 +363,8 @@ struct ConnectionHandler {
     client: SocketAddr,
     /// Setting this flag turns off the connection's write timeout.
     tunnel: TunnelFlag,
-    /// Setting this flag stops the rewriting of the HTTP library's error responses.
+    /// The server normally adds a `Status` body to the HTTP library's empty 414 and 431 responses.
+    /// Setting this flag turns that off for the connection.
     pass_through: TunnelFlag,
     /// The handler notifies the connection's task here whenever a request arrives.
     request_arrived: Arc<Notify>,
@@ -409,8 +414,9 @@ impl ConnectionHandler {
                 response.headers_mut().insert(header::CONNECTION, close);
             }
 
-            // A proxied response from a pod may look like one of the HTTP library's errors. Such
-            // a response must reach the client unchanged.
+            // The server adds a `Status` body to the empty 414 and 431 responses that the HTTP
+            // library generates. A proxied pod can send the same codes, but its response must reach
+            // the client unchanged. So turn the rewriting off.
             if matches!(
                 status,
                 StatusCode::URI_TOO_LONG | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE

@@ -52,8 +52,9 @@ impl ApiServer {
         // with the roles `admin`, `edit` and `view` may be rejected.
         role_aggregation::settled(self.service.0.authorizer.policy_cache(), AGGREGATION_TIMEOUT)
             .await;
-        // Start recording the times of revisions only now. The store has caught up, so each further
-        // revision is seen when it is really written.
+        // Start the task that records when each store revision is written, for `skiffctl trace`. It
+        // starts only now, when this master has received all earlier writes. Otherwise old
+        // revisions would get the time at which they arrived here.
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move {
             keep_running("times of revisions", || {
@@ -77,8 +78,9 @@ impl ApiServer {
 
     /// Installs the objects of Skiff's add-ons, and starts the tasks that maintain them.
     async fn install_add_on_objects(&self) {
-        // The cluster works without these StorageClasses, so they go through admission policies and
-        // webhooks like any other object.
+        // Create the built-in StorageClasses with an ordinary client, so that admission policies
+        // and webhooks apply. A rejection is acceptable here, because the cluster also works
+        // without these StorageClasses.
         let client = self.client(UserInfo::loopback());
         let storage_class_task = self.spawn(async move {
             let write = || bootstrap::storage_classes::ensure_storage_classes(&client);
@@ -134,8 +136,9 @@ impl ApiServer {
         });
     }
 
-    /// While this master is the leader, restores the bundled stand-ins for add-ons and the
-    /// namespace `kube-node-lease` whenever they are deleted.
+    /// While this master is the leader, recreates some objects whenever they are deleted. These are
+    /// the namespace `kube-node-lease`, and the objects that Skiff preinstalls instead of add-ons,
+    /// such as CRDs.
     fn start_restoring_preinstalled_objects(&self, keys: Vec<skiff_store::Key>) {
         self.spawn_while_leading(ApiService::client_bypassing_webhooks, move |state, client| {
             let registry = Arc::clone(&state.registry);

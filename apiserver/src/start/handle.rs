@@ -30,8 +30,9 @@ impl ApiServer {
         self.back_up_with(settings, name, store_dir, None).await;
     }
 
-    /// Like [`Self::back_up`], but `nodes` also provides this machine's eviction thresholds and the
-    /// backups of volumes.
+    /// Makes the scheduled backups of this master, like [`Self::back_up`]. Through the additional
+    /// argument `nodes`, the backup task reads this machine's eviction thresholds and backs up
+    /// volumes.
     pub async fn back_up_with(
         &self,
         settings: Settings,
@@ -47,9 +48,9 @@ impl ApiServer {
             .await;
     }
 
-    /// Returns the store's quota in bytes if the cluster has recorded a default quota in the store,
-    /// and `None` otherwise. For example, a cluster that was created on a machine with little
-    /// memory records one.
+    /// Returns the store's size limit in bytes, but only if this cluster has saved its own default
+    /// for that limit. For example, a cluster that was created on a machine with little memory
+    /// saves such a default. Returns `None` for all other clusters.
     pub fn fixed_quota(&self) -> Option<u64> {
         let quota = &self.service.0.registry.store_quota;
         quota.recorded_default_quota().map(|_| quota.quota_bytes())
@@ -108,16 +109,18 @@ impl ApiServer {
         cluster_settings::keep_published(&self.masters, settings, client).await;
     }
 
-    /// Returns a channel that receives the address of another master if that master's store has
-    /// replaced this master's store, for example through a restore from a backup. Only the leader
-    /// detects such a replacement.
+    /// Returns a channel that reports when this master's data has become obsolete, because the
+    /// cluster now continues from another master's store. This can happen after a restore from a
+    /// backup. The channel receives the address of that other master. Only the leader detects this
+    /// situation.
     pub fn successor(&self) -> tokio::sync::watch::Receiver<Option<SocketAddr>> {
         self.masters.successor_tx.subscribe()
     }
 
     /// Requests that this master becomes a voter in the Raft group, and waits until it is a voter.
-    /// Call this after everything else has started, because the failure of a voter can cost the
-    /// cluster its quorum.
+    ///
+    /// Call this only after everything else has started. A voter counts towards the quorum, so a
+    /// voter that fails during its start could leave the cluster without a quorum.
     ///
     /// If the group already has five voters, this function only records the request. The leader
     /// grants it when a voter leaves.

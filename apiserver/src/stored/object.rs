@@ -29,8 +29,8 @@ const REVISION_FIELD: &[u8] = b"\"resourceVersion\":\"";
 /// object.
 const MAX_DEPTH: usize = 100;
 
-/// Builds the store write that puts `object` under `key`. The object must have a built-in kind of
-/// version `v1`.
+/// Builds the store operation that writes `object` under `key`. The object must have a built-in
+/// kind of version `v1`.
 ///
 /// This is for changing a store while no API server is running on it, so the object is not
 /// validated.
@@ -48,7 +48,8 @@ pub(crate) fn encode_for_store(resource: &Resource, object: &Value) -> Result<Dr
     encode_for_store_in_version(resource, &resource.api_version(), object)
 }
 
-/// Like [`encode_for_store`], but writes `api_version` instead of the API version of `resource`.
+/// Encodes an object for a write to the store, with `api_version` as its `apiVersion`. The result
+/// has a gap where the store inserts the revision.
 pub(crate) fn encode_for_store_in_version(
     resource: &Resource,
     api_version: &str,
@@ -134,8 +135,8 @@ pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     if let Some(shape) = resource.behaviour.shape()
         && let Err(error) = skiff_api::shape::canonicalize(object, shape)
     {
-        // A warning is enough, because validation rejects the new version of the object if it still
-        // has this value.
+        // The stored object has a field with an invalid value. A warning is enough, because
+        // validation rejects the updated object if that field is still invalid.
         tracing::warn!(error, "a stored object has a field whose value cannot be decoded");
     }
 }
@@ -251,7 +252,8 @@ pub(crate) fn decode_entry(entry: &Entry) -> Result<Value, ApiError> {
     decode(&entry.value)
 }
 
-/// Returns the object's `metadata` map for modification, and creates the map if it is missing.
+/// Returns a mutable reference to the object's `metadata`. If the object has no `metadata`, an
+/// empty map is inserted first.
 pub(crate) fn meta_mut(object: &mut Value) -> Result<&mut Map<String, Value>, ApiError> {
     let not_an_object = || ApiError::bad_request("the object's metadata is not an object");
     let object = object.as_object_mut().ok_or_else(not_an_object)?;

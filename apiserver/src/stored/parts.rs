@@ -16,7 +16,9 @@ pub(crate) enum FieldParseMode {
     Everything,
 }
 
-/// Parses the top-level fields of a JSON object as far as `wanted` specifies for each field name.
+/// Parses a JSON object only partly. For the name of each top-level field, the callback `wanted`
+/// says whether to parse the field completely, without its lists, or not at all.
+///
 /// Fails on the same input as a full parser, so that a damaged object is treated as damaged
 /// everywhere.
 pub(super) fn parse_selected_fields(

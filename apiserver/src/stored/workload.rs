@@ -10,12 +10,13 @@ use skiff_api::untyped::{items, text};
 
 use super::Objects;
 
-/// An annotation on the namespace `kube-system`. It records when a master that validates pods after
-/// admission first started in this cluster.
+/// An annotation on the namespace `kube-system`. Older versions of Skiff did not validate pods
+/// after admission. The annotation records since when this cluster does.
 pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
 
-/// Returns whether the pod's workload was created before the time in [`VALIDATED_SINCE`]. The
-/// workload is the pod's controller, or that controller's Deployment or CronJob.
+/// Returns whether the pod's workload was created before this cluster began to validate pods after
+/// admission. That time is saved in the annotation [`VALIDATED_SINCE`]. The workload is the pod's
+/// controller, or that controller's Deployment or CronJob.
 pub(crate) fn is_workload_older_than_pod_validation(objects: &Objects, pod: &Value) -> bool {
     let system = objects.get("", "namespaces", "", "kube-system").unwrap_or_default();
     let since = meta::annotation(&system, VALIDATED_SINCE).and_then(meta::parse_time);
@@ -29,7 +30,8 @@ fn controlling_owner(objects: &Objects, object: &Value) -> Option<Value> {
     let owners = items(&object["metadata"]["ownerReferences"]);
     let owner = owners.iter().find(|owner| owner["controller"] == true)?;
     let (group, _) = meta::split_api_version(text(&owner["apiVersion"]));
-    // Adding an "s" is enough, because all built-in workload kinds have regular plurals.
+    // Derive the resource name from the owner's kind, for example `replicasets` from `ReplicaSet`.
+    // Adding an "s" works for all built-in workload kinds.
     let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
     let stored_owner =
         objects.get(group, &plural, meta::namespace(object), text(&owner["name"]))?;

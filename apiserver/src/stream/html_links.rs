@@ -102,8 +102,8 @@ struct LinkRewriter {
 }
 
 impl LinkRewriter {
-    /// Processes the next chunk of the page, and returns the rewritten output that is ready. An
-    /// incomplete tag at the end is kept for the next call.
+    /// Rewrites the links in the next chunk of a proxied HTML page, and returns the output that is
+    /// ready. An incomplete tag at the end of the chunk is kept for the next call.
     fn rewrite_chunk(&mut self, chunk: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.pending);
         input.extend_from_slice(chunk);

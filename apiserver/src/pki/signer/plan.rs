@@ -25,8 +25,9 @@ pub(super) enum SigningStep {
     /// Do nothing, because the request is finished, needs a user's approval, or is for a signer
     /// that Skiff does not implement.
     Wait,
-    /// Wait until the requesting node is the only node that reports these addresses, or until a
-    /// user approves the request.
+    /// The signing request asks for a node's serving certificate with these IP addresses. Wait
+    /// until the requesting node is the only node that reports the addresses in its status, or
+    /// until a user approves the request.
     AwaitNode(Vec<IpAddr>),
     /// Approve the request, with this reason.
     Approve(&'static str),

@@ -15,10 +15,11 @@ use skiff_client::{Api, Change, Reflector};
 /// addresses.
 #[derive(Default)]
 pub(super) struct WaitingRequests {
-    /// The addresses that each waiting request asks for, by the request's name.
+    /// The CertificateSigningRequests that wait until their node reports the requested IP
+    /// addresses. Maps the name of each request to these addresses.
     pub(super) requests: HashMap<String, Vec<IpAddr>>,
-    /// The names of the requests that must be processed again, because a node's addresses have
-    /// changed.
+    /// The names of the CertificateSigningRequests that must be processed again, because a node's
+    /// addresses have changed.
     due: Vec<String>,
     nodes: Option<Reflector<Node>>,
     /// The addresses that each node reports in its status, by the node's name.
@@ -26,8 +27,8 @@ pub(super) struct WaitingRequests {
 }
 
 impl WaitingRequests {
-    /// Waits until a node gains or loses an address that a waiting request asks for, and returns
-    /// the name of that request. This method is cancel-safe.
+    /// Waits until a node gains or loses an IP address that a waiting CertificateSigningRequest
+    /// asks for, and returns the name of that request. This method is cancel-safe.
     pub(super) async fn next_signing_request_to_recheck(&mut self, api: &Api<Node>) -> String {
         if self.requests.is_empty() {
             *self = Self::default();
@@ -52,8 +53,8 @@ impl WaitingRequests {
                     self.reported.clear();
                     continue;
                 }
-                // Changes before the list may have been missed, so treat every requested address as
-                // changed.
+                // All Nodes have just been listed, and earlier changes to them may have been
+                // missed. So treat every address that a signing request asks for as changed.
                 Change::Listed(_) => self.requests.values().flatten().copied().collect(),
             };
             for (name, requested) in &self.requests {

@@ -65,8 +65,9 @@ pub(crate) async fn serve_list_or_watch(
         Ok(stream) => Body::from_stream(futures::stream::unfold(stream, |mut stream| async {
             Some((Ok::<_, Infallible>(stream.next_events().await?), stream))
         })),
-        // The client must list again. This also happens after a restore from a backup, if the
-        // client's revision is newer than the store's.
+        // The watch cannot start at the client's revision, so tell the client to list the objects
+        // again. One possible cause is a restore from a backup, after which the client's revision
+        // can be newer than the store's.
         Err(error) => {
             watch_event_line("ERROR", &ApiError::expired(error.to_string()).to_value()).into()
         }
@@ -74,7 +75,8 @@ pub(crate) async fn serve_list_or_watch(
     Ok(json_response(StatusCode::OK, body))
 }
 
-/// The Secrets or ConfigMaps that the gateway or the mesh is allowed to see.
+/// Reads Secrets or ConfigMaps for the gateway or the mesh. It returns only the objects that their
+/// routes, policies or settings refer to.
 struct ReferencedObjectReader {
     registry: Arc<ObjectRegistry>,
     resource: &'static Resource,
@@ -103,8 +105,9 @@ impl ReferencedObjectReader {
         })
     }
 
-    /// Returns the parts of an object that the client may see: its identity and its data. Returns
-    /// `None` if the object is a withheld type of Secret, or cannot be decoded.
+    /// Returns the parts of a Secret or ConfigMap that the client may see: its identity and its
+    /// data. Returns `None` if the object cannot be decoded, or is a Secret of a type that the
+    /// gateway must never receive, such as a ServiceAccount token.
     fn visible_object(&self, entry: &Entry) -> Option<Value> {
         let stored = decode(entry)?;
         if WITHHELD_SECRET_TYPES.iter().any(|withheld| stored["type"] == *withheld) {
@@ -129,11 +132,13 @@ impl ReferencedObjectReader {
     }
 }
 
-/// One open watch of Secrets or ConfigMaps by a gateway or a mesh proxy.
+/// The server's state for one open watch of Secrets or ConfigMaps. The client is a gateway or a
+/// mesh proxy.
 struct RestrictedWatch {
     view: ReferencedObjectReader,
     user: UserInfo,
-    /// The objects that the client has. They were the referenced objects at `revision`.
+    /// The Secrets or ConfigMaps that the watching client already knows. These are the objects that
+    /// were referenced at the store revision `revision`.
     client_objects: ReferencedObjects,
     revision: Revision,
     /// The encoded watch events that have not been sent to the client yet.

@@ -79,8 +79,9 @@ pub(super) fn ranges_to_watch(plural: &str) -> Vec<KeyRange> {
     kinds.map(|(group, plural)| object_keys::range(group, plural, "")).chain([settings]).collect()
 }
 
-/// Returns whether a store event changes a referenced object, the gateway's settings, or the
-/// references of a route.
+/// Returns whether a change in the store may affect the Secrets or ConfigMaps that the gateway
+/// receives. This is the case if it changes an object in `referenced`, the gateway's settings, or
+/// the list of objects that a route refers to.
 pub(super) fn affects_referenced_objects(event: &Event, referenced: &ReferencedObjects) -> bool {
     let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) else { return false };
     let Some((group, plural, namespace, name)) = object_keys::split(&entry.key) else {

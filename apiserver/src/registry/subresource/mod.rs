@@ -52,8 +52,9 @@ impl ObjectRegistry {
         }
     }
 
-    /// Serves a streaming subresource (`log`, `exec`, `attach`, `portforward` or `proxy`). Runs
-    /// admission, except for `log`, and then connects the client to the target.
+    /// Serves a streaming subresource (`log`, `exec`, `attach`, `portforward` or `proxy`). First,
+    /// admission checks the request, unless it is for `log`. Then the client is connected to the
+    /// pod, node or Service.
     async fn serve_stream(
         &self,
         call: ResourceCall,
@@ -121,8 +122,8 @@ impl ObjectRegistry {
             let errors = vec![invalid_field("metadata.name", given.into(), why)];
             return Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", name, errors));
         }
-        // Reading the latest state also ensures that this master knows a ServiceAccount or pod that
-        // was just written through another master.
+        // Read the ServiceAccount from an up-to-date snapshot of the store. This also ensures that
+        // this master knows a ServiceAccount or pod that was just written through another master.
         let account = self.latest_snapshot().await?.get(&call.store_key(name));
         let account = object::decode_entry(&*account.ok_or_else(|| call.not_found(name))?)?;
         check_uid(call, name, object::meta(&request, "uid"), object::meta(&account, "uid"))?;
@@ -139,8 +140,8 @@ impl ObjectRegistry {
     }
 }
 
-/// Returns the `Status` with code 201 that answers a create request which stores no object of its
-/// own, such as a binding. Kubernetes responds in the same way.
+/// Returns a `Status` object with code 201. Some create requests, such as a binding, store no new
+/// object that they could return. They respond with this `Status` instead, as in Kubernetes.
 pub(super) fn http_201_status_object() -> Value {
     let mut status = delete::success_status(Value::Null);
     status.put(&["code"], json!(201));

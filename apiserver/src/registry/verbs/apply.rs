@@ -27,10 +27,10 @@ const MAX_ATTEMPTS: usize = 4;
 
 /// The partial object that a client sends in a server-side apply.
 pub(crate) struct ApplyConfiguration {
-    /// The configuration exactly as the client sent it.
+    /// The partial object of the server-side apply, exactly as the client sent it.
     sent: Value,
-    /// The configuration converted to the stored version, without the fields that belong to other
-    /// subresources.
+    /// The client's partial object, converted to the API version in which the kind is stored.
+    /// Fields that belong to other subresources are removed.
     stored: Value,
     types: FieldTypes,
     writer: FieldWriter,
@@ -109,8 +109,8 @@ impl ObjectRegistry {
 }
 
 impl ApplyConfiguration {
-    /// Validates the configuration that a client sent for the call's object, and converts it to the
-    /// stored version.
+    /// Validates `sent`, the partial object in the body of a server-side apply. Then converts it to
+    /// the API version in which the kind is stored.
     pub(crate) fn new(call: &ResourceCall, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
         let types = types.ok_or_else(ApiError::no_such_resource)?;
@@ -141,8 +141,8 @@ impl ApplyConfiguration {
         Ok(Self { sent, stored, types, writer: FieldWriter::for_request(call), force })
     }
 
-    /// Parses the Scale in a server-side apply, and converts it into a configuration of the
-    /// workload that is scaled.
+    /// Parses a server-side apply to the `scale` subresource. The Scale in the body is turned into
+    /// a partial object of the scaled workload, such as a Deployment with only `spec.replicas`.
     pub(crate) fn from_scale(
         call: &ResourceCall,
         paths: &ScalePaths,
@@ -199,8 +199,9 @@ impl ApplyConfiguration {
         Ok(object)
     }
 
-    /// Converts the object from the `last-applied-configuration` annotation of client-side apply to
-    /// the stored version. Returns `None` if that object's API version differs from the call's.
+    /// Client-side apply saves an object in the annotation `last-applied-configuration`. This
+    /// function converts that object to the API version in which the kind is stored. It returns
+    /// `None` if the saved object has a different API version than the current request.
     fn read_last_applied(call: &ResourceCall, mut applied: Value) -> Option<Value> {
         if applied.get("apiVersion")?.as_str()? != call.resource.api_version() {
             return None;

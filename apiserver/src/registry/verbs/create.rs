@@ -35,8 +35,9 @@ use crate::request::info::RequestInfo;
 use crate::request::user::CONTROLLER_MANAGER;
 use crate::stored::{Objects, object, workload};
 
-/// When admission rejects an object, the request waits at most this long for the cache of RBAC
-/// roles to catch up with the store.
+/// Admission may reject an object only because the cache of RBAC roles is stale. So after a
+/// rejection, the request waits at most this long for that cache to catch up, before admission may
+/// run again.
 const ROLE_CACHE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The number of random characters at the end of a generated name.
@@ -67,8 +68,9 @@ impl ObjectRegistry {
 
         let stored_bytes = match self.create_object(call, object, None).await {
             Ok(stored_bytes) => stored_bytes,
-            // If the name belongs to an object that Skiff provides in place of an add-on, the
-            // new object may replace it. All other errors are returned unchanged.
+            // The name may be taken by a CRD or APIService that Skiff has preinstalled. In that
+            // case, the new object may replace the preinstalled object. All other errors are
+            // returned unchanged.
             Err(error) => {
                 Box::pin(self.replace_preinstalled_object_on_create(call, &body_bytes, error))
                     .await?
@@ -91,9 +93,11 @@ impl ObjectRegistry {
         let custom_kind = current_custom_kind(call)?;
         let start_revision = self.store.revision();
 
-        // Default: fill in the fields that the client omitted, and record which fields the client
-        // manages. The `resourceVersion` is checked now, because the next line removes it. An
-        // error from that check is reported only after validation.
+        // Step 1 (default): fill in the fields that the client omitted, and record which fields the
+        // client manages.
+        //
+        // The `resourceVersion` must be checked before `set_server_metadata` removes it. An error
+        // from that check is reported only after validation.
         let sent_managed_fields = managed::take_managed_fields(&mut object);
         let resource_version_check = check_no_resource_version(call, &object);
         let mut name_prefix = set_server_metadata(call, &mut object)?;
@@ -102,8 +106,9 @@ impl ObjectRegistry {
         let managers = applied_managers
             .unwrap_or_else(|| managed::managers_of_new_object(call, &object, sent_managed_fields));
 
-        // Mutate: admission may change the object. Derived fields are computed afterwards. For
-        // example, a pod's QoS class depends on the resource requests that a LimitRange adds.
+        // Step 2 (mutate): admission may change the object. Only then does the server compute the
+        // fields that depend on other fields. For example, a pod's QoS class depends on the
+        // resource requests that a LimitRange adds.
         let unmutated = object.clone();
         let info = self
             .run_mutating_admission(call, &mut object, &unmutated, &mut name_prefix, start_revision)
@@ -111,14 +116,16 @@ impl ObjectRegistry {
         call.stored.behaviour.prepare_create(&mut object);
         self.set_status_if_crd(call, &mut object);
 
-        // Validate: the rules of the kind, and then admission, may reject the final object.
+        // Step 3 (validate): the rules of the kind, and then admission, may reject the final
+        // object.
         validate_new_object(call, &self.admission.objects, &object, unmutated)?;
         resource_version_check?;
         cel_policy::add_type_check_status(&self.kinds, call.stored, &mut object);
         let attributes = self.admission_attributes(call, &info, Operation::Create, None);
         if ClusterIpAndNodePortAllocator::needs_cluster_ips_or_node_ports(call.stored) {
-            // A Service gets its cluster IPs and node ports before validating admission runs, so
-            // a separate function performs the remaining steps.
+            // A Service must get its cluster IPs and node ports before validating admission runs.
+            // So `create_service` takes over here: it allocates them, runs admission and stores the
+            // Service.
             managed::set_managed_fields(&mut object, managers)?;
             let creation =
                 self.create_service(call, &attributes, object, name_prefix, start_revision);
@@ -126,9 +133,11 @@ impl ObjectRegistry {
         }
         self.run_validating_admission(&attributes, &object, start_revision).await?;
 
-        // Commit: write the object to the store, unless its name is already taken.
+        // Step 4 (commit): write the object to the store, unless its name is already taken.
         if let Some(kind) = &custom_kind {
-            // The status that the client sent was dropped, but readers expect the default status.
+            // Apply the CRD's defaults again. The server has removed any `status` that the client
+            // sent, but clients that read the custom resource expect the default `status` from the
+            // schema.
             kind.default_stored(&mut object);
         }
         managed::set_managed_fields(&mut object, managers)?;
@@ -242,7 +251,8 @@ fn update_name_after_webhook(
     info: &mut RequestInfo,
     name_prefix: &mut Option<String>,
 ) -> Result<(), ApiError> {
-    // If a webhook has chosen another name, the name no longer counts as generated.
+    // If a webhook has renamed the object, use the webhook's name, and forget the prefix from which
+    // the earlier name was generated.
     if object::meta(object, "name") != info.name {
         *name_prefix = None;
         object::meta(object, "name").clone_into(&mut info.name);
@@ -260,8 +270,9 @@ fn update_name_after_webhook(
         *name_prefix = Some(current_prefix);
     }
 
-    // Webhooks do not see a generated name, but some defaults depend on the name. For example,
-    // a Namespace has a label that contains its name. So set the defaults again.
+    // If the name was generated, set the defaults again, because some defaults depend on the name.
+    // For example, a Namespace gets a label that contains its name. The webhooks did not see the
+    // generated name, so their result may lack such defaults.
     if name_prefix.is_some() {
         call.stored.behaviour.default(object);
     }
@@ -269,7 +280,9 @@ fn update_name_after_webhook(
 }
 
 /// Validates a new object by the rules of its kind, and fails with a 422 if the object is invalid.
-/// `unmutated` is the object as it was before mutating admission.
+///
+/// `unmutated` is the object as it was before mutating admission. For a pod from a controller, it
+/// shows whether an error comes from the pod's template or was added by admission.
 fn validate_new_object(
     call: &ResourceCall,
     objects: &Objects,
@@ -282,9 +295,9 @@ fn validate_new_object(
     }
     warn_of_finalizers(call, object, &Value::Null);
 
-    // The request may use an old API version, whose rules differ from the stored version's
-    // rules. First remove the errors that the old version tolerates. If the old version has its
-    // own type, then also apply that type's rules, which may be stricter.
+    // The errors above come from the rules of the stored API version, but the request may use an
+    // older version. Remove the errors that the older version tolerates. Some older versions have a
+    // separate Rust type with its own rules, which may be stricter. Apply those rules too.
     call.resource.excuse(&mut errors);
     let has_own_type = call.resource.legacy.is_some_and(|legacy| legacy.own_type);
     if errors.is_empty() && has_own_type {
@@ -314,8 +327,9 @@ fn validate_object_from_controller_or_node(
         return errors;
     }
 
-    // An old template does not excuse the errors that a LimitRange or a webhook has added to a
-    // controller's pod. Only workloads that were created before Skiff validated pods are exempt.
+    // A controller's pod may break a rule if its template already breaks that rule. But errors that
+    // a LimitRange or a webhook has added to the pod are still reported, unless the pod's workload
+    // was created before Skiff validated pods.
     let is_controller_pod = call.user.name == CONTROLLER_MANAGER && call.stored.plural == "pods";
     if is_controller_pod && !workload::is_workload_older_than_pod_validation(objects, object) {
         return call.stored.validate_mutations(object, unmutated);
@@ -362,8 +376,8 @@ fn check_no_resource_version(call: &ResourceCall, object: &Value) -> Result<(), 
     Ok(())
 }
 
-/// Sets the metadata that the server controls: the namespace, the UID, the creation time and, if
-/// necessary, a generated name.
+/// Sets the metadata of a new object that the client cannot choose freely: the namespace, the UID
+/// and the creation time. Also generates a name if the client has sent only `generateName`.
 ///
 /// Returns the prefix `generateName` if the name was generated from it, and `None` otherwise.
 fn set_server_metadata(

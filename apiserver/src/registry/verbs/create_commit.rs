@@ -55,7 +55,8 @@ impl ObjectRegistry {
                 CreateOutcome::Blocked(obstacle) => obstacle,
             };
 
-            // Prepare the next attempt, or give up if another attempt cannot help.
+            // The object was not created. Depending on the reason, prepare to try the commit again,
+            // or return an error.
             match obstacle {
                 CreationFailureCause::NameTaken => match &name_prefix {
                     Some(prefix) if name_attempts < MAX_NAME_ATTEMPTS => {
@@ -105,8 +106,9 @@ impl ObjectRegistry {
     ) -> Result<Bytes, ApiError> {
         let mut attempts = 1;
         loop {
-            // Choose free addresses and ports. The transaction is discarded, because only the
-            // commit below reserves them.
+            // Choose free addresses and ports for the Service, but do not reserve them yet. The
+            // reservations go into a transaction that is never committed. `commit_new_object` below
+            // makes the real reservations.
             let allocated = self
                 .allocate_ips_and_ports_if_service(call, &requested, &mut Txn::default())
                 .await?;
@@ -138,8 +140,8 @@ impl ObjectRegistry {
         object: &Value,
         custom_kind: Option<&Kind>,
     ) -> Result<CreateOutcome, ApiError> {
-        // Conditions: the namespace is still active, the name is still free, and the CRD of a
-        // custom resource has not changed.
+        // The transaction that creates the object gets three conditions: the namespace is still
+        // active, the name is still free, and, for a custom resource, the CRD has not changed.
         let keys = CreateTransactionKeys::new(call, object, custom_kind);
         let mut txn = Txn::default();
         if let Some(namespace_key) = &keys.namespace {
@@ -174,7 +176,8 @@ impl ObjectRegistry {
             return Ok(CreateOutcome::Created(bytes));
         }
 
-        // Write: the object is the transaction's first write, so it is also the first result.
+        // Add the object as the transaction's first write, so that the stored object is the first
+        // entry in the commit's result.
         let draft = call.converter.encode_in_storage_version(final_object).await?;
         txn.writes.insert(0, Write::Put(keys.object.clone(), draft));
 
@@ -206,8 +209,9 @@ impl ObjectRegistry {
     ) -> Result<CreationFailureCause, ApiError> {
         let obstacle = keys.explain_conflict_on_key(failed_key);
 
-        // The condition on the namespace also fails if the namespace was only modified. In that
-        // case the namespace still exists, and another attempt can succeed.
+        // The transaction requires that the Namespace object is unchanged. So it fails both if the
+        // namespace was deleted and if it was only modified. If the namespace still exists, a retry
+        // can succeed.
         if matches!(obstacle, CreationFailureCause::NamespaceMissing) {
             let newest = self.latest_snapshot().await?;
             if newest.get(failed_key).is_some() {
@@ -313,8 +317,8 @@ enum CreationFailureCause {
     NameTaken,
     /// The CRD has changed since the custom resource was validated against it.
     CrdChanged,
-    /// A concurrent write took an address or a port, used a ResourceQuota, or modified the
-    /// namespace.
+    /// A concurrent write took an IP address or a node port, changed a ResourceQuota's recorded
+    /// usage, or modified the namespace.
     ConcurrentWrite,
 }
 
@@ -343,7 +347,8 @@ impl CreateTransactionKeys {
         }
     }
 
-    /// Returns the obstacle that a failed condition on `failed_key` indicates.
+    /// Returns why the object could not be created, given the store key whose condition made the
+    /// transaction fail.
     fn explain_conflict_on_key(&self, failed_key: &Key) -> CreationFailureCause {
         if *failed_key == self.object {
             CreationFailureCause::NameTaken
@@ -356,8 +361,9 @@ impl CreateTransactionKeys {
         }
     }
 
-    /// Predicts whether a missing namespace or a taken name would block a commit on `snapshot`.
-    /// Returns `None` if neither would.
+    /// Predicts whether creating the object would fail, without writing anything. It would fail if
+    /// `snapshot` lacks the namespace, or already contains an object with the same name. Returns
+    /// `None` in all other cases.
     fn predict_creation_failure(&self, snapshot: &Snapshot) -> Option<CreationFailureCause> {
         if let Some(namespace_key) = &self.namespace
             && snapshot.get(namespace_key).is_none()

@@ -324,7 +324,9 @@ pub(crate) fn plan_delete(
     };
     let is_event = resource.group.is_empty() && resource.plural == "events";
     let policy = if is_event {
-        // The garbage collector ignores Events, so it would never remove a policy's finalizer.
+        // Always delete Events with the policy `Background`. The other propagation policies add a
+        // finalizer that the garbage collector must remove, but the garbage collector ignores
+        // Events.
         Some(PropagationPolicy::Background)
     } else if options.policy.is_none() && resource.orphans && !has_policy_finalizer() {
         Some(PropagationPolicy::Orphan)
@@ -354,9 +356,9 @@ pub(crate) fn plan_delete(
         };
         let requested_at = deletion_requested_at(object).unwrap_or(now);
         if now.duration_since(requested_at) > SignedDuration::from_secs(grace) {
-            // The shorter grace period has already passed. Unless the deletion is forced (a period
-            // of 0), keep a period of one second, so that the pod is not removed before its node
-            // has stopped it.
+            // This request shortens the pod's grace period, and the new period has already passed.
+            // Unless the deletion is forced (a period of 0), keep a period of one second, so that
+            // the pod is not removed before its node has stopped it.
             set_deletion_timestamp(&mut marked, now, 0);
             marked.put(&["metadata", "deletionGracePeriodSeconds"], json!(grace.min(1)));
         } else {

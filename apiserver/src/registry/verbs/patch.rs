@@ -111,8 +111,8 @@ impl PatchRequest {
         };
         let invalid = |why: String| invalid_patch_error(&patched, &why);
         match (&self.patch, self.body_type) {
-            // Some clients send a whole workload as the patch for its Scale. So the type is
-            // overwritten here instead of being checked.
+            // Set `apiVersion` and `kind` to the expected values instead of checking them, because
+            // some clients send a whole workload, such as a Deployment, as the patch for its Scale.
             (Patch::Strategic(_), _) | (_, BodyType::Subresource { .. }) => {
                 self.body_type.set_api_version_and_kind(&mut new)
             }

@@ -130,8 +130,8 @@ impl ObjectRegistry {
                 break;
             }
 
-            // Filtering a long list takes time. Yield regularly, so that other requests can run
-            // and this request's timeout can take effect.
+            // Filtering a long list takes time. So return control to the async runtime regularly.
+            // Other requests can then run, and this request's timeout can take effect.
             let is_time_to_yield = index % OBJECTS_BETWEEN_YIELDS == OBJECTS_BETWEEN_YIELDS - 1;
             if is_time_to_yield && !filter.matches_everything() {
                 tokio::task::yield_now().await;
@@ -151,7 +151,8 @@ impl ObjectRegistry {
             let next_token = next_page_token(last_entry, &key_prefix, &snapshot, token.as_ref());
             meta.continue_token = next_token.encode();
             if filter.matches_everything() {
-                // The loop has already taken one entry that did not fit on this page.
+                // Count the objects after this page. Add 1, because the first of them has already
+                // been taken from the iterator when the page turned out to be full.
                 meta.remaining = Some(unread_entries.count() + 1);
             }
             // Keep the snapshot available for the next page.
@@ -205,7 +206,8 @@ impl ObjectRegistry {
         call: &ResourceCall,
         token: &ContinueToken,
     ) -> Result<Snapshot, ApiError> {
-        // The token determines the revision, so the options must not specify another revision.
+        // The client's continue token determines the revision of the list. So the request must not
+        // also specify a `resourceVersion`.
         if call.options.resource_version.is_some_and(|revision| revision != 0) {
             return Err(ApiError::bad_request(
                 "specifying resource version is not allowed when using continue",
@@ -251,7 +253,8 @@ fn next_page_token(
     let last_key = last_entry.key.strip_prefix(key_prefix).unwrap_or_default();
     let start = format!("{last_key}\0");
 
-    // All tokens of a list expire together, so each token has the time of the first page.
+    // The continue tokens for all pages of one paginated list must expire at the same time. So each
+    // token contains the time at which the first page was served.
     let first_page_time = match current_token {
         Some(token) => token.since,
         None => Timestamp::now().as_second(),

@@ -83,8 +83,9 @@ impl ObjectRegistry {
         Ok(WriteReply { code: StatusCode::OK, bytes, warnings })
     }
 
-    /// Returns whether no object is stored under `key`. If the local state has no such object, the
-    /// latest state is checked too, because another master may have just created the object.
+    /// Returns whether no object is stored under `key`. This master's copy of the store may lag
+    /// behind. So if the object is not in that copy, the function catches up with the other masters
+    /// and checks again.
     pub(crate) async fn is_object_missing(&self, key: &str) -> Result<bool, ApiError> {
         Ok(self.store.snapshot().get(key).is_none()
             && self.latest_snapshot().await?.get(key).is_none())
@@ -125,9 +126,10 @@ impl ObjectRegistry {
         let mut attempts = 0;
         let mut previous_version = None;
         while attempts < MAX_ATTEMPTS_PER_VERSION {
-            // The first attempt uses this master's local state, which can be stale. A write is safe
-            // nevertheless, because its commit fails if the object has changed. Any other result,
-            // such as an error or "unchanged", must be confirmed with the latest state.
+            // The first try of the update reads this master's copy of the store, which may be
+            // stale. This is safe if the try ends in a write, because the commit fails if the
+            // object has changed. Any other result, such as an error or "unchanged", is confirmed
+            // by a second try on up-to-date data.
             let use_latest = attempts > 0;
             let snapshot =
                 if use_latest { self.latest_snapshot().await? } else { self.store.snapshot() };
@@ -138,8 +140,9 @@ impl ObjectRegistry {
                 Ok(ReplaceOutcome::Written(bytes)) => return Ok(bytes),
                 Ok(ReplaceOutcome::Unchanged(bytes)) if use_latest => return Ok(bytes),
                 Err(refused) if use_latest => return Err(refused),
-                // After a webhook has rejected the change, retry only if the object was stale. This
-                // avoids calling the webhook twice for the same state.
+                // A webhook has rejected the update. If the webhook has seen the newest version of
+                // the object, return the error now, because a retry would only send the same data
+                // to the webhook again.
                 Err(refused)
                     if refused.by_webhook && self.has_latest_version(&snapshot, &key).await? =>
                 {
@@ -178,13 +181,13 @@ impl ObjectRegistry {
         takeover::remove_field_manager_of_preinstalled_spec(call, &mut old);
         let (mut new, lists) = compute_new_object(call, part, &entry, &mut old, make)?;
 
-        // Default: fill in the fields that the client left out, and record which fields the client
-        // manages.
+        // Set default values for the fields that the client left out, and record which fields the
+        // client manages.
         self.apply_update_defaults(call, part, &mut new, &old)?;
         let managers =
             ManagedFields::after_update(call, part, &old, &new, lists.stored, lists.given);
 
-        // Mutate: admission plug-ins and webhooks may change the object.
+        // Run mutating admission, in which plug-ins and webhooks may change the object.
         let info = Self::request_info_for_admission(call, &call.info.name);
         let attributes = self.admission_attributes(call, &info, Operation::Update, Some(&old));
         if self.admission.mutate(&attributes, &mut new).await? {
@@ -193,7 +196,8 @@ impl ObjectRegistry {
             call.stored.behaviour.prepare_update(&mut new, &old, part);
         }
 
-        // Validate: first the rules of the kind and then admission may reject the change.
+        // Validate the changed object. The validation rules of its kind run first, and validating
+        // admission runs afterwards.
         takeover::finish_replacing_preinstalled_object(call, snapshot, &mut new, &old)?;
         self.validate_updated_object(call, part, &mut new, &old)?;
         let allocations = self.plan_allocations(call, snapshot, &mut new, &old)?;
@@ -240,8 +244,9 @@ impl ObjectRegistry {
         if let Some(kind) = behaviour.custom().filter(|_| managed::is_server_side_apply(call)) {
             kind.default_applied(new);
         } else if part != BINDING_PART {
-            // Bindings skip this step to save time, because many pods can be bound at once. A
-            // binding adds no field that is empty or has a default.
+            // Set the default values. This is skipped when the scheduler binds a pod to a node, to
+            // save time when many pods are bound at once. Such a binding adds no field that is
+            // empty or has a default.
             behaviour.default(new);
         }
         behaviour.prepare_update(new, old, part);
@@ -354,16 +359,17 @@ fn needs_storage_migration(call: &ResourceCall, entry: &Entry) -> bool {
 async fn decode_old_object(call: &ResourceCall, entry: &Entry) -> Result<Value, ApiError> {
     let mut old = call.converter.convert_value(object::decode_entry(entry)?).await?;
     object::canonicalize(call.stored, &mut old);
-    // This checks the kind that is being written, which can differ from the kind of the client's
-    // request. For example, the eviction of a pod updates a PodDisruptionBudget.
+    // A node may only change its own pods. Decide by the kind that is being written, which can
+    // differ from the kind of the client's request. For example, the eviction of a pod updates a
+    // PodDisruptionBudget.
     if call.stored.group.is_empty() && call.stored.plural == "pods" {
         admission::check_pod_belongs_to_node(&call.user, &call.info.name, &old)?;
     }
     Ok(old)
 }
 
-/// The `managedFields` lists that were detached from the stored object and from the object in the
-/// request.
+/// The `managedFields` lists of the stored object and of the object in the request. During an
+/// update, both lists are taken out of their objects and kept here.
 struct ManagedFieldsLists {
     stored: Option<Value>,
     given: Option<Value>,
@@ -380,8 +386,9 @@ fn compute_new_object(
     make: &mut MakeNewObject<'_>,
 ) -> Result<(Value, ManagedFieldsLists), ApiError> {
     let name = call.info.name.as_str();
-    // A binding does not need `managedFields`, so detach the list first to keep `make` from copying
-    // it.
+    // Binding a pod to a node does not need `managedFields`. So remove that list from the old pod
+    // first. Otherwise the callback `make`, which builds the new pod from the old pod, would copy
+    // the list.
     let detached_early =
         if part == BINDING_PART { managed::take_managed_fields(old) } else { None };
     let mut new = make(old, entry)?;

@@ -122,7 +122,8 @@ impl ObjectRegistry {
                 Revision(revision)
             }
 
-            // Otherwise the watch starts at a current snapshot. The snapshot's objects become the
+            // The client does not resume from a revision, or explicitly wants initial events. So
+            // the watch starts at a current snapshot. The snapshot's objects are sent as the
             // initial events, unless the client has turned these events off.
             resource_version => {
                 let snapshot = self.snapshot_for_watch_start(resource_version).await?;
@@ -194,7 +195,8 @@ fn watch_timeout(call: &ResourceCall) -> Duration {
         return requested;
     }
 
-    // The default timeout is random, so that clients do not all reconnect at the same time.
+    // The client has not requested a timeout for its watch. Choose a random timeout, so that
+    // clients do not all reconnect at the same time.
     let jitter = rand::rng().random_range(Duration::ZERO..MIN_DEFAULT_TIMEOUT);
     MIN_DEFAULT_TIMEOUT.saturating_add(jitter)
 }
@@ -212,8 +214,8 @@ struct WatchStream {
     store_watch: Option<Watch>,
     end_conditions: WatchEndConditions,
     bookmarks: Bookmarks,
-    /// The permission that is checked again before changes are sent. Only a node's watch of
-    /// Secrets or ConfigMaps has such a permission.
+    /// The client's permission for this watch, which is checked again before events about changed
+    /// objects are sent to the client. It is only set if a node watches Secrets or ConfigMaps.
     grant: Option<Box<WatchGrant>>,
     /// The error that prevented the watch from starting. The client gets it as the only event.
     start_error: Option<ApiError>,
@@ -223,7 +225,7 @@ struct WatchStream {
 
 /// The first phase of a watch, which reports the objects that existed when the watch started.
 struct InitialEvents {
-    /// The store entries of the existing objects that have not been reported yet.
+    /// The existing objects that have not yet been sent to the watching client as `ADDED` events.
     entries: std::vec::IntoIter<Arc<Entry>>,
     /// The revision of the bookmark that marks the end of the initial events. It is `None` if the
     /// client did not request this bookmark, or if the bookmark has already been sent.
@@ -260,7 +262,8 @@ struct WatchedCrd {
 }
 
 impl WatchedCrd {
-    /// Records the current CRD of `resource`. Returns `None` if the kind is built in.
+    /// Returns the name and the current generation of the CRD that defines `resource`, so that a
+    /// watch can notice when the CRD changes. Returns `None` for a built-in kind.
     fn for_resource(resource: &Resource, served_rx: watch::Receiver<ServedKinds>) -> Option<Self> {
         let kind = resource.behaviour.custom()?;
         let crd = kind.definition();
@@ -290,7 +293,8 @@ enum WakeReason {
     BookmarkDue,
     /// The watch's timeout has passed.
     TimedOut,
-    /// The watch must close at once, for example because the server is shutting down.
+    /// The client's watch must be closed at once, because the server is shutting down or the CRD of
+    /// the watched kind has changed.
     MustClose,
 }
 
@@ -413,7 +417,8 @@ impl WatchStream {
 
     /// Converts the objects in the store's events into the API version that the client requested.
     async fn convert_events(&self, events: Vec<Arc<Event>>) -> Result<Vec<Arc<Event>>, ApiError> {
-        // Only custom resources need this conversion.
+        // Only custom resources have to be converted to the client's API version here. A built-in
+        // kind has no CRD, so its events are returned unchanged.
         if self.end_conditions.crd.is_none() {
             return Ok(events);
         }
@@ -449,8 +454,9 @@ impl WatchStream {
                     self.writer.write_object_event(&mut chunk, "MODIFIED", &after.value);
                 }
                 (Some(before), None) => {
-                    // The object was deleted, or it no longer matches. In both cases the client
-                    // gets the object's last matching state, with the revision of the change.
+                    // The object was deleted, or it no longer matches the watch's selectors. In
+                    // both cases, send a `DELETED` event with the object's last matching state and
+                    // the revision of the change.
                     let last_state = object::with_revision(&before.value, event.revision.0);
                     self.writer.write_object_event(&mut chunk, "DELETED", &last_state);
                 }

@@ -36,12 +36,12 @@ pub(crate) enum DecodeError {
     /// The body is not a valid protobuf message of its declared type.
     #[error("the body is not a valid protobuf message: {0}")]
     Malformed(&'static str),
-    /// The body's envelope specifies a type that the server does not know.
+    /// The protobuf body declares an `apiVersion` and a `kind` that the server does not know.
     #[error("no kind {kind:?} is registered for version {version:?}")]
     UnknownType {
-        /// The `apiVersion` that the envelope specifies.
+        /// The `apiVersion` that the protobuf body declares for its object.
         version: String,
-        /// The `kind` that the envelope specifies.
+        /// The `kind` that the protobuf body declares for its object.
         kind: String,
     },
 }
@@ -90,22 +90,24 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     Ok(Value::Object(object))
 }
 
-/// Looks up the shape of the type that an envelope specifies.
+/// Looks up the description of the fields of the type with this API version and kind.
 ///
-/// Options such as `DeleteOptions` are sent with the API version of the target resource, so the
-/// last step looks for the kind in `meta.v1`.
+/// Options such as `DeleteOptions` are sent with the API version of the target resource. So if no
+/// other type is found, the kind is looked up in `meta.v1`.
 fn find_shape_of_type(version: &str, kind: &str) -> Option<&'static Struct> {
     let (group, version) = version.rsplit_once('/').unwrap_or(("", version));
-    // Shapes are named after the first label of their group. Check the whole group too, because the
-    // group of a custom kind may begin with the same label as a built-in group.
+    // The name of a type contains only the first label of its API group, as in
+    // `networking.v1.Ingress`. So also check that the whole group is built in, because a custom
+    // group may begin with the same label.
     let is_known = catalogue::groups().iter().any(|(known, _)| *known == group);
     let short_group =
         if group.is_empty() { "core" } else { group.split('.').next().unwrap_or(group) };
     Struct::named(&format!("{short_group}.{version}.{kind}"))
         .filter(|_| is_known)
         .or_else(|| {
-            // A promoted API version has the same field numbers as the stored version, so its shape
-            // can be used. A dropped version may have other numbers.
+            // An older API version that became the stored version, such as a beta that became
+            // stable, has the same protobuf field numbers. So its field descriptions can be used. A
+            // version that Kubernetes has removed may have other numbers.
             let view = catalogue::find_kind(group, version, kind)?;
             view.behaviour.shape().filter(|_| view.legacy.is_some() && !view.is_dropped())
         })
@@ -223,7 +225,8 @@ fn decode_protobuf_map_value(
     Ok(Some(Value::Array(items)))
 }
 
-/// Decodes one value of the given shape into JSON. Returns `None` for a timestamp that is not set.
+/// Decodes one protobuf value into JSON. `shape` is the value's type, such as a string or a list.
+/// Returns `None` for a timestamp that is not set.
 fn decode_value(
     shape: Shape,
     wire: WireValue<'_>,
@@ -279,14 +282,15 @@ fn decode_schema_union(
         (Some(WireValue::Varint(_)), Some(wire)) | (Some(wire), _) => {
             Ok(decode_value(Shape::Struct(schema), wire, depth)?.unwrap_or_default())
         }
-        // Validation rejects the list form of a union regardless of its items, so a placeholder
-        // list is enough.
+        // The value is a list of schemas instead of a single schema. CRD validation rejects every
+        // such list, so return a placeholder list instead of decoding the items.
         (None, Some(_)) => Ok(json!([{}])),
         (None, None) => Ok(Value::Null),
     }
 }
 
-/// Returns the zero value of a shape. It is used for a map entry that has a key but no value.
+/// Returns the empty value of the type `shape`, such as `false`, `0` or `""`. It is used for a map
+/// entry that has a key but no value.
 fn zero_value_of(shape: Shape) -> Value {
     match shape {
         Shape::Bool => json!(false),
@@ -337,7 +341,8 @@ fn decode_time(
 }
 
 fn decode_int_or_string(bytes: &[u8]) -> Result<Value, DecodeError> {
-    // Field 1 selects the type, field 2 is the integer, and field 3 is the string.
+    // In the protobuf message `IntOrString`, field 1 selects the type, field 2 is the integer, and
+    // field 3 is the string.
     let is_text = first_field(bytes, 1)?.map_or(Ok(0), WireValue::expect_varint)? == 1;
     if is_text {
         let text = first_field(bytes, 3)?.map_or(Ok(&[][..]), WireValue::expect_bytes)?;

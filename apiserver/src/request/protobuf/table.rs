@@ -7,13 +7,14 @@ use std::sync::LazyLock;
 #[derive(Debug, Default)]
 pub(super) struct FieldNumbers(Vec<(u32, NumberedField)>);
 
-/// Describes what one protobuf field number corresponds to in the JSON object.
+/// Protobuf identifies fields by number, and JSON by name. This type says where the protobuf field
+/// with a certain number belongs in the JSON object.
 #[derive(Debug)]
 pub(super) enum NumberedField {
-    /// The number corresponds to the JSON field with this name.
+    /// The protobuf field becomes the JSON field with this name.
     Field(&'static str),
-    /// The number corresponds to a nested message. In JSON, the fields of that message are directly
-    /// in the enclosing object.
+    /// The protobuf field is a nested message. JSON has no such nesting, so the message's fields go
+    /// directly into the enclosing JSON object.
     Inline(FieldNumbers),
 }
 

@@ -45,8 +45,9 @@ impl ServerState {
         }
     }
 
-    /// Fails with a 503 if this master has not caught up yet, because outdated tokens or roles
-    /// might allow the request. Administrators, other masters and health checks pass.
+    /// Fails with a 503 if this master has just started, and its copy of the store has not caught
+    /// up with the other masters yet. That copy may contain tokens or roles that have been revoked.
+    /// Requests from administrators and other masters, and health checks, are always let through.
     pub(super) fn check_store_caught_up_since_start(
         &self,
         parts: &Parts,
@@ -56,8 +57,9 @@ impl ServerState {
             return Ok(());
         }
 
-        // Find the sender without reading the store. An expired certificate does not count,
-        // because authentication would use the request's token instead.
+        // Identify the client without reading the store, which may be outdated. Use its TLS
+        // certificate, or the user of an in-process client. Ignore an expired certificate, because
+        // such a client would be authenticated by its token instead.
         let peer = parts.extensions.get::<Arc<Peer>>().map(Arc::as_ref);
         let sender = match peer {
             Some(Peer::Certificate { user, not_after }) if skiff_clock::now() <= *not_after => {

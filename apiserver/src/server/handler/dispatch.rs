@@ -106,18 +106,22 @@ impl ServerState {
             return self.serve_mesh_certificate(&info, &user, body).await;
         }
         if gateway::is_gateway_subresource_request(&info) {
-            // The subresource was added only for authorization. The gateway's request for pods
-            // needs no special handler, because its label selector already restricts the result.
+            // Before authorization, the server added a special subresource to the gateway's
+            // request, so that RBAC can grant limited access. Remove that subresource again. A
+            // request for pods is then served normally, because its label selector already
+            // restricts the result.
             info.subresource.clear();
             if info.resource != "pods" {
                 return self.serve_gateway_secrets_or_config_maps(&info, &user, &parts).await;
             }
         }
 
-        // Pod identities are a reduced view of pods, so the registry reads pods for them.
+        // The resource `podidentities` shows pods with only a few of their fields. Turn a request
+        // for that resource into a request for pods.
         let as_pod_identities = pod_identity::rewrite_to_pod_request(&mut info);
 
-        // A resource that the catalogue does not contain may belong to an aggregated API server.
+        // If the resource is neither built in nor defined by a CRD, it may belong to an aggregated
+        // API server.
         if self.registry.kinds.find(&info.api_group, &info.api_version, &info.resource).is_none()
             && let Some(remote) =
                 self.aggregation.find_aggregated_api(&info.api_group, &info.api_version)
@@ -208,8 +212,8 @@ impl ServerState {
         };
         let options = QueryOptions::parse(parts.uri.query().unwrap_or_default())?;
 
-        // A stream forwards the headers in `parts` later, so they must be copied. No other request
-        // uses these headers again, so they can be moved.
+        // A streaming request, such as `exec` or `proxy`, is later forwarded with the headers in
+        // `parts`, so copy the headers. For all other requests, move the headers out of `parts`.
         let headers = if is_stream_request(&info) {
             parts.headers.clone()
         } else {
@@ -247,7 +251,9 @@ impl ServerState {
         let path = info.path.trim_end_matches('/');
         let store = &self.registry.store;
 
-        // Two features accept writes: the management of masters, and key rotation.
+        // Among the paths that are not resources, only two groups accept methods other than GET and
+        // HEAD: the paths that manage the masters, and the path for key rotation. Handle these
+        // first.
         if let Some(response) =
             members::handle_request(&parts.method, path, body, store, &self.config).await
         {
@@ -308,12 +314,14 @@ impl ServerState {
         user: &UserInfo,
         parts: Parts,
     ) -> Result<Response<Body>, ApiError> {
-        // Some documents must also describe the aggregated APIs. Such a document is edited below,
-        // so it is requested with plain headers, which turn off compression and caching.
+        // Some discovery and OpenAPI documents must also list the aggregated APIs, which are added
+        // below. Such a document must be fetched in an editable form. So `plain_headers` are
+        // request headers that turn off compression and caching.
         let plain_headers = self.aggregation.headers_for_local_document(path, &parts.headers);
         let headers = plain_headers.as_ref().unwrap_or(&parts.headers);
 
-        // Get this server's version of the document.
+        // Get the requested OpenAPI or discovery document as this server provides it, without the
+        // aggregated APIs.
         let query = parts.uri.query().unwrap_or_default();
         let local_document = match self.openapi_documents.serve_document(path, query, headers).await
         {

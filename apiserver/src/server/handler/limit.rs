@@ -36,11 +36,12 @@ const LARGE_BODY_BYTES: usize = 100 << 10;
 /// can need ten times as much memory as its bytes.
 pub(crate) const MAX_CONCURRENT_LARGE_BODIES: usize = 2;
 
-/// The shares of the server's limits that one request is using. Dropping this value releases them.
-/// A field is `None` if its limit does not apply to the request.
+/// The server capacity that one request has reserved, such as memory for its body. Dropping this
+/// value releases the capacity. A field is `None` if its limit does not apply to the request.
 #[derive(Default)]
 pub(super) struct RequestPermits {
-    /// The permit for the bytes of the request's body.
+    /// The request's reservation of memory for its body. It counts towards the limit on the total
+    /// size of all request bodies.
     body_bytes: Option<Permit>,
     /// The permit to process a large body.
     large_body: Option<OwnedSemaphorePermit>,
@@ -94,8 +95,9 @@ impl ServerState {
         Ok((body, permits))
     }
 
-    /// Adds `amount` to the share that `permit` has of its limit. Fails with a 429 if this would
-    /// exceed the limit. If `permit` is `None`, no limit applies.
+    /// Reserves `amount` more units (bytes or requests) of a server limit, and adds them to
+    /// `permit`. Fails with a 429 if this would exceed the limit. If `permit` is `None`, no limit
+    /// applies.
     fn reserve_capacity(&self, permit: Option<&mut Permit>, amount: usize) -> Result<(), ApiError> {
         let Some(permit) = permit else { return Ok(()) };
         let is_granted = permit.try_reserve(amount);

@@ -107,7 +107,8 @@ pub(crate) struct Additions {
     pub(crate) observability: Arc<TraceAndDashboardService>,
     /// Serves the subresource `pods/scheduling`, in which the scheduler explains a pod's placement.
     pub(crate) scheduling: Arc<SchedulingExplainer>,
-    /// The state of slow motion, which can pause the writes of components. It is set only in a lab.
+    /// The state of slow motion, a teaching mode that pauses the writes of components until the
+    /// user lets them continue. It is set only in a simulated cluster (a lab).
     pub(crate) slow_motion: OnceLock<ComponentPauser>,
 }
 
@@ -187,8 +188,8 @@ impl ServerState {
         let code = response.status();
         span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
 
-        // Tell the client the request's ID. A client that has asked also learns which cluster
-        // this master belongs to, unless its authentication has failed.
+        // Add the request's ID to the response. If the request has the cluster ID header, also add
+        // the ID of this master's cluster, unless the client's authentication has failed.
         response.headers_mut().insert(id::REQUEST_ID_HEADER, request_id);
         if wants_cluster_id
             && code != StatusCode::UNAUTHORIZED
@@ -221,9 +222,11 @@ impl ServerState {
             // Authenticate: find out who the user is, or fail with a 401.
             let user = self.authenticate(&mut parts, &info, audit.as_mut()).await?;
 
-            // Authorize: check that the user may use this verb on this resource, or fail with
-            // a 403. The gateway is a special case: it requests all Secrets, so its request is
-            // first narrowed to the Secrets that routes refer to.
+            // Authorize: check that the user may use this verb on this resource, or fail with a
+            // 403.
+            //
+            // Skiff's gateway asks for all Secrets, but may read only those that routes refer to.
+            // So a request from the gateway is narrowed to these Secrets before the check.
             gateway::restrict_to_gateway_subresource(
                 &user,
                 &mut info,
@@ -231,8 +234,9 @@ impl ServerState {
             );
             self.authorize(&user, &info, audit.as_mut()).await?;
 
-            // A watch, a stream or a write in a paused lab may last for hours. Such a request has
-            // no timeout, and does not count as a request in flight.
+            // Some requests may last for hours: watches, streams, and writes that the teaching mode
+            // "slow motion" has paused. Such a request has no timeout, and does not count towards
+            // the limit of concurrent requests.
             if is_long_running(&info) || self.is_pause_control_or_paused_write(&user, &info, &parts)
             {
                 return self
@@ -241,12 +245,14 @@ impl ServerState {
             }
 
             let timed_steps = pin!(async {
-                // Limit: read the body and count the request as in flight, or fail with a 429.
+                // Limit the server's load: read the body, and count this request towards the limit
+                // of concurrent requests. If the server is too busy, fail with a 429.
                 let (body, permits) = self
                     .read_body_and_acquire_permits(&user, &info, &parts, body, audit.as_mut())
                     .await?;
 
-                // Dispatch: the registry, discovery or a health check produces the response.
+                // Dispatch the request to the code that serves its path, such as the code for
+                // objects, for API discovery or for health checks.
                 let state = Arc::clone(self);
                 let recorder = Arc::clone(&recorder);
                 let work = || async move {
@@ -257,7 +263,8 @@ impl ServerState {
             self.with_timeout(timed_steps).await
         };
 
-        // Run the steps. A panic is caught here, so that the audit log records it too.
+        // Now run the request's authentication, authorization, load limit and dispatch. A panic is
+        // caught here, so that the audit log records it too.
         let outcome = guard(Work::Request, describe_request, pin!(steps)).await;
         let response = match outcome {
             Ok(Ok(response)) => response,
@@ -265,15 +272,17 @@ impl ServerState {
             Err(panic) => response_after_panic(panic),
         };
 
-        // Audit: record the outcome, even if the request was rejected.
+        // If there is an audit log, write the request's outcome to it, even if the request was
+        // rejected.
         match audit {
             Some(audit) => audit.finish_with_response(response, &recorder).await,
             None => response,
         }
     }
 
-    /// Serves an authorized request that may last for hours: a watch, a stream, or a request that
-    /// involves slow motion.
+    /// Serves an authorized request that may last for hours. This is a watch, a stream, or a
+    /// request in the teaching mode "slow motion", in which writes wait until the user lets them
+    /// continue.
     async fn serve_without_timeout(
         self: &Arc<Self>,
         info: RequestInfo,
@@ -312,8 +321,9 @@ impl ServerState {
             }
         };
 
-        // The sender may act as another user, as with `kubectl --as`. The audit log records the
-        // sender even if the impersonation is forbidden, so that error is returned only at the end.
+        // The sender may act as another user, as with `kubectl --as`. If the sender is not allowed
+        // to do so, the error is returned only at the end of this function. The audit log must
+        // record the sender first.
         let sender_for_audit = if audit.is_some() { Some(sender.clone()) } else { None };
         let impersonation = impersonate(&self.authorizer, sender, &parts.headers).await;
         if let Some(audit) = audit
@@ -323,8 +333,9 @@ impl ServerState {
             audit.record_request_received(sender, &acting_user, is_long_running(info));
         }
 
-        // A node sends the ID of its cluster. If this master has the same keys but belongs to
-        // another cluster, it rejects the request with a 503.
+        // Two clusters can use the same certificates and keys, so authentication does not prove
+        // that a node has reached its own cluster. A node therefore sends its cluster's ID. If this
+        // master has a different ID, reject the request with a 503.
         cluster_id::check_requested_cluster(&parts.headers, &self.registry.store)?;
         impersonation
     }
@@ -339,7 +350,8 @@ impl ServerState {
     ) -> Result<(), ApiError> {
         let access = Attributes::new(user, info);
 
-        // In a lab, nodes and masters may use some paths of slow motion without any role.
+        // A simulated cluster (a lab) has the teaching mode "slow motion". There, nodes and masters
+        // may use some URL paths of that mode without an RBAC role.
         let is_allowed_in_lab = self.additions.slow_motion.get().is_some()
             && ComponentPauser::is_allowed_for_lab_machine(user, info);
         let mut decision =
@@ -359,7 +371,8 @@ impl ServerState {
     }
 }
 
-/// The properties of a request that affect how its response is sent, whatever the response is.
+/// Describes how the client wants to receive the response, for example compressed or without a
+/// body.
 struct ResponsePreferences {
     /// Whether the method is HEAD, which means that the client wants no body.
     is_head_request: bool,

@@ -30,8 +30,9 @@ use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 
 impl ServerState {
-    /// Returns whether the request is for a path of slow motion, or is a write that slow motion
-    /// must delay.
+    /// Slow motion is a teaching mode in which a user can pause components such as the scheduler.
+    /// Returns whether the request controls this mode (a path below `/skiff/slow`), or is a write
+    /// from a paused component.
     pub(super) fn is_pause_control_or_paused_write(
         &self,
         user: &UserInfo,
@@ -41,7 +42,8 @@ impl ServerState {
         info.path.starts_with(PATH) || self.paused_component_of_request(user, info, parts).is_some()
     }
 
-    /// Serves an authorized request that involves slow motion.
+    /// Serves an authorized request for slow motion, the teaching mode in which a user can pause
+    /// components. The request either controls that mode, or is a write from a paused component.
     ///
     /// The request may wait for hours. While it waits, it has no timeout and does not count as in
     /// flight. The future is boxed, so that the futures of all other requests stay small.
@@ -55,7 +57,8 @@ impl ServerState {
         recorder: &'a Arc<Recorder>,
     ) -> BoxFuture<'a, Result<Response<Body>, ApiError>> {
         Box::pin(async move {
-            // The usual limits apply while the body is read. The permits are then dropped at once.
+            // Read the body under the normal timeout and load limits. Then release the reserved
+            // server capacity at once, because the request may wait for a long time.
             let (body, _) = self
                 .with_timeout(self.read_body_and_acquire_permits(user, info, parts, body, audit))
                 .await?;
@@ -69,8 +72,8 @@ impl ServerState {
         })
     }
 
-    /// If the request is a write that must wait, returns the name of the paused component that sent
-    /// it.
+    /// In the teaching mode "slow motion", a user can pause components such as the scheduler, whose
+    /// writes must then wait. If the request is such a write, returns the name of the component.
     fn paused_component_of_request(
         &self,
         user: &UserInfo,
@@ -81,7 +84,8 @@ impl ServerState {
         slow_motion.paused_component_of_request(user, info, parts)
     }
 
-    /// Serves the paths below `/skiff/slow`, with which clients query and control slow motion.
+    /// Serves the paths below `/skiff/slow`. With them, clients control slow motion, the teaching
+    /// mode in which components such as the scheduler can be paused.
     async fn serve_component_pause_api(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -90,16 +94,18 @@ impl ServerState {
     ) -> Result<Response<Body>, ApiError> {
         let operation = info.path.trim_start_matches(PATH).trim_start_matches('/');
         let result = match (self.additions.slow_motion.get(), info.verb, operation) {
-            // Outside a lab, clients can only find out that slow motion is off.
+            // Components can only be paused in a simulated cluster (a lab). In any other cluster, a
+            // GET reports that nothing is paused, and all other requests get a 404.
             (None, "get", "") => json!(Mode::default()),
             (None, ..) => return Err(ApiError::no_such_resource()),
 
-            // Report which components are paused, and whether this user may step them.
+            // Report which components are paused, and whether this user may let a paused component
+            // perform its next action.
             (Some(slow_motion), "get", "") => {
                 let step = RequestInfo::parse(&Method::POST, &Uri::from_static("/skiff/slow/step"));
                 let may_step = self.authorizer.require(&Attributes::new(user, &step)).await.is_ok();
-                // The response is a `Mode` with the additional field `lab`. The dashboard uses
-                // this field to label the cluster as a lab.
+                // Respond with the fields of the struct `Mode`, and with the additional field
+                // `lab`. The dashboard uses `lab` to show that this is a simulated cluster.
                 json!({"paused": slow_motion.paused_parts(), "steerable": may_step, "lab": true})
             }
 
@@ -114,8 +120,10 @@ impl ServerState {
                 json!(Mode { paused: slow_motion.paused_parts(), steerable: true })
             }
 
-            // Perform any other operation, such as `step`. Masters forward operations to the
-            // leader, and an operation must not be forwarded a second time.
+            // Handle any other POST, such as `/skiff/slow/step`, which lets a paused component
+            // perform one action. Masters forward these requests to the leader. If the request
+            // comes from another master, this master must be the leader, so that the request is not
+            // forwarded twice.
             (Some(slow_motion), "post", _) => {
                 if user.name == PEER_USER {
                     slow_motion.require_leadership()?;
@@ -130,8 +138,8 @@ impl ServerState {
         Ok(json_response(StatusCode::OK, result.to_string().into()))
     }
 
-    /// Delays the write of a paused component until the user lets the write continue, and then
-    /// performs the write.
+    /// Serves a write from a component that the user has paused in the teaching mode "slow motion".
+    /// The write waits until the user lets it continue, and is then performed.
     async fn serve_write_of_paused_component(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -140,8 +148,8 @@ impl ServerState {
         body: &Bytes,
         recorder: &Arc<Recorder>,
     ) -> Result<Response<Body>, ApiError> {
-        // Slow motion uses this closure to preview the write as a dry run, and later to perform
-        // the write. The warnings of a dry run are discarded.
+        // This closure performs the delayed write. It is first called as a dry run, to show the
+        // user a preview, and later for the real write. The warnings of a dry run are discarded.
         let send = |is_dry_run: bool| async move {
             let work = async {
                 let parts =
@@ -160,7 +168,7 @@ impl ServerState {
             return slow_motion.delay_write(component, user, info, body, send).await;
         }
 
-        // The component was resumed in the meantime, so perform the write at once.
+        // The component that sent this write is no longer paused, so perform the write at once.
         Ok(send(false).await)
     }
 }
