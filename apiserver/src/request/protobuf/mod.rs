@@ -73,7 +73,8 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
             (2, WireValue::Bytes(bytes)) => raw = bytes,
             (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
                 return Err(Malformed(
-                    "the envelope specifies a content encoding, which is not supported",
+                    "the envelope specifies a content encoding, which is not supported (the \
+                     envelope is the outer protobuf message that wraps the object)",
                 ));
             }
             _ => {}
@@ -133,7 +134,7 @@ fn decode_fields_into(
     depth: usize,
 ) -> Result<(), DecodeError> {
     if depth > MAX_DEPTH {
-        return Err(Malformed("messages are nested too deeply"));
+        return Err(Malformed("protobuf messages are nested too deeply"));
     }
     let mut reader = MessageReader::new(bytes);
     while let Some((number, wire)) = reader.next_field()? {
