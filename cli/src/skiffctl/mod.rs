@@ -64,9 +64,9 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
 
 async fn open_session_and_run_verb(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let cli = Cli::from_arg_matches(matches)?;
-    shared::kubeconfig::declare_advice_scope(&cli.global);
+    shared::kubeconfig::record_flags_for_suggested_commands(&cli.global);
     let session = match cli.command {
-        verbs::Command::Config(_) => Session::offline(&cli.global),
+        verbs::Command::Config(_) => Session::without_kubeconfig(&cli.global),
         _ => Session::open(&cli.global, DryRun::from_matches(matches)?).await,
     };
     let code = cli.command.run(&session).await?;

@@ -160,7 +160,7 @@ verbs! {
     /// Print the objects that a directory's kustomization.yaml produces
     Kustomize(kustomize::KustomizeArgs) => kustomize::run,
     /// Show the flags that all verbs take
-    Options(options::OptionsArgs) => options::run,
+    Options(options::ListGlobalFlagsArgs) => options::run,
     /// Print a script that makes your shell complete verbs and names
     Completion(completion::CompletionArgs) => completion::run,
     /// Print the completions for a partial command line

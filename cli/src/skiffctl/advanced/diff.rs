@@ -83,7 +83,7 @@ async fn write_live_and_merged(
         }
         let during = || FailedOperation(format!("error when comparing {:?}", manifest.source));
         let kind = manifest.kind(session, false).await?;
-        let explain = |error| manifest.origin.add_mistake_to_error(error);
+        let explain = |error| manifest.origin.add_manifest_hint_to_error(error);
         let namespace = target::namespace_of(session, &kind, &manifest.object).map_err(explain)?;
         let name = manifest.object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let mut before = match session.get(&kind.object_path(&namespace, &name)).await {

@@ -10,8 +10,8 @@ use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{FailedOperation, Failures, api_status_of, is_not_found};
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::origin::Origin;
-use crate::skiffctl::shared::recreate::{self, Replacement};
+use crate::skiffctl::shared::origin::ManifestLocation;
+use crate::skiffctl::shared::recreate::{self, ObjectToRecreate};
 use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::write::{ResultPrinter, field_manager_query};
 
@@ -58,12 +58,12 @@ pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         let kind = manifest.kind(session, false).await?;
         let manifest::Manifest { source, mut object, origin } = manifest;
         let namespace = target::namespace_of(session, &kind, &object)
-            .map_err(|error| origin.add_mistake_to_error(error))?;
+            .map_err(|error| origin.add_manifest_hint_to_error(error))?;
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         if name.is_empty() {
-            return Err(
-                origin.add_mistake_to_error(anyhow!("an object in {source} has no metadata.name"))
-            );
+            return Err(origin.add_manifest_hint_to_error(anyhow!(
+                "an object in {source} has no metadata.name"
+            )));
         }
         if kind.namespaced {
             object.put(&["metadata", "namespace"], namespace.clone());
@@ -79,7 +79,7 @@ pub(crate) async fn run(session: &Session, args: ReplaceArgs) -> anyhow::Result<
         }
         match replace_object(session, &args, &query, new).await {
             Ok(object) => report.print_result(&kind, object, "replaced")?,
-            Err(error) => failures.add(origin.add_mistake_to_error(error).context(during)),
+            Err(error) => failures.add(origin.add_manifest_hint_to_error(error).context(during)),
         }
     }
     if args.force {
@@ -120,9 +120,9 @@ async fn replace_by_force(
     args: &ReplaceArgs,
     query: &str,
     report: &ResultPrinter,
-    objects: Vec<(FoundObject, Origin, FailedOperation)>,
+    objects: Vec<(FoundObject, ManifestLocation, FailedOperation)>,
 ) -> anyhow::Result<()> {
-    let mut checked: Vec<Replacement> = Vec::new();
+    let mut checked: Vec<ObjectToRecreate> = Vec::new();
     let mut contexts = Vec::new();
     for (new, origin, during) in objects {
         let old = match session.get(&new.path()).await {
@@ -130,11 +130,11 @@ async fn replace_by_force(
             Err(error) if is_not_found(&error) => None,
             Err(error) => return Err(error.context(during)),
         };
-        let replacement = Replacement { old, new };
+        let replacement = ObjectToRecreate { old, new };
         if let Err(error) =
             recreate::check_with_dry_run(session, &replacement, &checked, query).await
         {
-            return Err(origin.add_mistake_to_error(error).context(during));
+            return Err(origin.add_manifest_hint_to_error(error).context(during));
         }
         checked.push(replacement);
         contexts.push(during);
@@ -142,9 +142,11 @@ async fn replace_by_force(
     // Use a grace period of at least one second. With 0, the new pod could start while the old pod
     // is still running.
     let grace = args.grace_period.filter(|seconds| *seconds >= 0).map(|seconds| seconds.max(1));
-    let results = recreate::replace_all(session, &checked, query, grace).await;
+    let results = recreate::delete_and_recreate_objects(session, &checked, query, grace).await;
     let mut failures = Failures::default();
-    for ((Replacement { old, new }, result), during) in checked.iter().zip(results).zip(contexts) {
+    for ((ObjectToRecreate { old, new }, result), during) in
+        checked.iter().zip(results).zip(contexts)
+    {
         if old.is_some() && result.is_ok() && !report.prints_objects() {
             println!("{} {:?} deleted", new.kind.singular_with_group(), new.name());
         }

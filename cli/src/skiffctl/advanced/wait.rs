@@ -126,7 +126,7 @@ async fn wait_for_first_match(session: &Session, args: &WaitArgs) -> anyhow::Res
     if args.select.has_files() || !args.select.has_selector_or_all() {
         return Ok(());
     }
-    let targets = args.select.all_by_default().targets(session, &args.targets).await?;
+    let targets = args.select.select_all_if_no_name_given().targets(session, &args.targets).await?;
     let paths = targets.iter().map(|target| args.select.list_path(&target.kind, &target.namespace));
     let mut waits: FuturesUnordered<_> = paths
         .map(|path| watch_collection_until(session, path, false, |object| object.map(|_| ())))
@@ -185,10 +185,12 @@ async fn find_awaited_objects(
     // With `--for=create` or `--for=delete`, it is not an error if a named object does not exist.
     let may_be_missing = goals.contains(&WaitGoal::Create) || goals.contains(&WaitGoal::Delete);
     let mut objects = Vec::new();
-    let select = args.select.all_by_default().by_file_labels();
+    let select = args.select.select_all_if_no_name_given().match_selector_against_manifests();
     for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
         let Some(name) = name else {
-            let listed = target::list_selected(session, &kind, &namespace, &select).await?;
+            let listed =
+                target::list_objects_matching_selectors(session, &kind, &namespace, &select)
+                    .await?;
             objects.extend(listed.into_iter().map(awaited));
             continue;
         };

@@ -14,7 +14,7 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::{Failures, is_forbidden_or_unsupported, is_not_found};
 use crate::skiffctl::shared::manifest::NoObjectsError;
-use crate::skiffctl::shared::origin::Origin;
+use crate::skiffctl::shared::origin::ManifestLocation;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::write::dry_run_suffix;
 use crate::skiffctl::shared::{duration, target};
@@ -67,7 +67,7 @@ struct ObjectToDelete {
     kind: Kind,
     namespace: String,
     name: String,
-    origin: Origin,
+    origin: ManifestLocation,
 }
 
 pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<()> {
@@ -124,7 +124,7 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
                 terminating.push((object, response));
             }
             Err(error) if may_be_missing && is_not_found(&error) => {}
-            Err(error) => failures.add(object.origin.add_mistake_to_error(error)),
+            Err(error) => failures.add(object.origin.add_manifest_hint_to_error(error)),
         }
     }
     if args.wait && args.dry_run == DryRun::None {
@@ -199,19 +199,21 @@ async fn find_objects_to_delete(
     session: &Session,
     args: &DeleteArgs,
 ) -> anyhow::Result<Vec<ObjectToDelete>> {
-    let select = args.select.by_file_labels();
+    let select = args.select.match_selector_against_manifests();
     let mut objects = Vec::new();
-    let targets = select.targets_with_origins(session, &args.targets).await?;
+    let targets = select.targets_with_manifest_locations(session, &args.targets).await?;
     for (target::Target { kind, namespace, name }, origin) in targets {
         match name {
             Some(name) => objects.push(ObjectToDelete { kind, namespace, name, origin }),
             None => {
-                let listed = target::list_selected(session, &kind, &namespace, &select).await?;
+                let listed =
+                    target::list_objects_matching_selectors(session, &kind, &namespace, &select)
+                        .await?;
                 objects.extend(listed.into_iter().map(|found| ObjectToDelete {
                     name: found.name().to_owned(),
                     namespace: found.namespace,
                     kind: found.kind,
-                    origin: Origin::default(),
+                    origin: ManifestLocation::default(),
                 }));
             }
         }

@@ -45,8 +45,13 @@ pub(crate) struct EditArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: EditArgs) -> anyhow::Result<()> {
-    let mut originals =
-        target::find_objects(session, &args.targets, &args.select.all_by_default(), false).await?;
+    let mut originals = target::find_objects(
+        session,
+        &args.targets,
+        &args.select.select_all_if_no_name_given(),
+        false,
+    )
+    .await?;
     if originals.is_empty() {
         bail!("edit cancelled, no objects found");
     }

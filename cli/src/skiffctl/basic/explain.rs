@@ -89,14 +89,15 @@ fn render_explanation(
     text.push_str(&format!("KIND:       {}\nVERSION:    {}\n\n", kind.kind, kind.version));
     let mut description = schema["description"].as_str().unwrap_or_default().to_owned();
     for field in fields {
-        let field_schema = innermost_schema(schemas, schema)["properties"].get(field);
+        let field_schema = schema_of_nested_fields(schemas, schema)["properties"].get(field);
         let field_schema =
             field_schema.with_context(|| format!("field {field:?} does not exist"))?;
         description = field_description(schemas, field_schema);
         // The field's type has a separate description. Append it, unless the field's description
         // already contains it.
-        let type_description =
-            innermost_schema(schemas, field_schema)["description"].as_str().unwrap_or_default();
+        let type_description = schema_of_nested_fields(schemas, field_schema)["description"]
+            .as_str()
+            .unwrap_or_default();
         if !description.is_empty() && !description.contains(type_description) {
             description = format!("{description}\n{type_description}");
         }
@@ -114,7 +115,7 @@ fn render_explanation(
     let description = if description.is_empty() { "<empty>".into() } else { description };
     text.push_str(&wrap_and_indent(&description, 4));
     text.push_str("    \n");
-    let innermost = innermost_schema(schemas, schema);
+    let innermost = schema_of_nested_fields(schemas, schema);
     if innermost["properties"].is_object() {
         text.push_str("FIELDS:\n");
         append_field_list(schemas, innermost, recursive, &[], &mut text);
@@ -149,7 +150,7 @@ fn append_field_list(
         ));
         text.push_str(&render_enum_values(field, level));
         if recursive {
-            append_field_list(schemas, innermost_schema(schemas, field), true, &path, text);
+            append_field_list(schemas, schema_of_nested_fields(schemas, field), true, &path, text);
         } else {
             let description = field_description(schemas, field);
             let description =
@@ -180,11 +181,11 @@ fn resolve_reference<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
 
 /// Returns the schema that defines the nested fields of `schema`. For a list or a mapping, this is
 /// the schema of its elements.
-fn innermost_schema<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
+fn schema_of_nested_fields<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     let schema = resolve_reference(schemas, schema);
     match (&schema["items"], &schema["additionalProperties"]) {
-        (items @ Value::Object(_), _) => innermost_schema(schemas, items),
-        (_, values @ Value::Object(_)) => innermost_schema(schemas, values),
+        (items @ Value::Object(_), _) => schema_of_nested_fields(schemas, items),
+        (_, values @ Value::Object(_)) => schema_of_nested_fields(schemas, values),
         _ => schema,
     }
 }

@@ -92,7 +92,7 @@ pub(crate) async fn run(session: &Session, args: GetArgs) -> anyhow::Result<()> 
     if args.no_headers {
         format = format.without_headers();
     }
-    let targets = args.select.all_by_default().targets(session, &args.targets).await?;
+    let targets = args.select.select_all_if_no_name_given().targets(session, &args.targets).await?;
     if args.watch || args.watch_only {
         return watch_and_print(session, &args, &format, &targets).await;
     }
@@ -277,7 +277,7 @@ async fn print_tables(
     let mut groups: Vec<(Kind, Vec<Value>)> = Vec::new();
     let mut failures = Failures::default();
     for target in targets {
-        let path = include_objects_if_sorted(args, target_path(args, target)?);
+        let path = add_query_parameter_for_sorting(args, target_path(args, target)?);
         match session.get_with_accept(&path, ACCEPT_TABLE).await {
             Ok(table) => {
                 let plural = target.kind.plural_with_group();
@@ -324,7 +324,7 @@ async fn print_tables(
 
 /// Adds `includeObject=Object` to the path if `--sort-by` is set, because sorting by a field needs
 /// the whole objects in the table.
-fn include_objects_if_sorted(args: &GetArgs, path: String) -> String {
+fn add_query_parameter_for_sorting(args: &GetArgs, path: String) -> String {
     match &args.sort_by {
         Some(_) => {
             format!("{path}{}includeObject=Object", if path.contains('?') { '&' } else { '?' })

@@ -18,7 +18,7 @@ const CSR_RESOURCE: &str = "certificatesigningrequests.certificates.k8s.io";
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
     /// Whether to approve or deny the requests
-    decision: Decision,
+    decision: SigningRequestDecision,
     /// Names of the CertificateSigningRequests
     #[arg(required_unless_present_any = ["filename", "kustomize"])]
     names: Vec<String>,
@@ -27,15 +27,15 @@ pub(crate) struct CertificateArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Decision {
+enum SigningRequestDecision {
     Approve,
     Deny,
 }
 
 pub(crate) async fn run(session: &Session, args: CertificateArgs) -> anyhow::Result<()> {
     let (condition, opposite, reason) = match args.decision {
-        Decision::Approve => ("Approved", "Denied", "SkiffctlApprove"),
-        Decision::Deny => ("Denied", "Approved", "SkiffctlDeny"),
+        SigningRequestDecision::Approve => ("Approved", "Denied", "SkiffctlApprove"),
+        SigningRequestDecision::Deny => ("Denied", "Approved", "SkiffctlDeny"),
     };
     let with_resource_type = |name: &String| {
         if name.contains('/') { name.clone() } else { format!("{CSR_RESOURCE}/{name}") }

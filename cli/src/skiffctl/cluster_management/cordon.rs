@@ -49,7 +49,7 @@ pub(crate) async fn find_nodes(
     names: &[String],
     selector: &Selector,
 ) -> anyhow::Result<Vec<FoundObject>> {
-    if names.is_empty() && !selector.is_given() {
+    if names.is_empty() && !selector.has_selector_terms() {
         bail!("no nodes were specified; name the nodes, or select them with -l");
     }
     // Accept a node's name both as `node-1` and as `node/node-1`.

@@ -48,7 +48,7 @@ pub(crate) async fn run(session: &Session, args: ScaleArgs) -> anyhow::Result<()
     let timeout = duration::parse(&args.timeout)?;
     let report = ResultPrinter::new(&args.write)?;
     let mut failures = Failures::default();
-    let select = args.select.allow_narrowing_all().by_file_labels();
+    let select = args.select.allow_filters_with_all_flag().match_selector_against_manifests();
     let objects = target::find_objects(session, &args.targets, &select, false).await?;
     if objects.is_empty() {
         bail!("no objects passed to scale; check the selector and the namespace");

@@ -2,14 +2,14 @@
 
 use clap::Args;
 
-use super::label::{ChangeArgs, update_labels_or_annotations};
+use super::label::{LabelOrAnnotateArgs, update_labels_or_annotations};
 use crate::skiffctl::shared::connect::Session;
 
 /// The arguments of `skiffctl annotate`.
 #[derive(Debug, Args)]
 pub(crate) struct AnnotateArgs {
     #[command(flatten)]
-    change: ChangeArgs,
+    change: LabelOrAnnotateArgs,
 }
 
 pub(crate) async fn run(session: &Session, args: AnnotateArgs) -> anyhow::Result<()> {

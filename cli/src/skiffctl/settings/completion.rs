@@ -114,7 +114,8 @@ pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> 
                 &opened
             };
             let fetched =
-                tokio::time::timeout(SERVER_TIMEOUT, fetch_candidates(session, &wanted)).await;
+                tokio::time::timeout(SERVER_TIMEOUT, fetch_shell_completions(session, &wanted))
+                    .await;
             fetched.ok().and_then(Result::ok).unwrap_or_default()
         }
     };
@@ -294,7 +295,7 @@ fn help_as_plain_text(text: Option<&clap::builder::StyledStr>) -> String {
 }
 
 /// Fetches the possible completions from the API server or from the kubeconfig.
-async fn fetch_candidates(
+async fn fetch_shell_completions(
     session: &Session,
     wanted: &CompletionSource,
 ) -> anyhow::Result<Vec<Candidate>> {
@@ -312,9 +313,13 @@ async fn fetch_candidates(
         }
         CompletionSource::Names(type_name, has_type_prefix) => {
             let kind = session.kinds().await?.find(type_name)?;
-            let found =
-                target::list_selected(session, kind, &session.namespace, &SelectArgs::default())
-                    .await?;
+            let found = target::list_objects_matching_selectors(
+                session,
+                kind,
+                &session.namespace,
+                &SelectArgs::default(),
+            )
+            .await?;
             let prefix = if *has_type_prefix { format!("{type_name}/") } else { String::new() };
             found.iter().map(|found| plain(format!("{prefix}{}", found.name()))).collect()
         }

@@ -17,12 +17,12 @@ use crate::skiffctl::shared::write::{ResultPrinter, update};
 #[derive(Debug, Args)]
 pub(crate) struct LabelArgs {
     #[command(flatten)]
-    change: ChangeArgs,
+    change: LabelOrAnnotateArgs,
 }
 
 /// The arguments that `label` and `annotate` share.
 #[derive(Debug, Args)]
-pub(crate) struct ChangeArgs {
+pub(crate) struct LabelOrAnnotateArgs {
     /// TYPE NAME… or TYPE/NAME…, then KEY=VALUE to set and KEY- to remove
     words: Vec<String>,
     #[command(flatten)]
@@ -51,7 +51,7 @@ pub(crate) async fn run(session: &Session, args: LabelArgs) -> anyhow::Result<()
 /// and `verb` is the name of the calling verb.
 pub(crate) async fn update_labels_or_annotations(
     session: &Session,
-    args: ChangeArgs,
+    args: LabelOrAnnotateArgs,
     verb: &str,
     field: &str,
 ) -> anyhow::Result<()> {

@@ -61,7 +61,7 @@ impl<'a> OutputBacklog<'a> {
         let log =
             self.fetch_log(if is_stderr { "&stream=Stderr" } else { "&stream=Stdout" }).await?;
         let unprinted = log.get(printed..).unwrap_or_default();
-        let missed = live.map_or(unprinted, |live| log_before_live_bytes(unprinted, live));
+        let missed = live.map_or(unprinted, |live| output_logged_before_attach(unprinted, live));
         self.printed_bytes[stream] = self.printed_bytes[stream].map(|_| printed + missed.len());
         if !is_stderr {
             write_and_flush(&mut stdout(), missed).await?;
@@ -81,7 +81,7 @@ impl<'a> OutputBacklog<'a> {
 
 /// Returns the part of `log` that comes before the `live` bytes from the attach connection. The log
 /// may contain all, some or none of these bytes.
-fn log_before_live_bytes<'a>(log: &'a [u8], live: &[u8]) -> &'a [u8] {
+fn output_logged_before_attach<'a>(log: &'a [u8], live: &[u8]) -> &'a [u8] {
     // Compare only the valid UTF-8 at the start. A log replaces other bytes, and it may split a
     // character of a long line.
     let text = live.utf8_chunks().next().map_or("", |chunk| chunk.valid());
@@ -109,7 +109,11 @@ mod tests {
             ("\u{fffd}PNG\n", b"\x89PNG\n", ""),
         ];
         for (log, live, missed) in cases {
-            assert_eq!(log_before_live_bytes(log.as_bytes(), live), missed.as_bytes(), "{log:?}");
+            assert_eq!(
+                output_logged_before_attach(log.as_bytes(), live),
+                missed.as_bytes(),
+                "{log:?}"
+            );
         }
     }
 }

@@ -66,7 +66,7 @@ impl Session {
     /// Creates a session that does not read the kubeconfig. `skiffctl config` needs such a session
     /// because it reads the kubeconfig itself. The kubeconfig may be a pipe, which can be read only
     /// once.
-    pub(crate) fn offline(global: &GlobalArgs) -> Self {
+    pub(crate) fn without_kubeconfig(global: &GlobalArgs) -> Self {
         Self::new(
             global,
             DryRun::Client,
@@ -97,7 +97,7 @@ impl Session {
     /// Creates a session for another command that uses the same client. The new session fetches the
     /// resource types again. If `namespace` is not empty, it becomes the default for objects that
     /// specify no namespace.
-    pub(crate) fn for_next_command(&self, namespace: &str, dry_run: DryRun) -> Self {
+    pub(crate) fn new_session_with_same_client(&self, namespace: &str, dry_run: DryRun) -> Self {
         let mut global = self.global.clone();
         global.namespace = None;
         let namespace = if namespace.is_empty() { self.namespace.as_str() } else { namespace };
@@ -139,7 +139,7 @@ impl Session {
 
     /// Returns the server's resource types. They are fetched on the first call and then cached.
     pub(crate) async fn kinds(&self) -> anyhow::Result<&Kinds> {
-        self.kinds.get_or_try_init(|| Kinds::fetch(self)).await
+        self.kinds.get_or_try_init(|| Kinds::discover_resource_types(self)).await
     }
 
     /// Returns the resource type of an object. If `local` is set, the server is not contacted, and
@@ -283,7 +283,7 @@ impl Session {
         &self,
         mut request: Request<Vec<u8>>,
     ) -> anyhow::Result<Vec<u8>> {
-        request::enforce_dry_run(self.dry_run, &mut request)?;
+        request::mark_or_reject_write_in_dry_run(self.dry_run, &mut request)?;
         request.headers_mut().entry(USER_AGENT).or_insert(SKIFFCTL_USER_AGENT);
         let client = self.get_or_build_client()?;
         let sent = async {

@@ -160,10 +160,10 @@ pub(crate) fn percent_encode(text: &str) -> String {
 }
 
 impl Kinds {
-    pub(crate) async fn fetch(session: &Session) -> anyhow::Result<Self> {
+    pub(crate) async fn discover_resource_types(session: &Session) -> anyhow::Result<Self> {
         let mut kinds = Vec::new();
         for root in ["/api", "/apis"] {
-            kinds.extend(parse_discovery_document(
+            kinds.extend(parse_discovered_resource_types(
                 &session.get_with_accept(root, ACCEPT_AGGREGATED_DISCOVERY).await?,
             ));
         }
@@ -222,7 +222,7 @@ impl Kinds {
     }
 }
 
-fn parse_discovery_document(document: &Value) -> Vec<Kind> {
+fn parse_discovered_resource_types(document: &Value) -> Vec<Kind> {
     let mut kinds = Vec::new();
     for group in items(&document["items"]) {
         for version in items(&group["versions"]) {
@@ -271,7 +271,7 @@ mod tests {
                    "shortNames": [short], "scope": "Namespaced", "verbs": ["get"], "categories": ["all"]})
         };
         let group = |name: &str, resources: Vec<Value>| json!({"metadata": {"name": name}, "versions": [{"version": "v1", "resources": resources}]});
-        Kinds(parse_discovery_document(&json!({"items": [
+        Kinds(parse_discovered_resource_types(&json!({"items": [
             group("", vec![resource("pods", "Pod", "po"), resource("events", "Event", "ev")]),
             group("apps", vec![resource("deployments", "Deployment", "deploy")]),
             group("events.k8s.io", vec![resource("events", "Event", "ev")]),

@@ -25,7 +25,7 @@ pub(crate) struct ErrorWithExitCode {
 
 /// Returns an error that has the same message as `error`, but makes the process exit with `code`.
 pub(crate) fn with_exit_code(code: u8, error: &anyhow::Error) -> anyhow::Error {
-    ErrorWithExitCode { code, message: message_without_prefix(error) }.into()
+    ErrorWithExitCode { code, message: format_without_error_prefix(error) }.into()
 }
 
 pub(crate) fn exit_code_of(error: &anyhow::Error) -> u8 {
@@ -50,11 +50,11 @@ const OTHER_CLUSTER_FIX: &str = "if the kubeconfig belongs to another or an earl
 /// formats them.
 pub(crate) fn format_error(error: &anyhow::Error) -> String {
     let needs_prefix = api_status_of(error).is_none_or(|status| status.reason == "Unauthorized");
-    format!("{}{}", if needs_prefix { "error: " } else { "" }, message_without_prefix(error))
+    format!("{}{}", if needs_prefix { "error: " } else { "" }, format_without_error_prefix(error))
 }
 
 /// Formats an error as one line for the user, without the prefix `error: `.
-pub(crate) fn message_without_prefix(error: &anyhow::Error) -> String {
+pub(crate) fn format_without_error_prefix(error: &anyhow::Error) -> String {
     let mut text = match api_status_of(error) {
         Some(status) => shorten_quoted_values(&format_server_error(status, error.downcast_ref())),
         None => format!("{error:#}"),

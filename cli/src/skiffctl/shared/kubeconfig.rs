@@ -24,7 +24,7 @@ const ADMIN_FILE: &str = "admin.kubeconfig";
 
 /// Messages often suggest `skiffctl` commands. This function records the flags that those commands
 /// need to reach the same cluster and namespace as the running command.
-pub(crate) fn declare_advice_scope(global: &GlobalArgs) {
+pub(crate) fn record_flags_for_suggested_commands(global: &GlobalArgs) {
     let flags = [
         global.kubeconfig.as_ref().map(|file| format!(" --kubeconfig {}", quote(file))),
         non_empty(&global.context).map(|name| format!(" --context {}", quote(name))),
@@ -47,7 +47,7 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
     };
     let mut config = match load(global)? {
         Some(file) => kube::Config::from_custom_kubeconfig(
-            check_user_and_add_context(file, global)?,
+            validate_and_complete_kubeconfig(file, global)?,
             &options,
         )
         .await
@@ -174,7 +174,7 @@ fn non_empty(flag: &Option<String>) -> Option<String> {
 
 /// Checks that the kubeconfig contains the user from `--user`. If the kubeconfig has no current
 /// context, but `--server` or `--cluster` is set, adds an empty context so that the flag is enough.
-fn check_user_and_add_context(
+fn validate_and_complete_kubeconfig(
     mut file: Kubeconfig,
     global: &GlobalArgs,
 ) -> anyhow::Result<Kubeconfig> {

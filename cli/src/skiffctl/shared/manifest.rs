@@ -12,7 +12,7 @@ use skiff_api::untyped::{Place as _, text};
 
 use super::connect::{Session, download, warn};
 use super::discover::Kind;
-use super::origin::{Origin, Source, explain_with_text_mistake};
+use super::origin::{ManifestLocation, ManifestText, add_yaml_hint_to_error};
 use crate::skiffctl::advanced::kustomize;
 use crate::skiffctl::args::FileArgs;
 
@@ -24,7 +24,7 @@ const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 pub(crate) struct Manifest {
     pub(crate) source: String,
     pub(crate) object: Value,
-    pub(crate) origin: Origin,
+    pub(crate) origin: ManifestLocation,
 }
 
 impl Manifest {
@@ -34,7 +34,7 @@ impl Manifest {
         let served = if local { None } else { Some(session.kinds().await?) };
         session.kind_of(&self.object, local).await.map_err(|error| match served {
             Some(served) => self.origin.explain_unknown_kind(error, &self.object, &served.0),
-            None => self.origin.add_mistake_to_error(error),
+            None => self.origin.add_manifest_hint_to_error(error),
         })
     }
 
@@ -185,8 +185,9 @@ fn parse_and_add_manifests(
     }
     let should_read =
         |document: &Value| !files.skips_other_documents || looks_like_object(document);
-    let parsed = manifests_from_documents(&Source::new(source, text), documents, &should_read)
-        .with_context(context)?;
+    let parsed =
+        manifests_from_documents(&ManifestText::new(source, text), documents, &should_read)
+            .with_context(context)?;
     if parsed.is_empty() && files.strict {
         bail!(NoObjectsError(source.to_owned()));
     }
@@ -271,18 +272,18 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
 /// Parses the objects in a text that has no file name, and records the position of each object in
 /// the text.
 pub(crate) fn parse_with_origins(text: &str) -> anyhow::Result<Vec<Manifest>> {
-    manifests_from_documents(&Source::new("", text), parse_documents(text)?, &|_| true)
+    manifests_from_documents(&ManifestText::new("", text), parse_documents(text)?, &|_| true)
 }
 
 /// Parses a text as a sequence of YAML documents, or as JSON.
 pub(crate) fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    skiff_yaml::read_all(text).map_err(|error| explain_with_text_mistake(text, error.into()))
+    skiff_yaml::read_all(text).map_err(|error| add_yaml_hint_to_error(text, error.into()))
 }
 
 /// Converts the parsed `documents` of `source` into manifests that know their position in the text.
 /// Skips each document for which `should_read` returns `false`.
 pub(crate) fn manifests_from_documents(
-    source: &Source,
+    source: &ManifestText,
     documents: Vec<Value>,
     should_read: &dyn Fn(&Value) -> bool,
 ) -> anyhow::Result<Vec<Manifest>> {
@@ -376,7 +377,8 @@ mod tests {
             [("{a: '2', b: 3}", Some(true)), ("", Some(false)), ("{a: 2}", None), ("[a=2]", None)]
         {
             let object = skiff_yaml::read(&format!("metadata:\n  labels: {labels}")).unwrap();
-            let manifest = Manifest { source: "f".into(), object, origin: Origin::default() };
+            let manifest =
+                Manifest { source: "f".into(), object, origin: ManifestLocation::default() };
             assert_eq!(manifest.matches_selector(&selector).ok(), expected, "{labels}");
         }
     }

@@ -37,7 +37,7 @@ const REASONS_UNRELATED_TO_CHARACTERS: [&str; 4] =
 
 /// A text that contains manifests, together with the name of its file.
 #[derive(Debug, Clone)]
-pub(crate) struct Source {
+pub(crate) struct ManifestText {
     /// The name of the file. It is empty if the text comes from an editor.
     pub(crate) name: String,
     text: Rc<str>,
@@ -47,7 +47,7 @@ pub(crate) struct Source {
     objects: Rc<OnceCell<Vec<Vec<Written>>>>,
 }
 
-impl Source {
+impl ManifestText {
     pub(crate) fn new(name: &str, text: &str) -> Self {
         Self { name: name.into(), text: text.into(), is_kustomize: false, objects: Rc::default() }
     }
@@ -59,8 +59,8 @@ impl Source {
 
     /// Returns the origin of one object. `document` is the index of its YAML document. `item` is
     /// its index in that document's `List`, or 0 if the document is not a list.
-    pub(crate) fn origin(&self, document: usize, item: usize) -> Origin {
-        Origin(vec![(self.clone(), document, item)])
+    pub(crate) fn origin(&self, document: usize, item: usize) -> ManifestLocation {
+        ManifestLocation(vec![(self.clone(), document, item)])
     }
 
     /// Explains why a document is not a valid object. Returns the mistake in the text if one is
@@ -71,7 +71,7 @@ impl Source {
         error: anyhow::Error,
     ) -> anyhow::Error {
         let in_document = || {
-            let written = self.written_object(document, 0)?;
+            let written = self.object_with_line_numbers(document, 0)?;
             written.misread().or_else(|| written.incomplete())
         };
         match mistakes::in_text(&self.text).or_else(in_document) {
@@ -80,7 +80,7 @@ impl Source {
         }
     }
 
-    fn written_object(&self, document: usize, item: usize) -> Option<&Written> {
+    fn object_with_line_numbers(&self, document: usize, item: usize) -> Option<&Written> {
         let objects = self.objects.get_or_init(|| Written::all(&self.text, self.is_kustomize));
         objects.get(document)?.get(item)
     }
@@ -94,33 +94,35 @@ impl Source {
 /// The positions of an object and of its patches in their files. Each entry contains the source,
 /// the index of the document and the index of the list item. A generated object has no entries.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Origin(Vec<(Source, usize, usize)>);
+pub(crate) struct ManifestLocation(Vec<(ManifestText, usize, usize)>);
 
-impl Origin {
+impl ManifestLocation {
     pub(crate) fn add_patch(&mut self, patch: Self) {
         self.0.extend(patch.0);
     }
 
     /// Returns the file and line of the field at `path`, such as `web.yaml: line 3`.
     pub(crate) fn field_location(&self, path: &str) -> Option<String> {
-        let (source, written) = self.written_object_and_patches().next()?;
+        let (source, written) = self.parsed_manifest_and_patches().next()?;
         Some(source.prefix_with_file_name(&format!("line {}", written.line(path))))
     }
 
     /// Looks for a mistake in the object's manifest that explains `error`. If there is such a
     /// mistake, adds it to the error.
-    pub(crate) fn add_mistake_to_error(&self, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) fn add_manifest_hint_to_error(&self, error: anyhow::Error) -> anyhow::Error {
         // The status 500 is included because server-side apply uses it to reject a value of the
         // wrong type.
         let rejection =
             errors::api_status_of(&error).filter(|status| matches!(status.code, 400 | 422 | 500));
         let object = self
-            .written_object_and_patches()
+            .parsed_manifest_and_patches()
             .next()
             .map(|(_, written)| written.value())
             .unwrap_or_default();
-        let advice = self.find_mistake(&Written::misread).or_else(|| {
-            self.find_mistake(&|written| find_cause_of_rejection(written, &object, rejection?))
+        let advice = self.find_mistake_in_manifest_or_patches(&Written::misread).or_else(|| {
+            self.find_mistake_in_manifest_or_patches(&|written| {
+                find_cause_of_rejection(written, &object, rejection?)
+            })
         });
         append_advice(error, advice)
     }
@@ -132,7 +134,7 @@ impl Origin {
         object: &Value,
         served: &[Kind],
     ) -> anyhow::Error {
-        let advice = self.find_mistake(&Written::misread).or_else(|| {
+        let advice = self.find_mistake_in_manifest_or_patches(&Written::misread).or_else(|| {
             let (field, suggestion) = suggest_known_kind(object, served);
             Some(match self.field_location(field) {
                 Some(place) => format!("{place}: {suggestion}"),
@@ -142,16 +144,21 @@ impl Origin {
         append_advice(error, advice)
     }
 
-    fn written_object_and_patches(&self) -> impl DoubleEndedIterator<Item = (&Source, &Written)> {
+    fn parsed_manifest_and_patches(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = (&ManifestText, &Written)> {
         self.0.iter().filter_map(|(source, document, item)| {
-            Some((source, source.written_object(*document, *item)?))
+            Some((source, source.object_with_line_numbers(*document, *item)?))
         })
     }
 
     /// Returns the first mistake that `find` reports in the object or its patches. The search
     /// starts at the last patch, because its values override all earlier values.
-    fn find_mistake(&self, find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>) -> Option<String> {
-        let mut places = self.written_object_and_patches().rev();
+    fn find_mistake_in_manifest_or_patches(
+        &self,
+        find: &dyn Fn(&Written) -> Option<skiff_yaml::Error>,
+    ) -> Option<String> {
+        let mut places = self.parsed_manifest_and_patches().rev();
         places.find_map(|(source, written)| {
             Some(source.prefix_with_file_name(&find(written)?.to_string()))
         })
@@ -161,7 +168,7 @@ impl Origin {
 /// Explains an error with a common mistake in `text`, if the text has such a mistake. If the text
 /// is not valid YAML, the mistake replaces the error. If the text is valid, the error may have
 /// another cause, so the mistake is only appended.
-pub(crate) fn explain_with_text_mistake(text: &str, error: anyhow::Error) -> anyhow::Error {
+pub(crate) fn add_yaml_hint_to_error(text: &str, error: anyhow::Error) -> anyhow::Error {
     match mistakes::in_text(text) {
         Some(mistake) if skiff_yaml::read_all(text).is_err() => mistake.into(),
         mistake => append_advice(error, mistake.as_ref().map(ToString::to_string)),
@@ -333,8 +340,10 @@ spec:
             let status = json!({"status": "Failure", "message": "no prot", "code": code,
                 "details": {"causes": [{"field": field}]}});
             let error = kube::Error::Api(Box::new(serde_json::from_value(status).unwrap()));
-            let message = errors::message_without_prefix(
-                &Source::new("f", &text).origin(0, 0).add_mistake_to_error(error.into()),
+            let message = errors::format_without_error_prefix(
+                &ManifestText::new("f", &text)
+                    .origin(0, 0)
+                    .add_manifest_hint_to_error(error.into()),
             );
             let advice = message.strip_prefix("Error from server: no prot").unwrap();
             let advice = advice.trim_start_matches("; f: ");
@@ -346,7 +355,7 @@ spec:
     #[test]
     fn a_guess_does_not_bury_another_cause() {
         let error =
-            explain_with_text_mistake("newName:\n  localhost:5000/a", anyhow!("a.yaml is missing"));
+            add_yaml_hint_to_error("newName:\n  localhost:5000/a", anyhow!("a.yaml is missing"));
         assert!(error.to_string().starts_with("a.yaml is missing"), "{error}");
 
         let field = "metadata.annotations[note]";

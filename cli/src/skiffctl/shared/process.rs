@@ -86,12 +86,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ContainerProcess<S> {
         stdout: impl AsyncWrite + Unpin,
         stderr: impl AsyncWrite + Unpin,
     ) -> anyhow::Result<Value> {
-        self.run_with_backlog(None, stdin, sizes, stdout, stderr).await
+        self.forward_streams_with_earlier_output(None, stdin, sizes, stdout, stderr).await
     }
 
     /// Forwards the standard streams until the process exits, as [`Self::run`] does. Before the
     /// first bytes of each output stream, it also prints the earlier output from `backlog`.
-    pub(crate) async fn run_with_backlog(
+    pub(crate) async fn forward_streams_with_earlier_output(
         self,
         mut backlog: Option<&mut OutputBacklog<'_>>,
         mut stdin: impl AsyncRead + Unpin,

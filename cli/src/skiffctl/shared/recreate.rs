@@ -22,23 +22,23 @@ use crate::skiffctl::advanced::wait;
 const DELETION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A new object to create, and the existing object with the same name, if there is one.
-pub(crate) struct Replacement {
+pub(crate) struct ObjectToRecreate {
     pub(crate) old: Option<FoundObject>,
     pub(crate) new: FoundObject,
 }
 
 /// Deletes the `old` object and creates the `new` object. `query` is the URL query for the create
 /// request.
-pub(crate) async fn replace_one(
+pub(crate) async fn delete_and_recreate_object(
     session: &Session,
     old: FoundObject,
     new: Value,
     query: &str,
 ) -> anyhow::Result<Value> {
     let new = FoundObject { object: new, ..old.clone() };
-    let replacement = Replacement { old: Some(old), new };
+    let replacement = ObjectToRecreate { old: Some(old), new };
     check_with_dry_run(session, &replacement, &[], query).await?;
-    replace_all(session, &[replacement], query, None).await.remove(0)
+    delete_and_recreate_objects(session, &[replacement], query, None).await.remove(0)
 }
 
 /// Tries the creation and the deletion in a server dry run. `earlier` contains the replacements
@@ -46,16 +46,16 @@ pub(crate) async fn replace_one(
 /// if an earlier replacement will remove its cause.
 pub(crate) async fn check_with_dry_run(
     session: &Session,
-    replacement: &Replacement,
-    earlier: &[Replacement],
+    replacement: &ObjectToRecreate,
+    earlier: &[ObjectToRecreate],
     query: &str,
 ) -> anyhow::Result<()> {
-    let Replacement { old, new } = replacement;
+    let ObjectToRecreate { old, new } = replacement;
     let is_expected = |rejection: &kube::core::Status| {
-        let creates_missing_object = |other: &Replacement| {
+        let creates_missing_object = |other: &ObjectToRecreate| {
             other.old.is_none() && reports_missing_object(&rejection.message, other.new.name())
         };
-        let replaces_crd = |other: &Replacement| {
+        let replaces_crd = |other: &ObjectToRecreate| {
             // The dry run used the stored CRD, if any. Its result says nothing about
             // whether the new CRD accepts the object.
             matches!(rejection.code, 400 | 404 | 422)
@@ -88,9 +88,9 @@ pub(crate) async fn check_with_dry_run(
 /// Carries out replacements that have passed the dry run, and returns one result for each. All old
 /// objects are deleted before the function waits for any of them, because one object can block the
 /// deletion of another. For example, a pod blocks the deletion of its claim.
-pub(crate) async fn replace_all(
+pub(crate) async fn delete_and_recreate_objects(
     session: &Session,
-    replacements: &[Replacement],
+    replacements: &[ObjectToRecreate],
     query: &str,
     grace_seconds: Option<i64>,
 ) -> Vec<anyhow::Result<Value>> {
@@ -124,16 +124,16 @@ pub(crate) async fn replace_all(
     let mut results = Vec::new();
     for (replacement, deletion) in replacements.iter().zip(deletions) {
         results.push(match deletion {
-            Ok(()) => create_or_restore(session, replacement, query).await,
+            Ok(()) => create_new_object_or_restore_old(session, replacement, query).await,
             Err(error) => Err(error),
         });
     }
     results
 }
 
-async fn create_or_restore(
+async fn create_new_object_or_restore_old(
     session: &Session,
-    replacement: &Replacement,
+    replacement: &ObjectToRecreate,
     query: &str,
 ) -> anyhow::Result<Value> {
     let created = create_without_version_and_uid(session, &replacement.new, query).await;

@@ -36,7 +36,7 @@ pub(crate) fn check_path(path: &str) -> anyhow::Result<()> {
 
 /// Applies the dry-run mode to a request that writes. A server dry run adds `dryRun=All` to the
 /// request. A client dry run rejects the request.
-pub(crate) fn enforce_dry_run(
+pub(crate) fn mark_or_reject_write_in_dry_run(
     dry_run: DryRun,
     request: &mut Request<Vec<u8>>,
 ) -> anyhow::Result<()> {
@@ -90,7 +90,7 @@ mod tests {
         ];
         for (dry_run, method, uri, expected) in cases {
             let mut request = Request::builder().method(method).uri(uri).body("{}".into()).unwrap();
-            let sent = enforce_dry_run(dry_run, &mut request)
+            let sent = mark_or_reject_write_in_dry_run(dry_run, &mut request)
                 .map(|()| format!("{} {}", request.uri(), String::from_utf8_lossy(request.body())));
             assert_eq!(sent.ok().as_deref(), expected, "{dry_run:?} {method}");
         }

@@ -12,7 +12,7 @@ use skiff_api::selector::LabelSelector;
 use super::connect::Session;
 use super::discover::{Kind, percent_encode};
 use super::manifest::{self, Manifest};
-use super::origin::Origin;
+use super::origin::ManifestLocation;
 use super::request::check_name;
 use super::target::{self, Target};
 use crate::skiffctl::args::FileArgs;
@@ -39,7 +39,7 @@ impl Selector {
         self.0.as_deref()
     }
 
-    pub(crate) fn is_given(&self) -> bool {
+    pub(crate) fn has_selector_terms(&self) -> bool {
         self.0.is_some()
     }
 
@@ -102,19 +102,19 @@ impl SelectArgs {
 
     /// Returns a copy in which a type without a name selects all objects of that type, as in
     /// `get pods`.
-    pub(crate) fn all_by_default(&self) -> Self {
+    pub(crate) fn select_all_if_no_name_given(&self) -> Self {
         Self { type_means_all: true, all: false, ..self.clone() }
     }
 
     /// Returns a copy in which `--all` may be combined with names and selectors. They then narrow
     /// the selection instead of causing an error.
-    pub(crate) fn allow_narrowing_all(&self) -> Self {
-        if self.all { self.all_by_default() } else { self.clone() }
+    pub(crate) fn allow_filters_with_all_flag(&self) -> Self {
+        if self.all { self.select_all_if_no_name_given() } else { self.clone() }
     }
 
     /// Returns a copy in which `-l` is compared with the labels in the files, not with the labels
     /// in the cluster. Only some of kubectl's commands work this way.
-    pub(crate) fn by_file_labels(&self) -> Self {
+    pub(crate) fn match_selector_against_manifests(&self) -> Self {
         Self { by_file_labels: true, ..self.clone() }
     }
 
@@ -144,17 +144,17 @@ impl SelectArgs {
         session: &Session,
         words: &[String],
     ) -> anyhow::Result<Vec<Target>> {
-        let targets = self.targets_with_origins(session, words).await?;
+        let targets = self.targets_with_manifest_locations(session, words).await?;
         Ok(targets.into_iter().map(|(target, _)| target).collect())
     }
 
     /// Returns the same targets as [`Self::targets`]. Each target that comes from a file also has
     /// its position in that file.
-    pub(crate) async fn targets_with_origins(
+    pub(crate) async fn targets_with_manifest_locations(
         &self,
         session: &Session,
         words: &[String],
-    ) -> anyhow::Result<Vec<(Target, Origin)>> {
+    ) -> anyhow::Result<Vec<(Target, ManifestLocation)>> {
         if self.all && self.has_selector() {
             bail!("cannot set --all and a selector at the same time");
         }
@@ -167,7 +167,7 @@ impl SelectArgs {
         }
         let targets = target::parse_targets(session, words).await?;
         targets.iter().try_for_each(|target| self.check_target_against_flags(target))?;
-        Ok(targets.into_iter().map(|target| (target, Origin::default())).collect())
+        Ok(targets.into_iter().map(|target| (target, ManifestLocation::default())).collect())
     }
 
     /// Loads the objects in the files, and keeps those that match the label selector. If `local` is
@@ -184,7 +184,7 @@ impl SelectArgs {
                  with -f only"
             );
         }
-        if self.field_selector.is_given() {
+        if self.field_selector.has_selector_terms() {
             bail!(
                 "--field-selector cannot filter the objects in files; use -l, or specify a \
                  resource type instead of the files"
@@ -196,10 +196,11 @@ impl SelectArgs {
             let Manifest { source, object, origin } = &manifest;
             let kind = manifest.kind(session, local).await?;
             let namespace = target::namespace_of(session, &kind, object)
-                .map_err(|error| origin.add_mistake_to_error(error))?;
+                .map_err(|error| origin.add_manifest_hint_to_error(error))?;
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             if !local {
-                let checked = check_name(&name).map_err(|error| origin.add_mistake_to_error(error));
+                let checked =
+                    check_name(&name).map_err(|error| origin.add_manifest_hint_to_error(error));
                 checked.with_context(|| format!("metadata.name in {source}"))?;
             }
             if self.all_namespaces
@@ -224,7 +225,7 @@ impl SelectArgs {
     }
 
     fn has_selector(&self) -> bool {
-        self.selector.is_given() || self.field_selector.is_given()
+        self.selector.has_selector_terms() || self.field_selector.has_selector_terms()
     }
 
     fn check_target_against_flags(&self, target: &Target) -> anyhow::Result<()> {

@@ -96,7 +96,9 @@ pub(crate) async fn forward_standard_streams(
     let changes = stream::iter([()]).chain(stream::poll_fn(|context| resized.poll_recv(context)));
     let sizes = changes.filter_map(|()| future::ready(terminal_size().filter(|_| tty)));
     exit_code_from_status(
-        &process.run_with_backlog(backlog, stdin(), sizes, stdout(), stderr()).await?,
+        &process
+            .forward_streams_with_earlier_output(backlog, stdin(), sizes, stdout(), stderr())
+            .await?,
     )
 }
 

@@ -75,7 +75,8 @@ pub(crate) async fn find_objects(
                 let object = session.get(&kind.object_path(&namespace, &name)).await?;
                 found.push(FoundObject { kind, namespace, object });
             }
-            None => found.extend(list_selected(session, &kind, &namespace, select).await?),
+            None => found
+                .extend(list_objects_matching_selectors(session, &kind, &namespace, select).await?),
         }
     }
     Ok(found)
@@ -95,7 +96,7 @@ pub(crate) fn check_resource_version_flag<'a>(
 }
 
 /// Lists the selected objects of a type.
-pub(crate) async fn list_selected(
+pub(crate) async fn list_objects_matching_selectors(
     session: &Session,
     kind: &Kind,
     namespace: &str,

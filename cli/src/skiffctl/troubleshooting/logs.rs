@@ -163,7 +163,7 @@ async fn print_container_log(
     let has_prefix = args.prefix || args.all_pods;
     // Print whole lines if each line needs a prefix, or if several logs may be followed at once.
     // Otherwise the lines of different logs could mix.
-    if has_prefix || (args.follow && (args.all_containers || args.selector.is_given())) {
+    if has_prefix || (args.follow && (args.all_containers || args.selector.has_selector_terms())) {
         let mut line =
             if has_prefix { format!("[pod/{pod}/{container}] ").into_bytes() } else { Vec::new() };
         let prefix_length = line.len();
@@ -189,7 +189,8 @@ async fn print_container_log(
 fn log_query(args: &LogsArgs, container: &str) -> anyhow::Result<String> {
     // As in kubectl, the default is the last 10 lines if a selector chooses the pods, and the whole
     // log for a named pod.
-    let tail = args.tail.or(args.selector.is_given().then_some(10)).filter(|lines| *lines >= 0);
+    let tail =
+        args.tail.or(args.selector.has_selector_terms().then_some(10)).filter(|lines| *lines >= 0);
     let since = args.since.as_deref().map(duration::parse_seconds).transpose()?;
     let pairs = [
         ("container", Some(percent_encode(container))),

@@ -53,20 +53,21 @@ pub(super) async fn perform_page_action(
     match action {
         Action::Apply { text, namespace, dry_run } => {
             let dry_run = if dry_run { DryRun::Server } else { DryRun::None };
-            apply_manifests(&base_session.for_next_command(&namespace, dry_run), &text).await
+            apply_manifests(&base_session.new_session_with_same_client(&namespace, dry_run), &text)
+                .await
         }
         Action::Save { original, text, overwrite } => {
-            let session = base_session.for_next_command("", DryRun::None);
+            let session = base_session.new_session_with_same_client("", DryRun::None);
             let original =
                 resolve_kind_and_namespace(&session, skiff_yaml::read(&original)?).await?;
             let saved = save::save_edited_object(&session, &original, &text, overwrite).await;
             saved.map_err(|error| match manifest::parse_with_origins(&text).as_deref() {
-                Ok([edited]) => edited.origin.add_mistake_to_error(error),
+                Ok([edited]) => edited.origin.add_manifest_hint_to_error(error),
                 _ => error,
             })
         }
         Action::Undo { object, revision } => {
-            let session = base_session.for_next_command("", DryRun::None);
+            let session = base_session.new_session_with_same_client("", DryRun::None);
             let mut found = resolve_kind_and_namespace(&session, object).await?;
             found.object = session.get(&found.path()).await?;
             let write =
@@ -78,7 +79,7 @@ pub(super) async fn perform_page_action(
             let number = u16::deserialize(&port["port"])?;
             let address = ports
                 .ensure_forwarded(
-                    base_session.for_next_command(&namespace, DryRun::None),
+                    base_session.new_session_with_same_client(&namespace, DryRun::None),
                     name,
                     number,
                 )
@@ -106,7 +107,9 @@ async fn apply_manifests(session: &Session, text: &str) -> anyhow::Result<Value>
         let desired_metadata = object["metadata"].clone();
         let (done, error, metadata) = match apply_manifest(session, manifest).await {
             Ok((done, live)) => (Some(done), None, live["metadata"].clone()),
-            Err(error) => (None, Some(errors::message_without_prefix(&error)), desired_metadata),
+            Err(error) => {
+                (None, Some(errors::format_without_error_prefix(&error)), desired_metadata)
+            }
         };
         let mut warnings = session.take_warnings();
         if done.is_some() && metadata["deletionTimestamp"].is_string() {
@@ -130,7 +133,7 @@ async fn apply_manifest(
     manifest.kind(session, false).await?;
     apply_object(session, manifest.object)
         .await
-        .map_err(|error| manifest.origin.add_mistake_to_error(error))
+        .map_err(|error| manifest.origin.add_manifest_hint_to_error(error))
 }
 
 async fn apply_object(session: &Session, object: Value) -> anyhow::Result<(&'static str, Value)> {

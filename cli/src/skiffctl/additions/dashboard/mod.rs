@@ -80,7 +80,7 @@ pub(crate) async fn run(session: &Session, args: DashboardArgs) -> anyhow::Resul
     published::warn_if_unpublished(args.port);
     let proxy = Rc::new(DashboardProxy {
         cluster_name: name::cluster_name_and_server(session).await,
-        session: session.for_next_command("", DryRun::None),
+        session: session.new_session_with_same_client("", DryRun::None),
         ports: ports::ForwardedPorts::default(),
         guard: AccessCheck::new()?,
         page_dir: args.page_dir,
@@ -246,7 +246,7 @@ impl DashboardProxy {
             Ok(result) => build_response(StatusCode::OK, "application/json", result.to_string()),
             Err(error) => error_response(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                &errors::message_without_prefix(&error),
+                &errors::format_without_error_prefix(&error),
             ),
         }
     }

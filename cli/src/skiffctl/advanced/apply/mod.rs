@@ -20,7 +20,7 @@ use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{FailedOperation, api_status_of, is_conflict, is_not_found};
-use crate::skiffctl::shared::origin::Origin;
+use crate::skiffctl::shared::origin::ManifestLocation;
 use crate::skiffctl::shared::overwrite::find_conflicting_field;
 use crate::skiffctl::shared::select::Selector;
 use crate::skiffctl::shared::target::{self, FoundObject};
@@ -124,7 +124,7 @@ impl ApplyArgs {
         if let Some((_, flags)) = contradictions.iter().find(|(are_both_set, _)| *are_both_set) {
             bail!("{flags} cannot be combined; remove one of these flags");
         }
-        if self.prune && !self.selector.is_given() && !self.all {
+        if self.prune && !self.selector.has_selector_terms() && !self.all {
             bail!(
                 "all resources selected for prune without explicitly passing --all. To prune all \
                  resources, pass the --all flag. If you did not mean to prune all resources, \
@@ -142,7 +142,10 @@ impl ApplyArgs {
                 "--prune with --server-side; only objects that were applied client-side are \
                  pruned",
             ),
-            (self.all && self.selector.is_given(), "--all with --selector; --all has no effect"),
+            (
+                self.all && self.selector.has_selector_terms(),
+                "--all with --selector; --all has no effect",
+            ),
         ];
         for (_, flags) in tolerated.iter().filter(|(are_both_set, _)| *are_both_set) {
             warn(&format!("Kubernetes' kubectl refuses {flags}"));
@@ -188,7 +191,7 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
             // If one object fails, report the error and continue with the other objects.
             Err(error) => {
                 failed_count += 1;
-                let error = origin.add_mistake_to_error(error);
+                let error = origin.add_manifest_hint_to_error(error);
                 let during = FailedOperation(format!(
                     "error when applying {source:?}, {}",
                     kind.type_and_name(&name)
@@ -213,7 +216,7 @@ pub(crate) async fn run(session: &Session, args: ApplyArgs) -> anyhow::Result<()
 struct LoadedObjects {
     /// The objects in the order in which they are applied. Each object comes with the name of its
     /// file and its position in that file.
-    planned: Vec<(String, Origin, FoundObject)>,
+    planned: Vec<(String, ManifestLocation, FoundObject)>,
     /// An error for each object whose kind neither the server nor the files define.
     unknown_kind_errors: Vec<anyhow::Error>,
 }
@@ -261,11 +264,12 @@ async fn load_selected_objects(
             let generated = object["metadata"]["generateName"].is_string();
             let hint = if generated { "; use `create` for generateName" } else { "" };
             let error = anyhow!("{source}: a {} has no metadata.name{hint}", kind.kind);
-            return Err(origin.add_mistake_to_error(error));
+            return Err(origin.add_manifest_hint_to_error(error));
         }
         let namespace = target::namespace_of(session, &kind, &object);
-        let namespace =
-            namespace.map_err(|error| origin.add_mistake_to_error(error)).with_context(during)?;
+        let namespace = namespace
+            .map_err(|error| origin.add_manifest_hint_to_error(error))
+            .with_context(during)?;
         planned.push((source, origin, FoundObject { kind, namespace, object }));
     }
     if planned.is_empty() && unknown_kind_errors.is_empty() {
@@ -359,7 +363,7 @@ pub(crate) async fn apply_object(
                     FoundObject { kind: kind.clone(), namespace: namespace.into(), object: live };
                 return Ok((
                     "configured",
-                    recreate::replace_one(session, old, desired, &query).await?,
+                    recreate::delete_and_recreate_object(session, old, desired, &query).await?,
                 ));
             }
             changed => return Ok(("configured", changed?)),

@@ -81,7 +81,8 @@ pub(super) async fn prune_objects(
     let select = SelectArgs::from_label_selector(&args.selector);
     for kind in kinds {
         for namespace in if kind.namespaced { &namespaces } else { &cluster_wide } {
-            let listed = target::list_selected(session, kind, namespace, &select).await?;
+            let listed =
+                target::list_objects_matching_selectors(session, kind, namespace, &select).await?;
             for found in listed.into_iter().filter(|found| should_prune(found, applied)) {
                 if args.write.dry_run != DryRun::Client {
                     write::delete(session, &found, None).await?;

@@ -21,7 +21,7 @@ use crate::skiffctl::shared::manifest;
 const BASE64_LINE_LENGTH: usize = 70;
 
 /// Runs the generators of a kustomization.
-pub(super) fn run_generators(
+pub(super) fn generate_config_maps_and_secrets(
     directory: &Path,
     kustomization: &Value,
     resources: &mut Vec<Resource>,

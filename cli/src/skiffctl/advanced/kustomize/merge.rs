@@ -18,7 +18,7 @@ pub(super) fn strategic_merge(
     shape: Option<&'static Struct>,
 ) -> anyhow::Result<Value> {
     let Value::Object(changes) = patch else { return Ok(patch.clone()) };
-    let mut fields = match merge_base_for_directive(old, patch)? {
+    let mut fields = match value_to_merge_patch_into(old, patch)? {
         None => return Ok(Value::Null),
         Some(Value::Object(fields)) => fields,
         Some(Value::Null) => Map::new(),
@@ -48,7 +48,7 @@ pub(super) fn strategic_merge(
 
 /// Returns the value into which `patch` is merged, which depends on the `$patch` directive: `old`
 /// for `merge`, and `null` for `replace`. Returns `None` for `delete`.
-fn merge_base_for_directive(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
+fn value_to_merge_patch_into(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
     match patch["$patch"].as_str() {
         None | Some("merge") => Ok(Some(old)),
         Some("replace") => Ok(Some(Value::Null)),
@@ -71,12 +71,14 @@ fn merge_list(old: Value, changes: &[Value], field: Option<&Field>) -> anyhow::R
     let (directives, changes): (Vec<&Value>, Vec<&Value>) = changes
         .iter()
         .partition(|item| item.as_object().is_some_and(|fields| fields.keys().eq(["$patch"])));
-    let mut old =
-        match merge_base_for_directive(old, directives.first().copied().unwrap_or(&Value::Null))? {
-            None => return Ok(Value::Null),
-            Some(Value::Array(old)) => old,
-            Some(_) => Vec::new(),
-        };
+    let mut old = match value_to_merge_patch_into(
+        old,
+        directives.first().copied().unwrap_or(&Value::Null),
+    )? {
+        None => return Ok(Value::Null),
+        Some(Value::Array(old)) => old,
+        Some(_) => Vec::new(),
+    };
     match field.map(|field| (field, field.merge)) {
         Some((field, Merge::ByKey(key))) => return merge_list_by_key(old, &changes, field, key),
         Some((_, Merge::Values)) => old.retain(|item| !changes.contains(&item)),

@@ -30,7 +30,7 @@ pub(crate) use self::generators::append_hash;
 use self::resource::{Resource, check_unique_names, group_and_version};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::origin::{Origin, Source, explain_with_text_mistake};
+use crate::skiffctl::shared::origin::{ManifestLocation, ManifestText, add_yaml_hint_to_error};
 
 /// The possible names of a kustomization file. A directory must contain exactly one of them.
 const KUSTOMIZATION_FILES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
@@ -71,10 +71,12 @@ fn build_objects(directory: &Path) -> anyhow::Result<Vec<Value>> {
 
 /// Builds the objects that the kustomization in `directory` describes. Each object comes with its
 /// origin, which records the source locations of the object and of its patches.
-pub(crate) fn build_with_origins(directory: &Path) -> anyhow::Result<Vec<(Value, Origin)>> {
+pub(crate) fn build_with_origins(
+    directory: &Path,
+) -> anyhow::Result<Vec<(Value, ManifestLocation)>> {
     let mut resources = accumulate(directory, None, 0)?;
     for resource in resources.iter_mut().filter(|resource| resource.needs_hash_suffix) {
-        resource.record_current_id();
+        resource.remember_name_and_namespace();
         append_hash(&mut resource.object, false)?;
     }
     references::update_references(&mut resources)?;
@@ -176,7 +178,7 @@ fn accumulate(
         }
         apply_kustomization(directory, kustomization, parent.unwrap_or_default(), depth)
     };
-    let built = build().map_err(|error| explain_with_text_mistake(&content, error));
+    let built = build().map_err(|error| add_yaml_hint_to_error(&content, error));
     built.with_context(|| file.display().to_string())
 }
 
@@ -211,7 +213,7 @@ fn apply_kustomization(
         );
     }
     check_unique_names(&resources)?;
-    generators::run_generators(directory, kustomization, &mut resources)?;
+    generators::generate_config_maps_and_secrets(directory, kustomization, &mut resources)?;
     for component in list("components") {
         resources = accumulate(&directory.join(text(component)), Some(resources), depth + 1)?;
     }
@@ -257,13 +259,13 @@ fn load_resources_entry(
     }
     let content = manifest::read(&resolve_file_inside(directory, name)?)?;
     let documents = skiff_yaml::read_all_as_kustomize(&content)
-        .map_err(|error| explain_with_text_mistake(&content, error.into()))?;
+        .map_err(|error| add_yaml_hint_to_error(&content, error.into()))?;
     let has_content = |document: &Value| {
         let is_empty_list = text(&document["kind"]).ends_with("List")
             && document.get("items") == Some(&Value::Null);
         !is_empty_list && document.as_object().is_none_or(|fields| !fields.is_empty())
     };
-    let source = Source::for_kustomization(&path.display().to_string(), &content);
+    let source = ManifestText::for_kustomization(&path.display().to_string(), &content);
     let manifests =
         manifest::manifests_from_documents(&source, documents, &has_content)?.into_iter();
     Ok(manifests

@@ -18,7 +18,7 @@ use super::merge::strategic_merge;
 use super::resource::{Resource, find_resource_index, group_and_version, quote_annotations};
 use super::{non_empty_string, resolve_file_inside};
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::origin::{Source, explain_with_text_mistake};
+use crate::skiffctl::shared::origin::{ManifestText, add_yaml_hint_to_error};
 
 /// Applies all patches that the kustomization lists in `field`, such as `patches`.
 pub(super) fn apply_patches(
@@ -37,14 +37,14 @@ pub(super) fn apply_patches(
         };
         let entry_name = || non_empty_string(&entry["path"]).unwrap_or(field).to_owned();
         let content = read_patch_text(directory, entry, field).with_context(entry_name)?;
-        let explain = |error| explain_with_text_mistake(&content, error).context(entry_name());
+        let explain = |error| add_yaml_hint_to_error(&content, error).context(entry_name());
         // Give an inline patch its own source name, because its line numbers count from the start
         // of the patch, not from the start of the file.
         let name = match non_empty_string(&entry["path"]) {
             Some(path) => directory.join(path).display().to_string(),
             None => format!("an inline patch in {}", directory.display()),
         };
-        let source = Source::for_kustomization(&name, &content);
+        let source = ManifestText::for_kustomization(&name, &content);
         for (index, patch) in
             parse_patches(&content, entry).map_err(explain)?.into_iter().enumerate()
         {
@@ -56,7 +56,7 @@ pub(super) fn apply_patches(
                 // is skipped for `patchesJson6902`, because Kustomize does not update references in
                 // that case.
                 if patch.is_array() && field == "patches" {
-                    resources[target_index].record_current_id();
+                    resources[target_index].remember_name_and_namespace();
                 }
                 apply_patch(&mut resources[target_index].object, &patch)
                     .with_context(entry_name)?;

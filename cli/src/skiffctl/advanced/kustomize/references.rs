@@ -19,7 +19,8 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
         let mut object = referrer.object.clone();
         let mut ambiguous = None;
         for_each_reference(&mut object, &mut |kind, reference| {
-            let candidates = find_reference_candidates(resources, referrer, kind, reference);
+            let candidates =
+                find_resources_matching_reference(resources, referrer, kind, reference);
             let mut results: Vec<_> = candidates
                 .iter()
                 .map(|candidate| updated_reference(reference, candidate))
@@ -49,7 +50,7 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
 
 /// Returns the resources that `reference` could refer to. The reference is either a name, or a
 /// mapping with a name and a namespace.
-fn find_reference_candidates<'a>(
+fn find_resources_matching_reference<'a>(
     resources: &'a [Resource],
     referrer: &Resource,
     kind: &str,

@@ -141,9 +141,9 @@ fn read_source_value(source: &Value, resources: &[Resource]) -> anyhow::Result<V
         split_field_path(non_empty_string(&source["fieldPath"]).unwrap_or(DEFAULT_FIELD_PATH))
     {
         let next = match (value, parse_list_filter(&segment)) {
-            (Value::Array(list), Some((key, wanted))) => {
-                list.iter().find(|item| filtered_text(item, key).as_deref() == Some(wanted))
-            }
+            (Value::Array(list), Some((key, wanted))) => list
+                .iter()
+                .find(|item| list_item_field_as_text(item, key).as_deref() == Some(wanted)),
             (Value::Array(list), None) if segment == "-" => list.last(),
             (Value::Array(list), None) => {
                 segment.parse().ok().and_then(|index: usize| list.get(index))
@@ -179,7 +179,7 @@ fn write_target_fields(
     let mut fields = vec![object];
     for segment in split_field_path(path) {
         for parent in std::mem::take(&mut fields) {
-            fields.extend(matching_children(parent, &segment, options["create"] == true)?);
+            fields.extend(follow_field_path_segment(parent, &segment, options["create"] == true)?);
         }
     }
     ensure!(
@@ -230,7 +230,7 @@ fn write_target_fields(
 
 /// Follows one segment of a target's field path, and returns the matching children of `value`. If
 /// `create` is set, a missing child is added.
-fn matching_children<'a>(
+fn follow_field_path_segment<'a>(
     value: &'a mut Value,
     segment: &str,
     create: bool,
@@ -254,7 +254,8 @@ fn matching_children<'a>(
             // `app2`. In a source, the value must match exactly.
             let pattern = Regex::new(wanted)?;
             let is_match = |item: &Value| {
-                filtered_text(item, key).is_some_and(|item_text| pattern.is_match(&item_text))
+                list_item_field_as_text(item, key)
+                    .is_some_and(|item_text| pattern.is_match(&item_text))
             };
             if create && !list.iter().any(is_match) {
                 let wanted = wanted.parse::<i64>().map_or_else(|_| json!(wanted), Value::from);
@@ -305,7 +306,7 @@ fn parse_list_filter(segment: &str) -> Option<(&str, &str)> {
 
 /// Returns the text that a `[KEY=VALUE]` filter compares with its value: the list item's field
 /// `key`, or the item itself if `key` is empty.
-fn filtered_text(item: &Value, key: &str) -> Option<String> {
+fn list_item_field_as_text(item: &Value, key: &str) -> Option<String> {
     scalar_as_text(if key.is_empty() { item } else { item.get(key)? })
 }
 

@@ -11,7 +11,7 @@ use skiff_api::catalogue::Outline;
 use skiff_api::untyped::text;
 
 use super::non_empty_string;
-use crate::skiffctl::shared::origin::Origin;
+use crate::skiffctl::shared::origin::ManifestLocation;
 
 /// The annotation that marks objects that are needed only during the build and are left out of the
 /// output.
@@ -21,7 +21,7 @@ const LOCAL_CONFIG_ANNOTATION: &str = "config.kubernetes.io/local-config";
 #[derive(Default)]
 pub(super) struct Resource {
     pub(super) object: Value,
-    pub(super) origin: Origin,
+    pub(super) origin: ManifestLocation,
     /// The object's earlier identities, oldest first. The first entry is the identity that the
     /// object had in its file.
     pub(super) earlier_ids: Vec<ResourceId>,
@@ -82,13 +82,13 @@ impl Resource {
 
     /// Records the resource's current identity. Call this method before changing the name or the
     /// namespace.
-    pub(super) fn record_current_id(&mut self) {
+    pub(super) fn remember_name_and_namespace(&mut self) {
         self.earlier_ids.push(self.id());
     }
 
     /// Returns the finished object and its origin. Returns `None` if the `local-config` annotation
     /// excludes the object from the output.
-    pub(super) fn into_output(mut self) -> Option<(Value, Origin)> {
+    pub(super) fn into_output(mut self) -> Option<(Value, ManifestLocation)> {
         let annotations = &self.object["metadata"]["annotations"];
         if annotations.get(LOCAL_CONFIG_ANNOTATION).is_some_and(|local| local != "false") {
             return None;
@@ -151,7 +151,7 @@ pub(super) fn check_unique_names(resources: &[Resource]) -> anyhow::Result<()> {
                 "a {kind} has no name; set metadata.name, and put the name in quotes if it is a \
                  number"
             );
-            return Err(resource.origin.add_mistake_to_error(error));
+            return Err(resource.origin.add_manifest_hint_to_error(error));
         }
         if !seen.insert((text(&resource.object["apiVersion"]), resource.id())) {
             bail!(

@@ -12,7 +12,7 @@ use super::resource::{Resource, is_missing_or_empty};
 
 /// Moves a resource to a namespace. References to the resource are updated at the end of the build.
 pub(super) fn set_namespace(resource: &mut Resource, namespace: &str) {
-    resource.record_current_id();
+    resource.remember_name_and_namespace();
     if !resource.id().namespace.is_empty() {
         resource.object.put(&["metadata", "namespace"], namespace);
     }
@@ -42,12 +42,12 @@ pub(super) fn add_name_prefix_and_suffix(resource: &mut Resource, kustomization:
         return;
     }
     if let Some(prefix) = non_empty_string(&kustomization["namePrefix"]) {
-        resource.record_current_id();
+        resource.remember_name_and_namespace();
         resource.prefixes.push(prefix.to_owned());
         resource.object.put(&["metadata", "name"], format!("{prefix}{}", resource.id().name));
     }
     if let Some(suffix) = non_empty_string(&kustomization["nameSuffix"]) {
-        resource.record_current_id();
+        resource.remember_name_and_namespace();
         resource.suffixes.push(suffix.to_owned());
         resource.object.put(&["metadata", "name"], resource.id().name + suffix);
     }

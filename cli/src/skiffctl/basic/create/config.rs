@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, GeneratorArgs, generate_and_create};
+use super::{GeneratorArgs, ObjectGenerator, generate_and_create};
 use crate::skiffctl::advanced::kustomize::append_hash;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::output::to_base64;
@@ -169,7 +169,7 @@ fn with_object_name(mut object: Value, name: &str, appends_hash: bool) -> anyhow
     Ok(object)
 }
 
-impl Generator for ConfigMap {
+impl ObjectGenerator for ConfigMap {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         with_object_name(
             build_config_map(self.sources.read_command_line_entries()?),
@@ -196,7 +196,7 @@ enum SecretKind {
 }
 
 impl SecretArgs {
-    pub(super) async fn generate_and_create(&self, session: &Session) -> anyhow::Result<()> {
+    pub(super) async fn create_secret_from_flags(&self, session: &Session) -> anyhow::Result<()> {
         match &self.kind {
             SecretKind::Generic(named) => generate_and_create(session, named).await,
             SecretKind::DockerRegistry(named) => generate_and_create(session, named).await,
@@ -228,7 +228,7 @@ struct GenericSecret {
     append_hash: bool,
 }
 
-impl Generator for GenericSecret {
+impl ObjectGenerator for GenericSecret {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut object = build_secret(&self.kind, self.sources.read_command_line_entries()?);
         // Like `kubectl`, leave out the default type, because the server fills it in.
@@ -261,7 +261,7 @@ struct DockerRegistrySecret {
     append_hash: bool,
 }
 
-impl Generator for DockerRegistrySecret {
+impl ObjectGenerator for DockerRegistrySecret {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         const KEY: &str = ".dockerconfigjson";
         let text = match (&self.from_file, &self.docker_username, &self.docker_password) {
@@ -300,7 +300,7 @@ struct TlsSecret {
     append_hash: bool,
 }
 
-impl Generator for TlsSecret {
+impl ObjectGenerator for TlsSecret {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let read =
             |file: &str| std::fs::read(file).with_context(|| format!("error reading {file}"));

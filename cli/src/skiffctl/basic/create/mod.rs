@@ -47,12 +47,12 @@ pub(crate) struct CreateArgs {
 enum CreateSubcommand {
     /// Create a Deployment, which runs replicas of a pod
     #[command(visible_alias = "deploy")]
-    Deployment(GeneratorArgs<workload::Deployment>),
+    Deployment(GeneratorArgs<workload::CreateDeploymentFlags>),
     /// Create a Job, which runs a pod until it completes
-    Job(GeneratorArgs<workload::Job>),
+    Job(GeneratorArgs<workload::CreateJobFlags>),
     /// Create a CronJob, which starts Jobs on a schedule
     #[command(name = "cronjob", visible_alias = "cj")]
-    CronJob(GeneratorArgs<workload::CronJob>),
+    CronJob(GeneratorArgs<workload::CreateCronJobFlags>),
     /// Create a ConfigMap from files and literal values
     #[command(name = "configmap", visible_alias = "cm")]
     ConfigMap(GeneratorArgs<config::ConfigMap>),
@@ -110,7 +110,7 @@ struct GeneratorArgs<T: Args> {
 }
 
 /// Turns the flags of a `create` subcommand into an object.
-trait Generator {
+trait ObjectGenerator {
     async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value>;
 }
 
@@ -121,8 +121,10 @@ pub(crate) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<(
         Some(CreateSubcommand::Job(named)) => generate_and_create(session, named).await,
         Some(CreateSubcommand::CronJob(named)) => generate_and_create(session, named).await,
         Some(CreateSubcommand::ConfigMap(named)) => generate_and_create(session, named).await,
-        Some(CreateSubcommand::Secret(secret)) => secret.generate_and_create(session).await,
-        Some(CreateSubcommand::Service(service)) => service.generate_and_create(session).await,
+        Some(CreateSubcommand::Secret(secret)) => secret.create_secret_from_flags(session).await,
+        Some(CreateSubcommand::Service(service)) => {
+            service.create_service_from_flags(session).await
+        }
         Some(CreateSubcommand::Ingress(named)) => generate_and_create(session, named).await,
         Some(CreateSubcommand::Namespace(named)) => generate_and_create(session, named).await,
         Some(CreateSubcommand::ServiceAccount(named)) => generate_and_create(session, named).await,
@@ -143,17 +145,17 @@ pub(crate) async fn run(session: &Session, args: CreateArgs) -> anyhow::Result<(
 
 /// Generates an object from flags, and creates it on the server. A client-side dry run only prints
 /// the result.
-async fn generate_and_create<T: Args + Generator>(
+async fn generate_and_create<T: Args + ObjectGenerator>(
     session: &Session,
     named: &GeneratorArgs<T>,
 ) -> anyhow::Result<()> {
     let object = named.flags.generate_object(session, &named.name).await?;
-    create_generated(session, &named.write, named.save_config, object).await
+    create_object_and_print_result(session, &named.write, named.save_config, object).await
 }
 
 /// Creates a generated object and reports the result. This is the non-generic part of
 /// [`generate_and_create`], so that it is compiled once instead of once for each generator.
-async fn create_generated(
+async fn create_object_and_print_result(
     session: &Session,
     args: &WriteArgs,
     save_config: bool,
@@ -183,7 +185,7 @@ async fn create_from_files(session: &Session, args: &CreateArgs) -> anyhow::Resu
             _ => manifest.kind(session, false).await?,
         };
         let mut object = manifest.object;
-        let explain = |error| manifest.origin.add_mistake_to_error(error);
+        let explain = |error| manifest.origin.add_manifest_hint_to_error(error);
         let namespace = target::namespace_of(session, &kind, &object).map_err(explain)?;
         if kind.namespaced {
             object.put(&["metadata", "namespace"], namespace.clone());
@@ -273,7 +275,7 @@ mod tests {
                 named.flags.generate_object(&session, &named.name).await
             }
             CreateSubcommand::Secret(secret) => secret.generate_object(&session).await,
-            CreateSubcommand::Service(service) => service.generate_object(&session).await,
+            CreateSubcommand::Service(service) => service.build_service_from_flags(&session).await,
             _ => panic!("not in this test"),
         };
         object.map_err(|error| format!("{error:#}"))

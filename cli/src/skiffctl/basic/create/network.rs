@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, GeneratorArgs, generate_and_create, parse_unique_key_values};
+use super::{GeneratorArgs, ObjectGenerator, generate_and_create, parse_unique_key_values};
 use crate::skiffctl::shared::connect::Session;
 
 #[derive(Debug, Args)]
@@ -31,7 +31,7 @@ enum ServiceKind {
 }
 
 impl ServiceArgs {
-    pub(super) async fn generate_and_create(&self, session: &Session) -> anyhow::Result<()> {
+    pub(super) async fn create_service_from_flags(&self, session: &Session) -> anyhow::Result<()> {
         match &self.kind {
             ServiceKind::ClusterIp(named) => generate_and_create(session, named).await,
             ServiceKind::NodePort(named) => generate_and_create(session, named).await,
@@ -41,7 +41,10 @@ impl ServiceArgs {
     }
 
     #[cfg(test)]
-    pub(super) async fn generate_object(&self, session: &Session) -> anyhow::Result<Value> {
+    pub(super) async fn build_service_from_flags(
+        &self,
+        session: &Session,
+    ) -> anyhow::Result<Value> {
         match &self.kind {
             ServiceKind::ClusterIp(named) => {
                 named.flags.generate_object(session, &named.name).await
@@ -94,7 +97,7 @@ struct ClusterIpService {
     cluster_ip: Option<String>,
 }
 
-impl Generator for ClusterIpService {
+impl ObjectGenerator for ClusterIpService {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.tcp.is_empty() && self.cluster_ip.as_deref() != Some("None") {
             bail!("at least one tcp port specifier must be provided, as --tcp=PORT[:TARGET]");
@@ -117,7 +120,7 @@ struct NodePortService {
     node_port: Option<u16>,
 }
 
-impl Generator for NodePortService {
+impl ObjectGenerator for NodePortService {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut service = build_service(name, "NodePort", &self.tcp)?;
         if let Some(port) = self.node_port
@@ -136,7 +139,7 @@ struct LoadBalancerService {
     tcp: Vec<String>,
 }
 
-impl Generator for LoadBalancerService {
+impl ObjectGenerator for LoadBalancerService {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         build_service(name, "LoadBalancer", &self.tcp)
     }
@@ -152,7 +155,7 @@ struct ExternalNameService {
     tcp: Vec<String>,
 }
 
-impl Generator for ExternalNameService {
+impl ObjectGenerator for ExternalNameService {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut service = build_service(name, "ExternalName", &self.tcp)?;
         service.put(&["spec", "externalName"], self.external_name.clone());
@@ -176,7 +179,7 @@ pub(super) struct Ingress {
     annotation: Vec<String>,
 }
 
-impl Generator for Ingress {
+impl ObjectGenerator for Ingress {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.rule.is_empty() && self.default_backend.is_none() {
             bail!(

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use skiff_api::selector::{LabelSelector, Operator, Requirement};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, parse_unique_key_values};
+use super::{ObjectGenerator, parse_unique_key_values};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::output::Format;
@@ -18,7 +18,7 @@ use crate::skiffctl::shared::output::Format;
 #[derive(Debug, Args)]
 pub(super) struct Namespace {}
 
-impl Generator for Namespace {
+impl ObjectGenerator for Namespace {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         Ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))
     }
@@ -27,7 +27,7 @@ impl Generator for Namespace {
 #[derive(Debug, Args)]
 pub(super) struct ServiceAccount {}
 
-impl Generator for ServiceAccount {
+impl ObjectGenerator for ServiceAccount {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         Ok(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}}))
     }
@@ -103,7 +103,7 @@ pub(super) struct Quota {
     scopes: Vec<String>,
 }
 
-impl Generator for Quota {
+impl ObjectGenerator for Quota {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": name}, "spec": {"hard": parse_unique_key_values(&self.hard)?}});
         if !self.scopes.is_empty() {
@@ -156,7 +156,7 @@ fn parse_label_selector(text: &str) -> anyhow::Result<Value> {
     Ok(selector)
 }
 
-impl Generator for DisruptionBudget {
+impl ObjectGenerator for DisruptionBudget {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let selector = parse_label_selector(&self.selector)?;
         let number_or_percentage = |text: &String| {
@@ -190,7 +190,7 @@ pub(super) struct PriorityClass {
     preemption_policy: String,
 }
 
-impl Generator for PriorityClass {
+impl ObjectGenerator for PriorityClass {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let mut class = json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name},

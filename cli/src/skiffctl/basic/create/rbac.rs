@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::{Generator, parse_unique_key_values};
+use super::{ObjectGenerator, parse_unique_key_values};
 use crate::skiffctl::shared::connect::{Session, warn};
 
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
@@ -75,7 +75,7 @@ async fn build_policy_rules(
     Ok(groups.into_iter().map(rule).collect())
 }
 
-impl Generator for Role {
+impl ObjectGenerator for Role {
     async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
         let rules =
             build_policy_rules(session, &self.verb, &self.resource, &self.resource_name).await?;
@@ -104,7 +104,7 @@ pub(super) struct ClusterRole {
     aggregation_rule: Vec<String>,
 }
 
-impl Generator for ClusterRole {
+impl ObjectGenerator for ClusterRole {
     async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
         let mut role = json!({"apiVersion": RBAC_API_VERSION, "kind": "ClusterRole", "metadata": {"name": name}});
         if !self.resource_name.is_empty() && self.resource.is_empty() {
@@ -207,7 +207,7 @@ pub(super) struct RoleBinding {
     subjects: SubjectFlags,
 }
 
-impl Generator for RoleBinding {
+impl ObjectGenerator for RoleBinding {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let role = match (&self.cluster_role, &self.role) {
             (Some(role), None) => ("ClusterRole", role.as_str()),
@@ -227,7 +227,7 @@ pub(super) struct ClusterRoleBinding {
     subjects: SubjectFlags,
 }
 
-impl Generator for ClusterRoleBinding {
+impl ObjectGenerator for ClusterRoleBinding {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         build_binding(
             "ClusterRoleBinding",

@@ -5,11 +5,11 @@ use clap::Args;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use super::Generator;
+use super::ObjectGenerator;
 use crate::skiffctl::shared::connect::Session;
 
 #[derive(Debug, Args)]
-pub(super) struct Deployment {
+pub(super) struct CreateDeploymentFlags {
     /// Images to run; each image gets its own container
     #[arg(long, required = true, value_delimiter = ',')]
     image: Vec<String>,
@@ -24,7 +24,7 @@ pub(super) struct Deployment {
     command: Vec<String>,
 }
 
-impl Generator for Deployment {
+impl ObjectGenerator for CreateDeploymentFlags {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         if self.image.len() > 1 && !self.command.is_empty() {
             bail!("cannot specify multiple --image options and command");
@@ -70,7 +70,7 @@ fn build_container(name: &str, image: &str, command: &[String]) -> Value {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Job {
+pub(super) struct CreateJobFlags {
     /// Container image to run
     #[arg(long)]
     image: Option<String>,
@@ -82,7 +82,7 @@ pub(super) struct Job {
     command: Vec<String>,
 }
 
-impl Generator for Job {
+impl ObjectGenerator for CreateJobFlags {
     async fn generate_object(&self, session: &Session, name: &str) -> anyhow::Result<Value> {
         if let Some(from) = &self.from {
             return build_job_from_cron_job(session, from, name).await;
@@ -129,7 +129,7 @@ async fn build_job_from_cron_job(
 }
 
 #[derive(Debug, Args)]
-pub(super) struct CronJob {
+pub(super) struct CreateCronJobFlags {
     /// Container image to run
     #[arg(long)]
     image: String,
@@ -144,7 +144,7 @@ pub(super) struct CronJob {
     command: Vec<String>,
 }
 
-impl Generator for CronJob {
+impl ObjectGenerator for CreateCronJobFlags {
     async fn generate_object(&self, _: &Session, name: &str) -> anyhow::Result<Value> {
         let spec = json!({"restartPolicy": self.restart, "containers": [build_container(name, &self.image, &self.command)]});
         Ok(json!({

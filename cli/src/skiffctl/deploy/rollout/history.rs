@@ -109,7 +109,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-pub(super) async fn undo(
+pub(super) async fn roll_back_workloads_and_report(
     session: &Session,
     objects: &[FoundObject],
     write: &WriteArgs,

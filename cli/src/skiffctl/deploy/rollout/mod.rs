@@ -99,20 +99,25 @@ pub(crate) async fn run(session: &Session, args: RolloutArgs) -> anyhow::Result<
             history::run(session, &find_workloads(session, &objects).await?, revision).await
         }
         RolloutCommand::Undo { objects, write, to_revision } => {
-            history::undo(session, &find_workloads(session, &objects).await?, &write, to_revision)
-                .await
+            history::roll_back_workloads_and_report(
+                session,
+                &find_workloads(session, &objects).await?,
+                &write,
+                to_revision,
+            )
+            .await
         }
         RolloutCommand::Restart(change) => {
-            update_each_workload(session, &change, "restarted", plan_restart).await
+            edit_and_save_selected_workloads(session, &change, "restarted", plan_restart).await
         }
         RolloutCommand::Pause(change) => {
-            update_each_workload(session, &change, "paused", |found| {
+            edit_and_save_selected_workloads(session, &change, "paused", |found| {
                 plan_pause_or_resume(found, true)
             })
             .await
         }
         RolloutCommand::Resume(change) => {
-            update_each_workload(session, &change, "resumed", |found| {
+            edit_and_save_selected_workloads(session, &change, "resumed", |found| {
                 plan_pause_or_resume(found, false)
             })
             .await
@@ -124,7 +129,7 @@ async fn find_workloads(
     session: &Session,
     objects: &WorkloadArgs,
 ) -> anyhow::Result<Vec<FoundObject>> {
-    let select = objects.select.all_by_default();
+    let select = objects.select.select_all_if_no_name_given();
     let found = target::find_objects(session, &objects.targets, &select, false).await?;
     if found.is_empty() {
         eprintln!("No resources found in {} namespace.", session.namespace);
@@ -134,7 +139,7 @@ async fn find_workloads(
 
 /// Updates each selected workload to the object that `edit` returns. If one workload fails, the
 /// other workloads are still updated. `done` is the word that reports a success, such as `paused`.
-async fn update_each_workload(
+async fn edit_and_save_selected_workloads(
     session: &Session,
     change: &ChangeWorkloadArgs,
     done: &str,

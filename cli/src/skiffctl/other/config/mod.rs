@@ -344,8 +344,9 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<(
             if embed_certs && global.client_certificate.is_none() && global.client_key.is_none() {
                 bail!("--embed-certs needs --client-certificate or --client-key");
             }
-            let client_certificate = path_and_data_fields(&global.client_certificate, embed_certs)?;
-            let key = path_and_data_fields(&global.client_key, embed_certs)?;
+            let client_certificate =
+                certificate_or_key_field_values(&global.client_certificate, embed_certs)?;
+            let key = certificate_or_key_field_values(&global.client_key, embed_certs)?;
             // If a token is given, remove the username and the password, because they would take
             // precedence over the token.
             let basic =
@@ -400,7 +401,7 @@ fn changed_cluster_fields(
         (Some(_), Some(true)) => {
             bail!("--certificate-authority cannot be combined with --insecure-skip-tls-verify")
         }
-        (Some(_), _) => (path_and_data_fields(authority, embeds)?, Some(false)),
+        (Some(_), _) => (certificate_or_key_field_values(authority, embeds)?, Some(false)),
         (None, _) if embeds => bail!("--embed-certs needs --certificate-authority"),
         (None, Some(true)) => ((Some(Value::Null), Some(Value::Null)), Some(true)),
         (None, insecure) => ((None, None), insecure),
@@ -442,7 +443,7 @@ fn rename_context(files: &mut KubeconfigFiles, from: &str, to: &str) -> anyhow::
 /// Returns the new values of a certificate's or key's two fields: its path and its embedded data.
 /// One field is set, and the other is null so that it is removed. Without a `path`, neither field
 /// changes.
-fn path_and_data_fields(
+fn certificate_or_key_field_values(
     path: &Option<PathBuf>,
     embeds: bool,
 ) -> anyhow::Result<(Option<Value>, Option<Value>)> {

@@ -42,13 +42,13 @@ pub(super) fn set_or_unset_property(
                 save_kubeconfig_file(path, file)?;
             }
         }
-        _ => set_or_unset_in_list(files, property, value)?,
+        _ => edit_context_cluster_or_user(files, property, value)?,
     }
     println!("Property {property:?} {}.", if value.is_some() { "set" } else { "unset" });
     Ok(())
 }
 
-fn set_or_unset_in_list(
+fn edit_context_cluster_or_user(
     files: &mut KubeconfigFiles,
     property: &str,
     value: Option<&str>,

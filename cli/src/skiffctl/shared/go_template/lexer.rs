@@ -52,7 +52,7 @@ pub(super) fn split_into_pieces(text: &str) -> anyhow::Result<Vec<TemplatePiece>
             trim_next_text = marker.contains('-');
             continue;
         }
-        let (tokens, after, has_trim_marker) = tokenize_action(inside)?;
+        let (tokens, after, has_trim_marker) = tokenize_until_closing_braces(inside)?;
         pieces.push(TemplatePiece::Action(tokens));
         rest = after;
         trim_next_text = has_trim_marker;
@@ -61,7 +61,7 @@ pub(super) fn split_into_pieces(text: &str) -> anyhow::Result<Vec<TemplatePiece>
 
 /// Splits the action at the start of `text` into tokens. Returns the tokens, the text after the
 /// action, and `true` if the action ends with the trim marker `-}}`.
-fn tokenize_action(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
+fn tokenize_until_closing_braces(text: &str) -> anyhow::Result<(Vec<Token>, &str, bool)> {
     const SIGNS: [&str; 6] = [":=", "=", "|", "(", ")", ","];
     let mut tokens = Vec::new();
     let mut rest = text;

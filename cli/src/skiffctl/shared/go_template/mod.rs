@@ -19,10 +19,10 @@ pub(crate) struct Template(Vec<TemplateNode>);
 #[derive(Debug, Clone, PartialEq)]
 enum TemplateNode {
     Text(String),
-    Print(Pipeline),
-    If(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
-    With(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
-    Range(Pipeline, Vec<TemplateNode>, Vec<TemplateNode>),
+    Print(TemplateCommandPipeline),
+    If(TemplateCommandPipeline, Vec<TemplateNode>, Vec<TemplateNode>),
+    With(TemplateCommandPipeline, Vec<TemplateNode>, Vec<TemplateNode>),
+    Range(TemplateCommandPipeline, Vec<TemplateNode>, Vec<TemplateNode>),
     Break,
     Continue,
 }
@@ -30,7 +30,7 @@ enum TemplateNode {
 /// A sequence of commands that are joined by `|`. The result of each command becomes the last
 /// argument of the next command.
 #[derive(Debug, Clone, PartialEq)]
-struct Pipeline {
+struct TemplateCommandPipeline {
     /// The variables that receive the result of the pipeline.
     variables: Vec<String>,
     /// `true` if the pipeline assigns to existing variables (`=`), and `false` if it declares new
@@ -46,7 +46,7 @@ enum Expression {
     Literal(Value),
     Function(String),
     Field(Box<Expression>, String),
-    Group(Box<Pipeline>),
+    Group(Box<TemplateCommandPipeline>),
 }
 
 impl Template {

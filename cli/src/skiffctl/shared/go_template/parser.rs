@@ -3,7 +3,7 @@
 use anyhow::bail;
 
 use super::lexer::{TemplatePiece, Token, split_into_pieces};
-use super::{Expression, Pipeline, TemplateNode};
+use super::{Expression, TemplateCommandPipeline, TemplateNode};
 
 /// The maximum nesting depth of blocks and of parentheses.
 const MAX_NESTING_DEPTH: usize = 100;
@@ -11,13 +11,13 @@ const MAX_NESTING_DEPTH: usize = 100;
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<TemplateNode>> {
     let mut parser = Parser { pieces: split_into_pieces(text)?.into_iter() };
     match parser.parse_nodes(0)? {
-        (nodes, NodeListEnd::EndOfTemplate) => Ok(nodes),
+        (nodes, TemplateSectionEnd::EndOfTemplate) => Ok(nodes),
         _ => bail!("template: unexpected {{{{end}}}} or {{{{else}}}}"),
     }
 }
 
 /// The reason why the parser stopped reading a list of nodes.
-enum NodeListEnd {
+enum TemplateSectionEnd {
     EndOfTemplate,
     EndAction,
     /// The parser reached `{{else …}}`. The variant contains the tokens after `else`.
@@ -29,7 +29,10 @@ struct Parser {
 }
 
 impl Parser {
-    fn parse_nodes(&mut self, depth: usize) -> anyhow::Result<(Vec<TemplateNode>, NodeListEnd)> {
+    fn parse_nodes(
+        &mut self,
+        depth: usize,
+    ) -> anyhow::Result<(Vec<TemplateNode>, TemplateSectionEnd)> {
         if depth > MAX_NESTING_DEPTH {
             bail!("template: too many nested blocks");
         }
@@ -48,8 +51,8 @@ impl Parser {
                 _ => "",
             };
             match word {
-                "end" => return Ok((nodes, NodeListEnd::EndAction)),
-                "else" => return Ok((nodes, NodeListEnd::Else(tokens[1..].to_vec()))),
+                "end" => return Ok((nodes, TemplateSectionEnd::EndAction)),
+                "else" => return Ok((nodes, TemplateSectionEnd::Else(tokens[1..].to_vec()))),
                 "if" | "with" | "range" => nodes.push(self.parse_block(&tokens, depth)?),
                 "break" => nodes.push(TemplateNode::Break),
                 "continue" => nodes.push(TemplateNode::Continue),
@@ -57,7 +60,7 @@ impl Parser {
                 _ => nodes.push(TemplateNode::Print(parse_whole_pipeline(&tokens)?)),
             }
         }
-        Ok((nodes, NodeListEnd::EndOfTemplate))
+        Ok((nodes, TemplateSectionEnd::EndOfTemplate))
     }
 
     fn parse_block(&mut self, tokens: &[Token], depth: usize) -> anyhow::Result<TemplateNode> {
@@ -67,14 +70,18 @@ impl Parser {
         let pipe = parse_whole_pipeline(rest)?;
         let (body, end) = self.parse_nodes(depth + 1)?;
         let otherwise = match end {
-            NodeListEnd::EndAction => Vec::new(),
-            NodeListEnd::EndOfTemplate => bail!("template: {{{{{word}}}}} without {{{{end}}}}"),
-            NodeListEnd::Else(rest) if rest.is_empty() => match self.parse_nodes(depth + 1)? {
-                (nodes, NodeListEnd::EndAction) => nodes,
-                _ => bail!("template: {{{{else}}}} without {{{{end}}}}"),
-            },
+            TemplateSectionEnd::EndAction => Vec::new(),
+            TemplateSectionEnd::EndOfTemplate => {
+                bail!("template: {{{{{word}}}}} without {{{{end}}}}")
+            }
+            TemplateSectionEnd::Else(rest) if rest.is_empty() => {
+                match self.parse_nodes(depth + 1)? {
+                    (nodes, TemplateSectionEnd::EndAction) => nodes,
+                    _ => bail!("template: {{{{else}}}} without {{{{end}}}}"),
+                }
+            }
             // `{{else if …}}` starts a nested block that shares its `{{end}}` with the outer block.
-            NodeListEnd::Else(rest) => vec![self.parse_block(&rest, depth + 1)?],
+            TemplateSectionEnd::Else(rest) => vec![self.parse_block(&rest, depth + 1)?],
         };
         Ok(match word.as_str() {
             "if" => TemplateNode::If(pipe, body, otherwise),
@@ -85,7 +92,7 @@ impl Parser {
     }
 }
 
-fn parse_whole_pipeline(tokens: &[Token]) -> anyhow::Result<Pipeline> {
+fn parse_whole_pipeline(tokens: &[Token]) -> anyhow::Result<TemplateCommandPipeline> {
     let mut reader = PipelineParser { tokens, position: 0, depth: 0 };
     let pipeline = reader.parse_pipeline()?;
     if reader.position < tokens.len() {
@@ -101,7 +108,7 @@ struct PipelineParser<'a> {
 }
 
 impl PipelineParser<'_> {
-    fn parse_pipeline(&mut self) -> anyhow::Result<Pipeline> {
+    fn parse_pipeline(&mut self) -> anyhow::Result<TemplateCommandPipeline> {
         self.depth += 1;
         if self.depth > MAX_NESTING_DEPTH {
             bail!("template: too many nested parentheses");
@@ -123,7 +130,7 @@ impl PipelineParser<'_> {
             }
         }
         self.depth -= 1;
-        Ok(Pipeline { variables, is_assignment: assigns, commands })
+        Ok(TemplateCommandPipeline { variables, is_assignment: assigns, commands })
     }
 
     /// Parses an optional prefix such as `$x :=`, `$x =` or `$i, $x :=`. Returns the names of the

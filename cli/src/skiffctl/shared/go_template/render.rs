@@ -4,7 +4,7 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use super::functions::{call_function, format_like_go, is_truthy};
-use super::{Expression, Pipeline, TemplateNode};
+use super::{Expression, TemplateCommandPipeline, TemplateNode};
 
 pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<String> {
     let mut scope =
@@ -63,7 +63,7 @@ impl Renderer {
                     flow
                 }
                 TemplateNode::Range(pipeline, body, otherwise) => {
-                    self.render_range(pipeline, body, otherwise, dot)?
+                    self.render_range_loop(pipeline, body, otherwise, dot)?
                 }
                 TemplateNode::Break => LoopControl::Break,
                 TemplateNode::Continue => LoopControl::Continue,
@@ -76,14 +76,15 @@ impl Renderer {
         Ok(flow)
     }
 
-    fn render_range(
+    fn render_range_loop(
         &mut self,
-        pipeline: &Pipeline,
+        pipeline: &TemplateCommandPipeline,
         body: &[TemplateNode],
         otherwise: &[TemplateNode],
         dot: &Value,
     ) -> anyhow::Result<LoopControl> {
-        let without_variables = Pipeline { variables: Vec::new(), ..pipeline.clone() };
+        let without_variables =
+            TemplateCommandPipeline { variables: Vec::new(), ..pipeline.clone() };
         let items: Vec<(Value, Value)> = match self.evaluate_pipeline(&without_variables, dot)? {
             Value::Array(items) => {
                 items.into_iter().enumerate().map(|(index, item)| (index.into(), item)).collect()
@@ -119,7 +120,11 @@ impl Renderer {
         Ok(LoopControl::Normal)
     }
 
-    fn evaluate_pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> anyhow::Result<Value> {
+    fn evaluate_pipeline(
+        &mut self,
+        pipeline: &TemplateCommandPipeline,
+        dot: &Value,
+    ) -> anyhow::Result<Value> {
         let mut piped: Option<Value> = None;
         for command in &pipeline.commands {
             piped = Some(self.evaluate_command(command, piped, dot)?);

@@ -91,18 +91,23 @@ async fn find_objects_to_describe(
     args: &DescribeArgs,
     failures: &mut Failures,
 ) -> anyhow::Result<Vec<FoundObject>> {
-    let select = args.select.all_by_default().by_file_labels();
+    let select = args.select.select_all_if_no_name_given().match_selector_against_manifests();
     let mut found = Vec::new();
     for target::Target { kind, namespace, name } in select.targets(session, &args.targets).await? {
         let Some(name) = name else {
-            found.extend(target::list_selected(session, &kind, &namespace, &select).await?);
+            found.extend(
+                target::list_objects_matching_selectors(session, &kind, &namespace, &select)
+                    .await?,
+            );
             continue;
         };
         match session.get(&kind.object_path(&namespace, &name)).await {
             Ok(object) => found.push(FoundObject { kind, namespace, object }),
             // No object has exactly this name, so look for objects whose names begin with it.
             Err(error) if is_not_found(&error) && !select.has_files() => {
-                let mut all = target::list_selected(session, &kind, &namespace, &select).await?;
+                let mut all =
+                    target::list_objects_matching_selectors(session, &kind, &namespace, &select)
+                        .await?;
                 all.retain(|found| found.name().starts_with(&name));
                 if all.is_empty() {
                     failures.add(error);

@@ -227,7 +227,7 @@ impl ConnectionExplainer<'_> {
             Ok(serde_json::from_value(self.session.get(&path).await?)?)
         };
         request.await.unwrap_or_else(|error| Listening {
-            reason: errors::message_without_prefix(&error),
+            reason: errors::format_without_error_prefix(&error),
             ..Listening::default()
         })
     }
