@@ -93,7 +93,8 @@ async fn edit_until_accepted(
         let after = manifest::read(path)?;
         let has_no_content = || after.lines().all(|line| line.is_empty() || line.starts_with('#'));
         if after == before || has_no_content() {
-            // After a failed attempt, the header also contains the error message.
+            // `header` is the comment at the top of the edited file. If saving the user's changes
+            // has already failed once, this comment also contains the error message.
             let is_first_attempt = header == FILE_HEADER;
             if is_first_attempt {
                 println!("Edit cancelled, no changes made.");

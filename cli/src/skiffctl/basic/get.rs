@@ -214,8 +214,9 @@ fn sort_by_json_path<T>(
     if !rows.is_empty() && rows.iter().all(|row| template.first(object(row)).is_none()) {
         bail!("couldn't find any field with path {path:?} in the list of objects");
     }
-    // Choose one kind of comparison for the whole column. A separate choice for each pair of values
-    // would not be a total order (`1k` < `1x` < `2` < `1k`), and sorting could then panic.
+    // Compare all values of the sort field in the same way: all as numbers, all as quantities such
+    // as `1Gi`, or all as text. Choosing separately for each pair of values could give a circular
+    // order, and sorting could then panic.
     let field =
         |row: &T| template.first(object(row)).filter(|value| !value.is_null()).map(cell_text);
     let number = |row: &T| template.first(object(row)).and_then(Value::as_f64);

@@ -13,7 +13,8 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::{hide_managed_fields, json_text};
 use crate::skiffctl::shared::target;
 
-/// The arguments of `skiffctl cluster-info`.
+/// The command-line arguments of `skiffctl cluster-info`, which shows the addresses of the control
+/// plane and of the cluster's Services.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterInfoArgs {
     #[command(subcommand)]

@@ -141,7 +141,8 @@ fn plan_evictions<'a>(pods: &'a [Value], args: &DrainArgs) -> anyhow::Result<Evi
     const NO_CONTROLLER_REFUSAL: &str =
         "cannot delete Pods that declare no controller (use --force to override)";
     let mut plan = EvictionPlan::default();
-    // Each remark has a text, whether it is an error, and the names of the pods that it is about.
+    // Collect the warnings and errors that `drain` reports about pods. Each tuple contains the
+    // message, a flag that is `true` for an error, and the names of the affected pods.
     let mut remarks: Vec<(&str, bool, Vec<String>)> = Vec::new();
     let mut add_remark =
         |is_allowed: bool, warning: &'static str, refusal: &'static str, pod: &Value| {

@@ -150,7 +150,8 @@ struct PartialCommandLine<'a> {
     command: &'a Command,
     subcommand_path: Vec<&'a str>,
     positional: Vec<String>,
-    /// The ID of the last flag, if the next word is the value of that flag.
+    /// Set if the last word is a flag that still needs its value, such as `--namespace`. Contains
+    /// the name by which `clap` identifies that flag.
     flag_awaiting_value: Option<String>,
 }
 

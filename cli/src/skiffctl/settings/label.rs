@@ -93,8 +93,9 @@ pub(crate) async fn update_labels_or_annotations(
             continue;
         }
         if let Some(version) = version {
-            // The patch must contain the resourceVersion even if it equals the version that was
-            // read. So remove it from the original object, against which the patch is computed.
+            // The server can check `--resource-version` only if the patch contains that version.
+            // The patch contains only the fields that differ between `found.object` and `after`. So
+            // clear the version in `found.object`, to make sure that the two differ.
             found.object.put(&["metadata", "resourceVersion"], Value::Null);
             after.put(&["metadata", "resourceVersion"], version);
         }

@@ -45,9 +45,12 @@ impl<'a> OutputBacklog<'a> {
         self.print_missed_output(true, None).await
     }
 
-    /// Prints the part of one stream's log that was not printed yet. `live` contains the first
-    /// bytes that the attach connection delivered for this stream, if any. Printing stops where
-    /// these bytes begin in the log.
+    /// Reads the container's log of standard output or standard error, and prints the part that was
+    /// not printed yet.
+    ///
+    /// If the attach connection has started to deliver this stream, pass the first bytes that it
+    /// delivered as `live`. The log is then printed only up to these bytes, so that they do not
+    /// appear twice.
     pub(crate) async fn print_missed_output(
         &mut self,
         is_stderr: bool,
@@ -66,8 +69,9 @@ impl<'a> OutputBacklog<'a> {
         if !is_stderr {
             write_and_flush(&mut stdout(), missed).await?;
         } else if !missed.is_empty() && !self.fetch_log("&stream=Stdout").await?.starts_with(&log) {
-            // A kubelet ignores the `stream` parameter and returns both streams for both requests.
-            // The condition above detects this, so that no output is printed twice.
+            // Print the log of standard error only if it is not a copy of the log of standard
+            // output. Kubernetes' kubelet ignores the query parameter `stream` and always returns
+            // both streams, so the same output would be printed twice.
             write_and_flush(&mut stderr(), missed).await?;
         }
         Ok(())
@@ -79,11 +83,13 @@ impl<'a> OutputBacklog<'a> {
     }
 }
 
-/// Returns the part of `log` that comes before the `live` bytes from the attach connection. The log
-/// may contain all, some or none of these bytes.
+/// Returns the part of a container's `log` that was written before the client attached. `live` is
+/// the first output that arrived over the attach connection, so the result ends where `live` begins
+/// in the log. The log may contain all, some or none of `live`.
 fn output_logged_before_attach<'a>(log: &'a [u8], live: &[u8]) -> &'a [u8] {
-    // Compare only the valid UTF-8 at the start. A log replaces other bytes, and it may split a
-    // character of a long line.
+    // Search the container's log only for the first part of `live` that is valid UTF-8. The other
+    // bytes may look different in the log: invalid UTF-8 is replaced there, and a long line may be
+    // split in the middle of a character.
     let text = live.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let live_begins_at = |start: &usize| {
         let pairs = log[*start..].iter().zip(text.as_bytes());

@@ -191,7 +191,8 @@ impl Kinds {
         let named = || self.0.iter().filter(|kind| kind.is_named(name));
         let found = named()
             .filter(|kind| matches_qualifier(kind))
-            // Prefer a type whose plural or singular matches to a type whose short name matches.
+            // Several resource types may match the name. A match of the plural or singular name
+            // wins over a match of a short name.
             .min_by_key(|kind| kind.plural != name && kind.singular != name)
             .or_else(|| named().find(|kind| kind.group.starts_with(qualifier)));
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))

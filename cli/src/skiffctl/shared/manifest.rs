@@ -87,11 +87,12 @@ pub(crate) async fn load(session: &Session, files: &FileArgs) -> anyhow::Result<
 }
 
 /// Rejects an object whose name or namespace is not a string, because every command would treat
-/// such a value as missing.
+/// such a value as missing. This can happen if the quotes are missing: YAML reads `010` as the
+/// number 8, and `no` as `false`.
 ///
-/// YAML reads an unquoted `010` as 8 and `no` as false. If YAML reads the command's `namespace` as
-/// the same value, the intended spelling is known. The object then gets that namespace, and is not
-/// rejected.
+/// There is one exception. Suppose that the command runs in the namespace `010`, and the manifest
+/// says `namespace: 010`. The user clearly means the command's `namespace`, so the object gets that
+/// namespace and is not rejected.
 pub(crate) fn check_name_and_namespace(object: &mut Value, namespace: &str) -> anyhow::Result<()> {
     if let Some(object_namespace) = object.pointer_mut("/metadata/namespace")
         && !is_string_or_null(object_namespace)

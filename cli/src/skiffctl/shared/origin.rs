@@ -31,7 +31,9 @@ const LABEL_AND_QUANTITY_MAPS: [&str; 8] =
 const INT_OR_STRING_FIELDS: [&str; 5] =
     [".port", ".targetPort", ".maxSurge", ".maxUnavailable", ".minAvailable"];
 
-/// The reasons of validation errors that a wrong character in the value cannot have caused.
+/// When the API server rejects a field, `skiffctl` looks for a mistyped character in the field's
+/// value. It skips this search for validation errors with these reasons, because a mistyped
+/// character cannot cause them.
 const REASONS_UNRELATED_TO_CHARACTERS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueTooLong", "FieldValueTooMany"];
 
@@ -42,8 +44,9 @@ pub(crate) struct ManifestText {
     pub(crate) name: String,
     text: Rc<str>,
     is_kustomize: bool,
-    /// The objects of each document, with their line numbers. They are parsed when the first error
-    /// occurs, and then cached, because every object of a large file may fail.
+    /// The objects in each YAML document of the text, with their line numbers. They are needed only
+    /// to explain errors, so they are parsed on first use. The result is cached, because a large
+    /// file may cause one error for each of its objects.
     objects: Rc<OnceCell<Vec<Vec<Written>>>>,
 }
 
@@ -52,7 +55,7 @@ impl ManifestText {
         Self { name: name.into(), text: text.into(), is_kustomize: false, objects: Rc::default() }
     }
 
-    /// Creates the source for a resource file or a patch of a kustomization.
+    /// Wraps the text of a manifest file or a patch that belongs to a kustomization.
     pub(crate) fn for_kustomization(name: &str, text: &str) -> Self {
         Self { is_kustomize: true, ..Self::new(name, text) }
     }
@@ -91,8 +94,12 @@ impl ManifestText {
     }
 }
 
-/// The positions of an object and of its patches in their files. Each entry contains the source,
-/// the index of the document and the index of the list item. A generated object has no entries.
+/// Records where an object was defined, so that errors can name the file and the line.
+///
+/// There is one entry for the object's manifest, and one for each patch of the object. An entry
+/// contains the file's text, the index of the YAML document in that file, and the object's index if
+/// the document is a `List`. An object that was generated, not read from a file, has no entry for a
+/// manifest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ManifestLocation(Vec<(ManifestText, usize, usize)>);
 
@@ -110,8 +117,9 @@ impl ManifestLocation {
     /// Looks for a mistake in the object's manifest that explains `error`. If there is such a
     /// mistake, adds it to the error.
     pub(crate) fn add_manifest_hint_to_error(&self, error: anyhow::Error) -> anyhow::Error {
-        // The status 500 is included because server-side apply uses it to reject a value of the
-        // wrong type.
+        // The status codes 400 and 422 mean that the API server rejected the object's content.
+        // Treat 500 in the same way, because server-side apply returns 500 for a value of the wrong
+        // type.
         let rejection =
             errors::api_status_of(&error).filter(|status| matches!(status.code, 400 | 422 | 500));
         let object = self
@@ -165,9 +173,10 @@ impl ManifestLocation {
     }
 }
 
-/// Explains an error with a common mistake in `text`, if the text has such a mistake. If the text
-/// is not valid YAML, the mistake replaces the error. If the text is valid, the error may have
-/// another cause, so the mistake is only appended.
+/// Looks for a common YAML mistake in `text`, and uses it to improve `error`.
+///
+/// If `text` is not valid YAML, returns a description of the mistake instead of `error`. If `text`
+/// is valid, `error` may have another cause, so the description is only appended to `error`.
 pub(crate) fn add_yaml_hint_to_error(text: &str, error: anyhow::Error) -> anyhow::Error {
     match mistakes::in_text(text) {
         Some(mistake) if skiff_yaml::read_all(text).is_err() => mistake.into(),
@@ -206,8 +215,9 @@ fn append_advice(error: anyhow::Error, advice: Option<String>) -> anyhow::Error 
     }
 }
 
-/// Finds the mistake in `written` that made the server reject `object`. `written` is either the
-/// object itself or one of its patches.
+/// Looks for the YAML mistake that made the API server reject `object` with `status`. The parameter
+/// `written` is the YAML to search. It comes from the object's manifest, or from a Kustomize patch
+/// for the object.
 fn find_cause_of_rejection(
     written: &Written,
     object: &Value,
@@ -279,8 +289,9 @@ fn suggest_known_kind(object: &Value, served: &[Kind]) -> (&'static str, String)
     let version = text(&object["apiVersion"]);
     let name = text(&object["kind"]);
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    // Custom kinds often have the same name as a built-in kind. Do not suggest a served kind if the
-    // API group seems to belong to another project.
+    // Check whether the object's API group seems to belong to another project, because the server
+    // has no group with this or a similar name. In that case, the error must not suggest one of the
+    // server's kinds, because custom kinds often have the same name as a built-in kind.
     let is_custom = group.contains('.')
         && served.iter().all(|kind| kind.group != group)
         && nearest(group, served.iter().map(|kind| kind.group.as_str())).is_none();

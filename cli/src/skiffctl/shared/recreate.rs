@@ -41,9 +41,12 @@ pub(crate) async fn delete_and_recreate_object(
     delete_and_recreate_objects(session, &[replacement], query, None).await.remove(0)
 }
 
-/// Tries the creation and the deletion in a server dry run. `earlier` contains the replacements
-/// that will be carried out before this one. A rejection is ignored if the old object causes it, or
-/// if an earlier replacement will remove its cause.
+/// Uses a server-side dry run to check that the old object can be deleted and the new object can be
+/// created. `earlier` lists the objects that the same command will create before this one.
+///
+/// The dry run changes nothing, so the server may reject a new object that it would accept in the
+/// real run. Such a rejection is ignored if it happens because the old object still exists, or
+/// because an object in `earlier` was not created yet.
 pub(crate) async fn check_with_dry_run(
     session: &Session,
     replacement: &ObjectToRecreate,
@@ -56,8 +59,9 @@ pub(crate) async fn check_with_dry_run(
             other.old.is_none() && reports_missing_object(&rejection.message, other.new.name())
         };
         let replaces_crd = |other: &ObjectToRecreate| {
-            // The dry run used the stored CRD, if any. Its result says nothing about
-            // whether the new CRD accepts the object.
+            // The same command may first create or replace the CRD that defines the object's kind.
+            // The dry run cannot see that new CRD, so a rejection does not show whether the new CRD
+            // accepts the object.
             matches!(rejection.code, 400 | 404 | 422)
                 && other.new.kind.kind == "CustomResourceDefinition"
                 && other.new.name() == new.kind.plural_with_group()
@@ -85,9 +89,12 @@ pub(crate) async fn check_with_dry_run(
     }
 }
 
-/// Carries out replacements that have passed the dry run, and returns one result for each. All old
-/// objects are deleted before the function waits for any of them, because one object can block the
-/// deletion of another. For example, a pod blocks the deletion of its claim.
+/// Deletes the old objects and creates the new objects, and returns one result for each pair. Check
+/// each pair with [`check_with_dry_run`] first.
+///
+/// One object can block the deletion of another. For example, a pod blocks the deletion of its
+/// PersistentVolumeClaim. The function therefore requests all deletions before it waits for any of
+/// them.
 pub(crate) async fn delete_and_recreate_objects(
     session: &Session,
     replacements: &[ObjectToRecreate],
@@ -169,9 +176,9 @@ async fn create_without_version_and_uid(
     session.request_json(Method::POST, &path, Some(&object)).await
 }
 
-/// Returns `true` if the server rejected the new object because of something that the old object
-/// may still occupy. That can be the name, a share of a quota, an IP address, a node port, or the
-/// role of the default class.
+/// Returns `true` if the server may have rejected a new object only because the object that it
+/// replaces still exists. The old object may still use the name, a part of a quota, an IP address
+/// or a node port. It may also still be marked as the default, as a PriorityClass can be.
 fn may_be_caused_by_old_object(rejection: &kube::core::Status) -> bool {
     const PHRASES: [&str; 3] = ["exceeded quota", "already allocated", "already marked as default"];
     rejection.reason == "AlreadyExists"
@@ -184,9 +191,10 @@ fn reports_missing_object(message: &str, name: &str) -> bool {
         || message.contains(&format!("with name {name} was found"))
 }
 
-/// Returns `true` if a quota rejected a PersistentVolumeClaim, and deleting the old claim may not
-/// free enough of the quota. This is the case if the new claim is larger, or has another storage
-/// class.
+/// Returns `true` if the `new` PersistentVolumeClaim may exceed a quota even after the `old` claim,
+/// which it replaces, is deleted. `message` is the server's error from a dry run. The result is
+/// `true` if that error reports an exceeded quota, and the new claim is larger or has another
+/// storage class.
 fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     if new["kind"] != "PersistentVolumeClaim" || !message.contains("exceeded quota") {
         return false;
@@ -198,8 +206,9 @@ fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     let old_class = old["spec"]["storageClassName"].as_str().unwrap_or_default();
     let changes_class = match new["spec"]["storageClassName"].as_str() {
         Some(class) => class != old_class,
-        // A claim without a class gets the default class. If a quota for that class rejected the
-        // claim, the class's name is in the message.
+        // A claim that names no storage class gets the default class. If the quota for that class
+        // was exceeded, the API server's error message contains the class's name. So read the name
+        // from that message.
         None => message
             .split([' ', ','])
             .filter_map(|word| word.split_once(".storageclass."))

@@ -25,7 +25,8 @@ pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Decodes each segment of a URL path, and checks it with [`check_name`].
+/// Checks that a request's URL path contains no empty or unsafe name, such as `..`. Each segment of
+/// the path is percent-decoded and then passed to [`check_name`].
 pub(crate) fn check_path(path: &str) -> anyhow::Result<()> {
     let path = path.split_once('?').map_or(path, |(path, _query)| path);
     path.split('/').skip(1).try_for_each(|segment| {

@@ -112,8 +112,9 @@ impl SelectArgs {
         if self.all { self.select_all_if_no_name_given() } else { self.clone() }
     }
 
-    /// Returns a copy in which `-l` is compared with the labels in the files, not with the labels
-    /// in the cluster. Only some of kubectl's commands work this way.
+    /// Returns a copy of these flags in which the label selector `-l` is compared with the labels
+    /// in the manifest files. By default, it is compared with the labels of the objects in the
+    /// cluster. Only some of kubectl's commands use the labels in the files.
     pub(crate) fn match_selector_against_manifests(&self) -> Self {
         Self { by_file_labels: true, ..self.clone() }
     }

@@ -46,7 +46,8 @@ impl FoundObject {
         }
     }
 
-    /// Returns the text with which commands refer to this object, such as `deployment.apps/web`.
+    /// Returns the object's type and name in the form that `skiffctl` prints, such as
+    /// `deployment.apps/web`.
     pub(crate) fn type_and_name(&self) -> String {
         self.kind.type_and_name(self.name())
     }
@@ -188,8 +189,9 @@ pub(crate) enum PodPurpose {
     /// The command reads logs. It prefers the pod with the most restarts, whose log is the most
     /// interesting.
     Logs,
-    /// The command opens a stream, as `exec` does. It prefers the pod that has run the longest,
-    /// because that pod is the most likely to keep running.
+    /// The pod is needed for an open connection, as in `skiffctl exec`. Among the pods of a
+    /// workload, the pod that has run the longest is preferred, because it is the most likely to
+    /// keep running.
     Stream,
 }
 

@@ -124,8 +124,9 @@ pub(crate) async fn create(
 ) -> anyhow::Result<Value> {
     if write.dry_run == DryRun::Client {
         let mut canonical = object.clone();
-        // The object may contain a placeholder where the schema expects a quantity. Such an object
-        // cannot be canonicalized, so it is returned unchanged.
+        // Add the empty fields that the kind's schema defines. This fails if a value does not fit
+        // the schema, for example if the user wrote dummy text instead of a quantity such as
+        // `100m`. In that case, return the object unchanged.
         return match shape_of(kind).filter(|shape| canonicalize(&mut canonical, shape).is_ok()) {
             Some(shape) => Ok(serde_json::to_value(Full(&canonical, Shape::Struct(shape)))?),
             None => Ok(object),
@@ -160,8 +161,10 @@ pub(crate) async fn update(
 
 /// Sends a patch that [`patch_between`] has computed from `found`.
 ///
-/// If a list has a duplicate merge key, the patch replaces the whole list. Such a patch is sent
-/// only if it does not overwrite a change that another client has made since `found` was read.
+/// If two items of a list have the same merge key, such as the same `name`, the patch has to
+/// replace the whole list. That could overwrite a change by another client. So before it sends such
+/// a patch, the function reads the object again, and fails if another client has changed one of the
+/// patched fields.
 pub(crate) async fn send_patch(
     session: &Session,
     found: &FoundObject,

@@ -37,7 +37,8 @@ pub(crate) struct CpArgs {
 #[error("tar in the container failed: {0}")]
 struct TarFailed(String);
 
-/// A path inside a pod, parsed from `[NAMESPACE/]POD:PATH`.
+/// The path of a file or directory in a pod's container. The user writes it as
+/// `[NAMESPACE/]POD:PATH`.
 #[derive(Debug, PartialEq)]
 struct RemotePath {
     namespace: Option<String>,
@@ -259,9 +260,11 @@ fn pack_archive(writer: impl Write, from: &Path, name: &str) -> anyhow::Result<(
     Ok(archive.into_inner()?.flush()?)
 }
 
-/// Adds a file or a directory tree to the archive. A directory gets its own entry only if it is
-/// empty. With such an entry, `tar` would give an existing directory in the container the local
-/// owner and mode.
+/// Adds a file or a directory tree to a tar archive.
+///
+/// Only files, links and empty directories get their own entries in the archive. Other directories
+/// get none, because they may already exist in the container. When `tar` unpacks a directory's
+/// entry, it overwrites the owner and the permissions of the existing directory.
 fn append_tree(
     archive: &mut tar::Builder<impl Write>,
     from: &Path,

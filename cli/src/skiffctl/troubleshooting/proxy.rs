@@ -125,8 +125,9 @@ fn remove_hop_by_hop_headers(headers: &mut HeaderMap, allow_upgrades: bool) {
     }
 }
 
-/// Forwards a request to the API server. `allow_upgrades` is `false` while the filter is enabled,
-/// because any web page can open a WebSocket to localhost.
+/// Forwards a request to the API server. `allow_upgrades` says whether the request may switch to
+/// another protocol, such as WebSocket. It is `true` only with `--disable-filter`, because any web
+/// page can open a WebSocket to localhost.
 async fn forward_to_api_server(
     client: &Client,
     allow_upgrades: bool,

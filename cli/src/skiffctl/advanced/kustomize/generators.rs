@@ -93,9 +93,10 @@ fn collect_data_sources(directory: &Path, generator: &Value) -> anyhow::Result<D
         for line in
             manifest::read(&resolve_file_inside(directory, file)?)?.lines().map(str::trim_start)
         {
-            // A line without `=` gets an empty value. `create` would read the value from the
-            // environment, but somebody else's kustomization must not upload the user's environment
-            // variables.
+            // If a line of the env file has no `=`, give the key an empty value. The command
+            // `skiffctl create` reads such a value from the user's environment variables. That
+            // would be unsafe here, because a kustomization from somebody else could then upload
+            // these variables.
             let (key, value) = line.split_once('=').unwrap_or((line, ""));
             if !key.is_empty() && !key.starts_with('#') {
                 sources.from_literal.push(format!("{key}={value}"));
@@ -139,8 +140,9 @@ fn add_generated_resource(
                     add_mapping_entries(&mut combined, &["binaryData"], &source["binaryData"]);
                 }
             }
-            // Remove the generated `data` field, because an empty `data` would change the hash of a
-            // Secret. Its entries are already in `combined`.
+            // When merging, remove the `data` field of the newly generated object. Its entries are
+            // already in `combined`. If an empty `data` field remained, it would change the content
+            // hash that is appended to a Secret's name.
             if behavior == "merge"
                 && let Value::Object(fields) = &mut new.object
             {
@@ -155,7 +157,8 @@ fn add_generated_resource(
     Ok(())
 }
 
-/// Removes the quotes around the value of a literal `KEY="VALUE"`.
+/// Turns `KEY="VALUE"` or `KEY='VALUE'` into `KEY=VALUE`. The input is one item from the `literals`
+/// list of a ConfigMap or Secret generator.
 fn unquote_literal_value(literal: String) -> String {
     let unquoted = ['"', '\''].into_iter().find_map(|quote| {
         let (key, value) = literal.split_once('=')?;

@@ -124,7 +124,8 @@ fn merge_list_by_key(
         let before = indexes.iter().fold(Value::Null, |_, index| old[*index].take());
         let merged = strategic_merge(before, change, struct_or_item_struct(field.shape()))?;
         match (indexes.pop(), second_key) {
-            // If the list has two keys, a patched item keeps its position.
+            // Some lists identify their items by two fields, such as the port number and the
+            // protocol. In such a list, a patched item keeps its position.
             (Some(index), Some(_)) => old[index] = merged,
             _ => front_items.push(merged),
         }

@@ -52,9 +52,10 @@ pub(super) fn apply_patches(
                 find_patch_targets(&patch, &entry["target"], resources).map_err(explain)?
             {
                 resources[target_index].origin.add_patch(source.origin(index, 0));
-                // A JSON patch may rename the object, so record the old name for references. This
-                // is skipped for `patchesJson6902`, because Kustomize does not update references in
-                // that case.
+                // A JSON patch may rename the object. Record the old name, so that fields of other
+                // objects that use this name can be updated later. Skip this step for
+                // `patchesJson6902`, because Kustomize does not update the other objects in that
+                // case.
                 if patch.is_array() && field == "patches" {
                     resources[target_index].remember_name_and_namespace();
                 }
@@ -179,8 +180,9 @@ fn apply_patch(object: &mut Value, patch: &Value) -> anyhow::Result<()> {
     if !patch.is_object() {
         bail!("the patch is neither a mapping nor a list");
     }
-    // The patch must not change the object's kind, name or namespace. The patch may contain an
-    // earlier name or a placeholder, so overwrite these fields in the patch.
+    // A patch must not change the object's kind, name or namespace. But the name in the patch may
+    // be a dummy value, or the name that the object had before it was renamed. So make a copy of
+    // the patch, and set these fields to the object's current values.
     let mut patch = patch.clone();
     for field in ["apiVersion", "kind"] {
         patch.put(&[field], object[field].clone());

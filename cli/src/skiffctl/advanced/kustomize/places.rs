@@ -68,8 +68,9 @@ const OBJECT_REFERENCES: [(&str, &str, &str); 27] = [
     ("ValidatingAdmissionPolicyBinding", "ValidatingAdmissionPolicy", "spec/policyName"),
 ];
 
-/// The label selectors for pods that are updated only if they already exist. Each entry has the
-/// kinds that contain the selector, and the path of the selector's labels.
+/// The pod selectors that an object may leave out. A kustomization adds its labels to such a
+/// selector only if the object already has the selector. Each entry lists the kinds that can have
+/// the selector, and the path of the selector's labels.
 #[rustfmt::skip]
 const OPTIONAL_SELECTORS: [(&str, &str); 10] = [
     ("batch/Job policy/PodDisruptionBudget", "spec/selector/matchLabels"),
@@ -169,8 +170,9 @@ pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str,
             for_each_at_path(object, path, &mut |name| edit(kind, name));
         }
     }
-    // The following references specify the referenced kind in their `kind` field. For a subject,
-    // pass the whole mapping instead of only the name, because a subject also has a namespace.
+    // Some references have their own `kind` field, which says what type of object they point to. An
+    // example is the `roleRef` of a RoleBinding. For a binding's `subjects`, `edit` receives the
+    // whole subject instead of only its name, because the subject also has a namespace.
     for (kinds, referenced_kinds, path, name_path) in [
         ("RoleBinding ClusterRoleBinding", "ServiceAccount", "subjects", ""),
         ("RoleBinding ClusterRoleBinding", "Role ClusterRole", "roleRef", "name"),

@@ -1,7 +1,8 @@
-//! Updates references to objects whose name or namespace has changed during the build.
+//! A kustomization can rename objects or move them to another namespace. This module updates the
+//! fields in which other objects refer to them, such as the name of a ConfigMap in a pod's volume.
 //!
-//! Unlike in kubectl, the subject of a binding and the target of an autoscaler are updated only if
-//! the changed object has the kind that the reference specifies.
+//! Unlike in kubectl, the subject of a role binding and the target of an autoscaler are updated
+//! only if their `kind` field matches the kind of the changed object.
 
 use anyhow::bail;
 use serde_json::Value;
@@ -11,8 +12,8 @@ use super::non_empty_string;
 use super::places::{SCALABLE_KINDS, for_each_reference, has_kind_in};
 use super::resource::{Resource, group_and_version};
 
-/// Updates all references to renamed or moved objects. Call this function only after all names are
-/// final.
+/// Updates every field in `resources` that refers to an object whose name or namespace a
+/// kustomization has changed. Call this function only after all objects have their final names.
 pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()> {
     for index in 0..resources.len() {
         let referrer = &resources[index];
@@ -32,8 +33,9 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
                 _ => ambiguous = Some(reference.clone()),
             }
         });
-        // Fail instead of guessing. A wrong guess could, for example, connect a pod from one
-        // overlay to a PersistentVolumeClaim from another overlay.
+        // Return an error if a reference matches several objects. Choosing one of them could be
+        // wrong: for example, a pod from one kustomization could get the PersistentVolumeClaim of
+        // another kustomization.
         if let Some(reference) = ambiguous {
             let id = referrer.id();
             bail!(
@@ -77,8 +79,9 @@ fn find_resources_matching_reference<'a>(
             candidates.retain(|resource| resource.id().namespace == namespace);
         }
     }
-    // If several candidates remain, keep the candidates that passed through the same overlays as
-    // the referring object. The name prefixes and suffixes identify these overlays.
+    // The reference may still match several objects. Keep only the objects that were changed by the
+    // same kustomizations as the object that contains the reference. To recognize these objects,
+    // compare the name prefixes and suffixes that the kustomizations added.
     for is_strict in [false, true] {
         let affixes_match = |of_referrer: &[String], of_candidate: &[String]| {
             (of_referrer.ends_with(of_candidate) || of_candidate.ends_with(of_referrer))
@@ -95,7 +98,8 @@ fn find_resources_matching_reference<'a>(
 }
 
 /// Returns whether the object has the built-in kind `kind`, and is not a custom resource with the
-/// same kind name. As in Kustomize, core kinds are recognized by their version alone.
+/// same kind name. For core kinds such as Secret, the check only requires the API version `v1` and
+/// ignores the API group, as Kustomize does.
 fn has_built_in_kind(object: &Value, kind: &str) -> bool {
     let (group, version) = group_and_version(object);
     object["kind"] == kind

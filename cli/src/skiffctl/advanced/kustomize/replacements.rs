@@ -1,11 +1,12 @@
 //! Applies the `replacements` of a kustomization. A replacement copies a field of one object into
 //! fields of other objects.
 //!
-//! Replacements run last in their kustomization. They therefore see the kustomization's name
-//! prefixes and namespace, but not yet the hash suffixes.
+//! Replacements run last in their kustomization, so the objects already have their name prefixes
+//! and their namespace. However, the content hash is not yet appended to the names of generated
+//! ConfigMaps and Secrets.
 //!
-//! Unlike in kubectl, a replacement fills a blank field, and refuses to replace a scalar with a
-//! list or a mapping.
+//! Unlike in kubectl, a replacement can write to a field whose value is `null`. It also refuses to
+//! replace a scalar, such as a string, with a list or a mapping.
 
 use std::path::Path;
 
@@ -37,8 +38,9 @@ pub(super) fn apply_entry(
     );
     let content = skiff_yaml::read(&manifest::read(&resolve_file_inside(directory, path)?)?)?;
     let list = if content.is_array() { content } else { json!([content]) };
-    // Pass no file content, so that errors have no line number. The list is wrapped in
-    // `replacements` for this check, so its field paths do not match the file.
+    // Validate the list as if it were the `replacements` field of a kustomization. The real file
+    // has no such field, so line numbers in errors would be wrong. Pass an empty text as the file's
+    // content to leave the line numbers out.
     fields::check_kustomization(&json!({"replacements": list}), "")?;
     items(&list).iter().try_for_each(|replacement| apply_replacement(replacement, resources))
 }
@@ -75,8 +77,9 @@ fn apply_replacement(replacement: &Value, resources: &mut [Resource]) -> anyhow:
     Ok(())
 }
 
-/// Returns whether the resource matches the selector's group, version, kind, name and namespace,
-/// either now or earlier in the build. Returns `None` if the selector sets none of these fields.
+/// Returns whether the resource matches the selector's group, version, kind, name and namespace. If
+/// a kustomization has renamed or moved the resource, its old name and namespace also count.
+/// Returns `None` if the selector sets none of these fields.
 fn matches_identity(resource: &Resource, selector: &Value) -> Option<bool> {
     let wanted = ["group", "version", "kind", "name", "namespace"]
         .map(|key| non_empty_string(&selector[key]));
@@ -108,9 +111,12 @@ fn matches_labels_and_annotations(
     Ok(is_match)
 }
 
-/// Returns whether the replacement's `target` selects the resource. A selector has two criteria:
-/// the identity, and the labels and annotations. `select` must match in both criteria, but `reject`
-/// excludes the resource if either criterion matches.
+/// Returns whether `target` selects the resource. `target` is an item of `replacements[].targets`
+/// in a kustomization, and has selectors in its fields `select` and `reject`.
+///
+/// Each selector makes two checks: one of the group, version, kind, name and namespace, and one of
+/// the labels and annotations. The resource must pass both checks of `select`. It is excluded if it
+/// matches either check of a `reject` selector.
 fn is_selected_by_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
     let match_criteria = |selector: &Value| {
         anyhow::Ok([
@@ -190,8 +196,9 @@ fn write_target_fields(
         path.contains("metadata.labels.") || path.contains("metadata.annotations.");
     for field in fields {
         let parts = split_at_delimiter(field, options)?;
-        // A list or a mapping is replaced as a whole. An empty field can also take a list or a
-        // mapping.
+        // Copy the new value into the field without converting it in two cases: the field contains
+        // a list or a mapping, or the field is `null` and the new value is a list or a mapping.
+        // Neither case applies if the options set a delimiter.
         let is_replaced_whole = parts.is_none()
             && (scalar_as_text(field).is_none()
                 || field.is_null() && scalar_as_text(value).is_none());
@@ -250,8 +257,9 @@ fn follow_field_path_segment<'a>(
             fields.get_mut(segment).into_iter().collect()
         }
         (Value::Array(list), Some((key, wanted)), _) => {
-            // In a target, the filter's value is a regular expression, so `[name=app]` also matches
-            // `app2`. In a source, the value must match exactly.
+            // The path segment `[KEY=VALUE]` selects items of a list. In the path of a field to
+            // write, VALUE is a regular expression, so `[name=app]` also matches `app2`. In the
+            // path of a field to read, VALUE must match exactly.
             let pattern = Regex::new(wanted)?;
             let is_match = |item: &Value| {
                 list_item_field_as_text(item, key)
@@ -304,8 +312,8 @@ fn parse_list_filter(segment: &str) -> Option<(&str, &str)> {
     segment.strip_prefix('[')?.strip_suffix(']')?.split_once('=')
 }
 
-/// Returns the text that a `[KEY=VALUE]` filter compares with its value: the list item's field
-/// `key`, or the item itself if `key` is empty.
+/// Returns the field `key` of a list item as text, or the item itself if `key` is empty. To
+/// evaluate the path segment `[KEY=VALUE]`, the caller compares this text with VALUE.
 fn list_item_field_as_text(item: &Value, key: &str) -> Option<String> {
     scalar_as_text(if key.is_empty() { item } else { item.get(key)? })
 }

@@ -22,11 +22,11 @@ const LOCAL_CONFIG_ANNOTATION: &str = "config.kubernetes.io/local-config";
 pub(super) struct Resource {
     pub(super) object: Value,
     pub(super) origin: ManifestLocation,
-    /// The object's earlier identities, oldest first. The first entry is the identity that the
-    /// object had in its file.
+    /// The kind, namespace and name that the object had before each change by a kustomization,
+    /// oldest first. The first entry has the values from the object's manifest file.
     pub(super) earlier_ids: Vec<ResourceId>,
-    /// The prefixes that were added to the object's name, innermost first. Together with the
-    /// suffixes, they show which overlays the object has passed through.
+    /// The prefixes that kustomizations added to the object's name, in the order in which they were
+    /// added. Together with the suffixes, they show which kustomizations have changed the object.
     pub(super) prefixes: Vec<String>,
     pub(super) suffixes: Vec<String>,
     /// Whether a hash is appended to the object's name at the end of the build.
@@ -74,14 +74,14 @@ impl Resource {
         self.earlier_ids.first().cloned().unwrap_or_else(|| self.id())
     }
 
-    /// Returns whether `matches` accepts the resource's current identity or one of its earlier
-    /// identities.
+    /// Calls `matches` with the object's current kind, namespace and name, and with each
+    /// combination that the object had earlier. Returns whether any call returns `true`.
     pub(super) fn any_id_matches(&self, matches: impl Fn(&ResourceId) -> bool) -> bool {
         matches(&self.id()) || self.earlier_ids.iter().any(matches)
     }
 
-    /// Records the resource's current identity. Call this method before changing the name or the
-    /// namespace.
+    /// Saves the object's current kind, namespace and name, so that references to them can still
+    /// find the object later. Call this method before changing the name or the namespace.
     pub(super) fn remember_name_and_namespace(&mut self) {
         self.earlier_ids.push(self.id());
     }

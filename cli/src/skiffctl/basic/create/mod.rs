@@ -1,8 +1,8 @@
 //! The `create` command creates objects from manifest files, or a single object from flags.
 //!
-//! Subcommands such as `create deployment` each have a `Generator`, which turns the flags into an
-//! object. `generate_and_create` then sends the object to the server, or only prints it in a
-//! client-side dry run.
+//! Subcommands such as `create deployment` each have an `ObjectGenerator`, which turns the flags
+//! into an object. `generate_and_create` then sends the object to the server, or only prints it in
+//! a client-side dry run.
 
 mod config;
 mod network;

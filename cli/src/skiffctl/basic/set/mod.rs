@@ -17,7 +17,8 @@ use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 use crate::skiffctl::shared::write::{ResultPrinter, remove_field, update};
 
-/// The arguments of `skiffctl set`.
+/// The command-line arguments of `skiffctl set`, which changes one setting of existing objects,
+/// such as a container's image.
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     #[command(subcommand)]

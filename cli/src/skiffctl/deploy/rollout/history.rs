@@ -25,8 +25,9 @@ use crate::skiffctl::troubleshooting::describe;
 const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
 /// The annotation that records why a revision was created.
 const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
-/// The label that distinguishes the ReplicaSets of a Deployment. The controller adds this label, so
-/// it is not part of the pod template that the user wrote.
+/// The name of the label that tells the ReplicaSets of one Deployment apart. The Deployment
+/// controller adds this label to the pod template of each ReplicaSet. The pod template that the
+/// user wrote does not have this label.
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// The annotations that controllers and `apply` maintain. A rollback does not change these

@@ -179,7 +179,9 @@ impl KubeconfigFiles {
         self.0.iter().position(|(path, _)| path.exists()).unwrap_or(self.0.len().saturating_sub(1))
     }
 
-    /// Returns the file that contains the entry `name`, or the default file if no file contains it.
+    /// Returns the kubeconfig file that defines the cluster, user or context called `name`. `list`
+    /// says which of these three to look for. If no file defines it, returns the file to which new
+    /// definitions are added.
     fn file_for_entry(&mut self, list: List, name: &str) -> anyhow::Result<&mut (PathBuf, Value)> {
         let has_entry = |file: &Value| list.get(file, name).is_some();
         let index = self
@@ -239,8 +241,9 @@ impl KubeconfigFiles {
         Ok(path.clone())
     }
 
-    /// Sets the current context in the default file. The later files are not changed, because other
-    /// shells may share them.
+    /// Sets `current-context` in the first kubeconfig file that exists, or in the last file if none
+    /// exists. If `KUBECONFIG` lists more files, they are not changed, because other shells may use
+    /// them too.
     fn set_current_context(&mut self, name: &str) -> anyhow::Result<()> {
         let index = self.default_file_index();
         let (path, file) = self.0.get_mut(index).context("there is no kubeconfig")?;

@@ -8,8 +8,9 @@ use skiff_api::untyped::Place as _;
 
 use super::{KubeconfigFiles, save_kubeconfig_file};
 
-/// The fields that can be set in the entries of each list. An entry's name may contain dots, so
-/// these field names are needed to tell where the name ends.
+/// The fields that `config set` can change in a kubeconfig's contexts, clusters and users. In a
+/// path such as `clusters.NAME.server`, NAME may itself contain dots. The known field names show
+/// where NAME ends.
 const SETTABLE_FIELDS: [(List, &str); 3] = [
     (CONTEXTS, "cluster user namespace"),
     (
@@ -65,8 +66,10 @@ fn edit_context_cluster_or_user(
         if value.is_some() {
             bail!("{property:?} has to end with one of these fields: {fields}");
         }
-        // The path does not end in a known field, so it should be the name of an entry to remove.
-        // If it is an entry's name followed by a misspelt field, the removal fails with an error.
+        // The argument of `config unset` does not end in a known field, so treat it as a whole
+        // context, cluster or user to remove, as in `users.jane`. If the argument is an existing
+        // name followed by a misspelt field, as in `users.jane.tokn`, the removal fails with an
+        // error.
         let is_named = |entry: &&Value| {
             entry["name"]
                 .as_str()

@@ -31,7 +31,8 @@ enum TemplateNode {
 /// argument of the next command.
 #[derive(Debug, Clone, PartialEq)]
 struct TemplateCommandPipeline {
-    /// The variables that receive the result of the pipeline.
+    /// The template variables that receive the result of the last command, such as `$x` in
+    /// `{{$x := .items | len}}`.
     variables: Vec<String>,
     /// `true` if the pipeline assigns to existing variables (`=`), and `false` if it declares new
     /// variables (`:=`).

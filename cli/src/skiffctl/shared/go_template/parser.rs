@@ -16,7 +16,8 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Vec<TemplateNode>> {
     }
 }
 
-/// The reason why the parser stopped reading a list of nodes.
+/// Says what ended a section of a Go template: the end of the whole template, an `{{end}}`, or an
+/// `{{else}}`.
 enum TemplateSectionEnd {
     EndOfTemplate,
     EndAction,

@@ -13,8 +13,8 @@ pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<Str
     Ok(scope.output)
 }
 
-/// Says how execution continues after a list of nodes: normally, or with the `break` or `continue`
-/// of a loop.
+/// Says how a Go template continues after a section of it was rendered: normally, or with a
+/// `{{break}}` or `{{continue}}` of the enclosing `{{range}}` loop.
 #[derive(PartialEq)]
 enum LoopControl {
     Normal,
@@ -186,8 +186,9 @@ impl Renderer {
             Expression::Function(name) => call_function(name, &[])?,
             Expression::Group(pipeline) => self.evaluate_pipeline(pipeline, dot)?,
             Expression::Field(base, name) => {
-                // Most fields are read directly from the dot. Borrow the dot in that case, so that
-                // the whole object is not cloned.
+                // In a Go template, `.` (the dot) is the current value, and most fields are read
+                // directly from it, as in `.metadata`. Borrow the current value in that case, so
+                // that the whole object is not cloned.
                 let owned;
                 let base = match base.as_ref() {
                     Expression::Dot => dot,

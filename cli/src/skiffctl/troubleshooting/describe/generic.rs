@@ -5,8 +5,9 @@ use serde_json::Value;
 
 use super::page::{Page, put, sorted_fields, value_text};
 
-/// The fields that are omitted, because the top of the page already shows them or because they do
-/// not help the reader.
+/// The fields that `describe` skips when it prints all fields of an object. The name, namespace,
+/// labels and annotations are already at the top of the output, and `managedFields` does not help
+/// the reader.
 const SKIPPED_FIELDS: [&str; 5] = [
     ".metadata.managedFields",
     ".metadata.name",

@@ -168,7 +168,8 @@ pub(crate) fn find_container_spec<'a>(pod: &'a Value, name: &str) -> &'a Value {
     containers.find(|container| container["name"] == *name).unwrap_or(&Value::Null)
 }
 
-/// Returns the description of a pod template, without the workload that contains it.
+/// Formats a pod template in the style of `skiffctl describe`. The text covers only the template,
+/// not the Deployment or other workload that it belongs to.
 pub(crate) fn describe_pod_template(template: &Value) -> String {
     let mut page = Page::default();
     pod_spec::write_pod_template(&mut page, template);
