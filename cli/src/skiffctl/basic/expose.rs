@@ -24,6 +24,8 @@ pub(crate) struct ExposeArgs {
     #[arg(long)]
     port: Option<u16>,
     /// Port of the pods, as a number or a name [default: the Service's port]
+    ///
+    /// The Service forwards the traffic that it receives to this port.
     #[arg(long, value_name = "PORT")]
     target_port: Option<String>,
     /// Protocol: TCP, UDP or SCTP [default: the container port's protocol, or TCP]
@@ -36,6 +38,8 @@ pub(crate) struct ExposeArgs {
     #[arg(long = "type", value_name = "TYPE")]
     service_type: Option<String>,
     /// Labels that select the pods [default: the object's selector]
+    ///
+    /// The new Service forwards its traffic to the pods that have these labels.
     #[arg(long)]
     selector: Option<String>,
     /// Labels of the Service, as key=value,… [default: the object's labels]

@@ -18,7 +18,10 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// The arguments of `skiffctl taint`.
 #[derive(Debug, Args)]
 pub(crate) struct TaintArgs {
-    /// node NAME…, then KEY[=VALUE]:EFFECT to set a taint, or KEY[:EFFECT]- to remove it
+    /// The nodes, as `node NAME…`, followed by the taints to set or remove
+    ///
+    /// To set a taint, write KEY=VALUE:EFFECT or KEY:EFFECT. To remove a taint, end it with a minus
+    /// sign, as in KEY:EFFECT- or KEY-.
     #[arg(required = true)]
     words: Vec<String>,
     #[command(flatten)]

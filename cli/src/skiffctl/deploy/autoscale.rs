@@ -81,8 +81,9 @@ fn plan_autoscaler(args: &AutoscaleArgs, reference: Value, name: &str) -> anyhow
             Some(Err(_)) => bail!("{wanted:?} is not a percentage"),
             None if wanted.parse::<f64>().is_ok() => {
                 warn(&format!(
-                    "--{resource}={wanted} is read as {wanted}{default_unit}, as in kubectl, \
-                     and not as a number of {base_unit}; add a unit or % to the value"
+                    "the value has no unit, so --{resource}={wanted} is read as \
+                     {wanted}{default_unit}, as in kubectl, and not as a number of {base_unit}; \
+                     add a unit or % to the value"
                 ));
                 json!({"type": "AverageValue", "averageValue": format!("{wanted}{default_unit}")})
             }

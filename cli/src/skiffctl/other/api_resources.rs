@@ -20,6 +20,9 @@ pub(crate) struct ApiResourcesArgs {
     #[arg(long, value_delimiter = ',')]
     verbs: Vec<String>,
     /// List only the types that are in all of these categories
+    ///
+    /// A category is a named group of resource types. For example, the category `all` contains pods
+    /// and Services.
     #[arg(long, value_delimiter = ',')]
     categories: Vec<String>,
     /// Output format

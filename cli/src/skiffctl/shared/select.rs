@@ -83,7 +83,7 @@ pub(crate) struct SelectArgs {
     /// Look in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Whether a type without a name selects all objects of that type.
+    /// Whether a command that names no object, such as `get pods`, selects all objects of the type.
     #[arg(skip)]
     type_means_all: bool,
     /// Whether `-l` is compared with the labels in the files, not with those in the cluster.

@@ -42,7 +42,7 @@ pub(crate) struct DebugArgs {
     /// Delete the original pod after --copy-to has copied it
     #[arg(long, requires = "copy_to")]
     replace: bool,
-    /// Let the containers of the copy see each other's processes; requires --copy-to
+    /// Let the containers of the copied pod see each other's processes; requires --copy-to
     #[arg(long, requires = "copy_to", default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true", require_equals = true, hide_possible_values = true)]
     share_processes: bool,
     /// Run the copy on the same node as the original pod; requires --copy-to

@@ -159,7 +159,8 @@ fn check_nested_fields(
                 };
                 let line = line_prefix(&indexed_path);
                 bail!(
-                    "{line}the field {name} takes {expected_type}, but is read as {value}{advice}"
+                    "{line}the field {name} takes {expected_type}, but is read as {value} by \
+                     the YAML parser{advice}"
                 );
             }
             check_nested_fields(&nested_path, &indexed_path, value, content)?;

@@ -119,7 +119,10 @@ fn add_generated_resource(
             bail!("an object with this name already exists; set behavior to merge or replace")
         }
         ("merge" | "replace", None) => {
-            bail!("there is no object to {behavior}, because no object has this name and namespace")
+            bail!(
+                "the generator has `behavior: {behavior}`, but there is no object to \
+                 {behavior}, because no object has this name and namespace"
+            )
         }
         ("merge" | "replace", Some(index)) => {
             let old = &mut resources[index];

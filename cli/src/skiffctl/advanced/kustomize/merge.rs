@@ -22,7 +22,10 @@ pub(super) fn strategic_merge(
         None => return Ok(Value::Null),
         Some(Value::Object(fields)) => fields,
         Some(Value::Null) => Map::new(),
-        Some(_) => bail!("the patch has a mapping where the object has another type"),
+        Some(_) => bail!(
+            "cannot merge the patch into the object, because the patch has a mapping where the \
+             object has another type, such as a list or a string"
+        ),
     };
     for (key, change) in changes.iter().filter(|(key, _)| *key != "$patch") {
         if shape.is_some() && key.starts_with('$') && key != "$ref" && key != "$schema" {

@@ -108,7 +108,8 @@ fn parse_patches(content: &str, entry: &Value) -> anyhow::Result<Vec<Value>> {
         [list] if list["kind"] == "List" => Ok(items(&list["items"]).to_vec()),
         [_, _, ..] if !entry["target"].is_null() => {
             bail!(
-                "an entry with a target can contain only one patch; give each patch its own entry"
+                "in the kustomization's list of patches, an entry with a target can contain \
+                 only one patch; give each patch its own entry"
             )
         }
         _ => Ok(patches),

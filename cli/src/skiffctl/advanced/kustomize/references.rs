@@ -40,7 +40,8 @@ pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()
             let id = referrer.id();
             bail!(
                 "{} {}: the reference {reference} fits several objects; use the final name of \
-                 the object that you mean",
+                 the object that you mean, including the prefixes and suffixes that \
+                 kustomizations add",
                 id.kind,
                 id.name
             );

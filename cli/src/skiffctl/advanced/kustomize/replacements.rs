@@ -51,13 +51,16 @@ fn apply_replacement(replacement: &Value, resources: &mut [Resource]) -> anyhow:
             read_source_value(source, resources).with_context(|| format!("source {source}"))?
         }
         (Value::Null, value @ Value::String(_)) => value.clone(),
-        _ => bail!("a replacement needs either source or sourceValue, but not both"),
+        _ => bail!(
+            "in the kustomization's `replacements` list, a replacement needs either source or \
+             sourceValue, but not both"
+        ),
     };
     let default_paths = [json!(DEFAULT_FIELD_PATH)];
-    for target in replacement["targets"]
-        .as_array()
-        .context("a replacement needs targets, which list the fields to write")?
-    {
+    for target in replacement["targets"].as_array().context(
+        "in the kustomization's `replacements` list, a replacement needs targets, which \
+         list the fields to write",
+    )? {
         ensure!(
             target["select"].is_object(),
             "each target of a replacement needs select, which chooses the objects"
@@ -139,7 +142,8 @@ fn read_source_value(source: &Value, resources: &[Resource]) -> anyhow::Result<V
         .collect();
     ensure!(
         matching.len() == 1,
-        "{} objects fit the source of the replacement; specify exactly one object",
+        "{} objects fit the source of the replacement; specify exactly one object in the \
+         kustomization's field `replacements[].source`",
         matching.len()
     );
     let mut value = &matching[0].object;
@@ -190,7 +194,8 @@ fn write_target_fields(
     }
     ensure!(
         !fields.is_empty(),
-        "the target field is missing; correct the path, or set options.create"
+        "the target field is missing; correct the path, or set options.create (both are set in \
+         the kustomization's `replacements[].targets`, where the path is in `fieldPaths`)"
     );
     let is_label_or_annotation =
         path.contains("metadata.labels.") || path.contains("metadata.annotations.");
@@ -228,7 +233,8 @@ fn write_target_fields(
             (Value::Null | Value::String(_), _) => new.into(),
             (old, _) => bail!(
                 "the new value has another type than the field's current value {old}; put the \
-                 current value in quotes"
+                 current value in quotes, so that the field becomes a string and accepts any \
+                 text"
             ),
         };
     }
@@ -334,7 +340,9 @@ fn split_at_delimiter(
     options: &Value,
 ) -> anyhow::Result<Option<(Vec<String>, i64)>> {
     let Some(delimiter) = non_empty_string(&options["delimiter"]) else { return Ok(None) };
-    let whole = scalar_as_text(value).context("a delimiter cannot split a list or mapping")?;
+    let whole = scalar_as_text(value).context(
+        "the replacement sets `options.delimiter`, but a delimiter cannot split a list or mapping",
+    )?;
     let parts = whole.split(delimiter).map(str::to_owned).collect();
     Ok(Some((parts, options["index"].as_i64().unwrap_or(0))))
 }

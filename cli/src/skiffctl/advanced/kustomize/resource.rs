@@ -134,7 +134,7 @@ pub(super) fn find_resource_index(
         (first, None) => Ok(first.map(|(index, _)| index)),
         _ => bail!(
             "the {} {} fits several objects; use the current name and namespace of the object \
-             that you mean",
+             that you mean, including the changes that kustomizations have already made to them",
             id.kind,
             id.name
         ),

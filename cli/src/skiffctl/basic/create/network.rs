@@ -172,6 +172,9 @@ pub(super) struct Ingress {
     #[arg(long)]
     class: Option<String>,
     /// Backend for requests that match no rule, as SERVICE:PORT
+    ///
+    /// The Ingress sends a request to this Service if no --rule matches the request's host and
+    /// path.
     #[arg(long, value_name = "BACKEND")]
     default_backend: Option<String>,
     /// Add an annotation, as KEY=VALUE; may be repeated

@@ -47,6 +47,8 @@ pub(super) struct TokenArgs {
     #[arg(long, requires = "bound_object_name")]
     bound_object_kind: Option<String>,
     /// Name of the object that the token is bound to
+    ///
+    /// The token becomes invalid when this Pod, Secret or Node is deleted.
     #[arg(long, requires = "bound_object_kind")]
     bound_object_name: Option<String>,
     /// UID of the object that the token is bound to

@@ -46,7 +46,7 @@ enum SetSubcommand {
 /// The arguments that all subcommands of `set` share.
 #[derive(Debug, Args)]
 struct CommonSetArgs {
-    /// The objects, as TYPE NAME or TYPE/NAME, followed by any changes that are not flags
+    /// The objects, as TYPE NAME or TYPE/NAME, then any new values, such as CONTAINER=IMAGE
     words: Vec<String>,
     #[command(flatten)]
     select: SelectArgs,

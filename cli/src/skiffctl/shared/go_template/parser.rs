@@ -66,7 +66,7 @@ impl Parser {
 
     fn parse_block(&mut self, tokens: &[Token], depth: usize) -> anyhow::Result<TemplateNode> {
         let Some((Token::Word(word), rest)) = tokens.split_first() else {
-            bail!("template: expected a block")
+            bail!("template: expected a block that starts with if, with or range")
         };
         let pipe = parse_whole_pipeline(rest)?;
         let (body, end) = self.parse_nodes(depth + 1)?;
