@@ -234,7 +234,7 @@ async fn remove_containers_concurrently(
 ) -> Vec<Result<(), RuntimeError>> {
     let removals = futures::future::join_all(ids.iter().map(|id| runtime.remove(id)));
     let mounts = crate::layout::Layout::of(data_dir).pods();
-    volume::mounts::aborting_hung_mounts(&mounts, removals).await
+    volume::mounts::run_while_aborting_hung_mounts(&mounts, removals).await
 }
 
 /// Checks that a teardown would talk to the Docker that runs this node's pods.

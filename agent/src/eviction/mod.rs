@@ -281,7 +281,7 @@ impl Evictor {
         if containers.iter().any(|container| container.is_running() && !is_sandbox(container)) {
             return Ok(false);
         }
-        match volume::remove_files_except_records(&dir).await {
+        match volume::remove_files_except_teardown_info(&dir).await {
             Ok(freed) => Ok(freed),
             Err(error) => {
                 warn!(%error, dir = %dir.display(), "cannot remove the files of an evicted pod");

@@ -102,7 +102,7 @@ pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
         // If the vanished pod had no stop file, its claims are unknown. It may then be using any
         // claim of its namespace.
         let has_unknown_claims = spec(old).containers.is_empty()
-            && volume::has_driver_records(&ctx.config.pod_dir(uid(old)));
+            && volume::has_volumes_to_tear_down(&ctx.config.pod_dir(uid(old)));
         let conflict = find_conflict(pod, old, has_unknown_claims)?;
         Some(format!(
             "pod {}/{} has disappeared from the API, for example in a restore, but still has \

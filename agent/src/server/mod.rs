@@ -134,7 +134,7 @@ pub(crate) async fn run_with_options(
         .merge(volume_transfer::volume_transfer_router(transfers.clone()));
     tokio::join!(
         serve_routes(listener, tls, router, cancel.clone()),
-        cancel.run_until_cancelled(transfers.keep_claims_file_updated()),
+        cancel.run_until_cancelled(transfers.keep_saving_claim_names()),
         cancel.run_until_cancelled(keep_certificate_renewed(
             &settings,
             &signer,

@@ -39,7 +39,7 @@ pub(super) async fn assign_shared_volumes_to_node(
     if let Some(master) = master {
         master.confirm_sender(origin.sender.as_deref()).await.map_err(forbidden_response)?;
     }
-    let report = shared.apply_assignment(desired).await;
+    let report = shared.apply_shared_volume_assignment(desired).await;
     report.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")))
 }
 

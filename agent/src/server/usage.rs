@@ -21,7 +21,11 @@ pub(super) async fn serve_stats_summary(
     let dir = node.volumes_dir().parent().unwrap_or(node.volumes_dir());
     let is_short = query.is_some_and(|query| query.contains("only_cpu_and_memory=true"));
     let meter = node.meter();
-    let summary = if is_short { meter.short_summary(dir).await } else { meter.summary(dir).await };
+    let summary = if is_short {
+        meter.cpu_memory_and_disk_summary(dir).await
+    } else {
+        meter.summary(dir).await
+    };
     Ok(Json(summary?).into_response())
 }
 

@@ -114,7 +114,9 @@ async fn fetch_volume_data(
 }
 
 async fn remove_volume_copy(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
-    let work = async move { volumes.remove_spare_copy(&name).await.map(|()| Report::Done(0)) };
+    let work = async move {
+        volumes.remove_old_copy_of_moved_volume(&name).await.map(|()| Report::Done(0))
+    };
     progress_report_body(ReceivedBytes::default(), work)
 }
 

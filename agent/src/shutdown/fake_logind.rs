@@ -24,10 +24,10 @@ pub struct FakeLogind {
     pub address: String,
     _daemon: TestDbusDaemon,
     bus: Connection,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeLogindState>>,
 }
 
-struct State {
+struct FakeLogindState {
     /// For each delay lock, the end of the pipe that the fake keeps. The lock is released when the
     /// client closes the other end.
     locks: Vec<OwnedFd>,
@@ -44,12 +44,12 @@ impl FakeLogind {
         let daemon = TestDbusDaemon::start(dir);
         let address = daemon.address.clone();
         let conf_dir = conf_dir.to_owned();
-        let state = State { locks: vec![], delay, conf_dir, begun: false };
+        let state = FakeLogindState { locks: vec![], delay, conf_dir, begun: false };
         let state = Arc::new(Mutex::new(state));
         let bus = zbus::connection::Builder::address(address.as_str())
             .and_then(|bus| bus.name("org.freedesktop.login1"))
             .and_then(|bus| bus.name("org.freedesktop.systemd1"))
-            .and_then(|bus| bus.serve_at(PATH, Manager(state.clone())))
+            .and_then(|bus| bus.serve_at(PATH, LogindManagerInterface(state.clone())))
             .and_then(|bus| bus.serve_at("/org/freedesktop/systemd1", Systemd(state.clone())))
             .unwrap();
         let bus = bus.build().await.unwrap();
@@ -60,7 +60,7 @@ impl FakeLogind {
     pub async fn prepare_for_shutdown(&self, begins: bool) {
         self.state.lock().begun = begins;
         let emitter = SignalEmitter::new(&self.bus, PATH).unwrap();
-        Manager::prepare_for_shutdown(&emitter, begins).await.unwrap();
+        LogindManagerInterface::prepare_for_shutdown(&emitter, begins).await.unwrap();
     }
 
     /// Returns the number of delay locks that clients currently hold.
@@ -97,10 +97,10 @@ fn is_closed(end: &OwnedFd) -> bool {
     ends[0].revents().is_some_and(|events| events.contains(PollFlags::POLLHUP))
 }
 
-struct Manager(Arc<Mutex<State>>);
+struct LogindManagerInterface(Arc<Mutex<FakeLogindState>>);
 
 #[zbus::interface(name = "org.freedesktop.login1.Manager")]
-impl Manager {
+impl LogindManagerInterface {
     fn inhibit(&self, what: &str, who: &str, _why: &str, mode: &str) -> zvariant::OwnedFd {
         assert_eq!((what, who, mode), ("shutdown", "skiff", "delay"));
         let (ours, theirs) = nix::unistd::pipe().unwrap();
@@ -123,7 +123,7 @@ impl Manager {
     async fn prepare_for_shutdown(emitter: &SignalEmitter<'_>, begins: bool) -> zbus::Result<()>;
 }
 
-struct Systemd(Arc<Mutex<State>>);
+struct Systemd(Arc<Mutex<FakeLogindState>>);
 
 #[zbus::interface(name = "org.freedesktop.systemd1.Manager")]
 impl Systemd {

@@ -88,7 +88,7 @@ impl Shutdown {
 
     /// Uses the bus at this address instead of the system bus.
     #[cfg(test)]
-    pub(crate) fn on_bus(self, address: &str) -> Self {
+    pub(crate) fn with_dbus_address(self, address: &str) -> Self {
         Self { bus: Some(address.to_owned()), ..self }
     }
 

@@ -45,7 +45,7 @@ impl Meter {
             }
         }
         let used = futures::stream::iter(running.clone())
-            .map(|container| self.measure_in_detail(container))
+            .map(|container| self.measure_container_in_detail(container))
             .buffered(MAX_CONCURRENT_READS)
             .filter_map(std::future::ready)
             .collect::<Vec<_>>()
@@ -59,7 +59,7 @@ impl Meter {
 
     /// Reads the detailed usage of one container. Returns `None` for a sandbox, and for a container
     /// that has exited in the meantime.
-    async fn measure_in_detail(&self, container: Container) -> Option<MeasuredContainer> {
+    async fn measure_container_in_detail(&self, container: Container) -> Option<MeasuredContainer> {
         let State::Running { started, .. } = container.state else { return None };
         if container.label(labels::CONTAINER) == labels::SANDBOX {
             return None;

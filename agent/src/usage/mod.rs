@@ -105,7 +105,7 @@ impl Meter {
         Self { workers, pods_dir: data_dir.join("pods"), ..self }
     }
 
-    async fn take_reading(&self) -> Result<Reading> {
+    async fn measure_node_and_containers(&self) -> Result<Reading> {
         let mut running = self.runtime.running(&self.container_selector).await?;
         // Forget the CPU time of a pod only when even its sandbox has stopped, so that the total
         // survives restarts of its containers.
@@ -135,7 +135,7 @@ impl Meter {
 
     /// Returns the current usage counters of all running containers.
     pub(crate) async fn container_usages(&self) -> Result<Vec<ContainerUsage>> {
-        Ok(self.take_reading().await?.containers)
+        Ok(self.measure_node_and_containers().await?.containers)
     }
 
     /// Reads the usage counters of one container. Returns `None` if the container has exited in the
@@ -165,10 +165,10 @@ impl Meter {
         recent.retain(|reading| elapsed(reading.at, now) < MAX_READING_AGE);
         let mut earlier = select_earlier_readings(&recent, now).to_vec();
         if earlier.is_empty() {
-            earlier.push(self.take_reading().await?);
+            earlier.push(self.measure_node_and_containers().await?);
             tokio::time::sleep(MIN_WINDOW).await;
         }
-        let now = self.take_reading().await?;
+        let now = self.measure_node_and_containers().await?;
         // If requests are frequent, store only some of the readings.
         let is_apart = |last: &Reading| elapsed(last.at, now.at) >= PREFERRED_WINDOW / 2;
         if recent.last().is_none_or(is_apart) {
@@ -182,7 +182,7 @@ impl Meter {
     pub async fn summary(&self, dir: &Path) -> Result<Value> {
         let pods = self.workers.pods();
         let volumes = futures::future::join_all(pods.iter().map(|pod| self.volume_summary(pod)));
-        let (summary, volumes) = tokio::join!(self.short_summary(dir), volumes);
+        let (summary, volumes) = tokio::join!(self.cpu_memory_and_disk_summary(dir), volumes);
         let mut summary = summary?;
         let running = self.runtime.running(&self.container_selector).await?;
         let mut volumes: HashMap<_, _> = pods.iter().map(|pod| uid(pod)).zip(volumes).collect();
@@ -212,7 +212,7 @@ impl Meter {
 
     /// Returns the content of `/stats/summary` without the statistics of volumes and of the
     /// network.
-    pub(crate) async fn short_summary(&self, dir: &Path) -> Result<Value> {
+    pub(crate) async fn cpu_memory_and_disk_summary(&self, dir: &Path) -> Result<Value> {
         let (earlier, now) = self.earlier_and_current_readings().await?;
         Ok(build_summary(&self.node, &earlier, &now, file_system_stats(dir)))
     }
@@ -220,7 +220,10 @@ impl Meter {
     /// Returns the content of `/metrics/resource`.
     pub async fn resources(&self) -> Result<String> {
         Ok(render_resource_metrics(
-            &self.take_reading().await.unwrap_or_else(|_| Reading::without_containers()),
+            &self
+                .measure_node_and_containers()
+                .await
+                .unwrap_or_else(|_| Reading::without_containers()),
         ))
     }
 }

@@ -12,9 +12,9 @@ use crate::error::AgentStepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
 
 /// The volumes that drivers have set up for a pod, by name.
-pub(crate) struct DriverVolumeAccess(Vec<(String, Ready)>);
+pub(crate) struct VolumesSetUpByDrivers(Vec<(String, Ready)>);
 
-impl DriverVolumeAccess {
+impl VolumesSetUpByDrivers {
     /// Checks that the container's volumes are usable, and returns all volumes that drivers have
     /// set up for the pod.
     ///
@@ -47,7 +47,7 @@ impl DriverVolumeAccess {
                 )
                 .into());
             }
-            if (is_mounted || is_device) && !ready.is_intact().await {
+            if (is_mounted || is_device) && !ready.is_volume_still_set_up().await {
                 return Err(format!(
                     "volume {name} has lost its mount, so Skiff sets the volume up again"
                 )

@@ -30,7 +30,7 @@ const DATA_LINK: &str = "..data";
 const NEW_DATA_LINK: &str = "..data_tmp";
 
 /// Returns whether `dir` already contains a complete version of the volume's files.
-pub(super) fn has_current_version(dir: &Path) -> bool {
+pub(super) fn has_complete_set_of_files(dir: &Path) -> bool {
     dir.join(DATA_LINK).exists()
 }
 
@@ -52,7 +52,7 @@ pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) ->
     if old_version.as_ref().is_some_and(|old| contains_exactly(&dir.join(old), files)) {
         // An earlier update may have been interrupted after it replaced `..data`, so the links that
         // the pod sees may still be outdated.
-        return update_visible_links(dir, files);
+        return update_top_level_symlinks(dir, files);
     }
     // The directory is named as the kubelet names it, because applications recognize and skip such
     // directories by their name.
@@ -78,7 +78,7 @@ pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) ->
     ignore_error_kind(io::ErrorKind::NotFound, fs::remove_file(&new_link))?;
     symlink(&version, &new_link)?;
     fs::rename(&new_link, dir.join(DATA_LINK))?;
-    update_visible_links(dir, files)?;
+    update_top_level_symlinks(dir, files)?;
     remove_other_versions(dir, &version)
 }
 
@@ -109,7 +109,7 @@ fn remove_other_versions(dir: &Path, version: &str) -> io::Result<()> {
 
 /// Creates the links that the pod sees, one for the first component of each path in `files`.
 /// Removes the links of files that no longer exist.
-fn update_visible_links(dir: &Path, files: &Files) -> io::Result<()> {
+fn update_top_level_symlinks(dir: &Path, files: &Files) -> io::Result<()> {
     let wanted: BTreeSet<_> = files.keys().filter_map(|path| path.split('/').next()).collect();
     for name in &wanted {
         let link = dir.join(name);

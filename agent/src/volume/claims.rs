@@ -32,7 +32,7 @@ pub fn on_disk(data_dir: &Path) -> Vec<String> {
 
 /// Records the claims of all volumes on disk. Then, whenever `changed` is notified, records the
 /// claims of new volumes. Never returns.
-pub(super) async fn keep_claims_file_updated(
+pub(super) async fn keep_saving_claim_names(
     client: &kube::Client,
     data_dir: &Path,
     changed: &Notify,
@@ -40,7 +40,7 @@ pub(super) async fn keep_claims_file_updated(
     let api = Api::all(client.clone());
     let mut requested_volumes = BTreeSet::new();
     loop {
-        if let Err(error) = ensure_claims_file(&api, data_dir, &mut requested_volumes).await {
+        if let Err(error) = ensure_claim_names_saved(&api, data_dir, &mut requested_volumes).await {
             tracing::warn!(%error, "cannot record which claims belong to the volumes on this node");
         }
         changed.notified().await;
@@ -55,7 +55,7 @@ pub(super) fn claim_name_of(volume: &PersistentVolume) -> Option<String> {
 
 /// Updates the file that maps volume names to claims. `requested_volumes` contains the volumes that
 /// were already requested from the API server, so that a known claim is not requested again.
-async fn ensure_claims_file(
+async fn ensure_claim_names_saved(
     api: &Api<PersistentVolume>,
     data_dir: &Path,
     requested_volumes: &mut BTreeSet<String>,
@@ -107,7 +107,7 @@ mod tests {
         let path = format!("/api/v1/persistentvolumes/{bound}");
         fake.put(&path, json!({"spec": {"claimRef": {"namespace": "db", "name": "data"}}}));
         for _start in 0..2 {
-            ensure_claims_file(&Api::all(fake.client()), dir.path(), &mut BTreeSet::new())
+            ensure_claim_names_saved(&Api::all(fake.client()), dir.path(), &mut BTreeSet::new())
                 .await
                 .unwrap();
             assert_eq!(on_disk(dir.path()), ["db/data".to_owned(), format!("pv/{orphan}")]);

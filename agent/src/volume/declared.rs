@@ -120,7 +120,7 @@ impl ContainerMountTable {
     }
 
     /// Whether an anonymous volume at `path` would hide a part of a claim.
-    pub(crate) fn is_below_claim(&self, path: &Path) -> bool {
+    pub(crate) fn is_inside_mounted_claim(&self, path: &Path) -> bool {
         !self.0.contains_key(path) && self.claim_directory_at(path).is_some()
     }
 
@@ -133,7 +133,7 @@ impl ContainerMountTable {
         let Some(first) = self.claim_directory_at(path) else { return Ok(None) };
         let table = self.clone();
         let path = path.to_owned();
-        run_with_hang_timeout(first.claim_root(), RESPONSE_TIMEOUT, move |_| {
+        run_with_hang_timeout(first.host_path_of_claim_mount(), RESPONSE_TIMEOUT, move |_| {
             let real = image::resolve_in_container(&path, &|step| {
                 let directory = table.claim_directory_at(step).ok_or(ErrorKind::NotFound)?;
                 let (parent, name) = directory
@@ -141,7 +141,11 @@ impl ContainerMountTable {
                     .parent()
                     .zip(directory.sub_path.file_name())
                     .ok_or(ErrorKind::NotFound)?;
-                let parent = subpath::open_beneath(directory.claim_root(), parent, false)?;
+                let parent = subpath::open_path_inside_root(
+                    directory.host_path_of_claim_mount(),
+                    parent,
+                    false,
+                )?;
                 subpath::descriptor_path(&parent).join(name).read_link()
             })?;
             Ok(table.claim_directory_at(&real))
@@ -162,11 +166,11 @@ impl ContainerMountTable {
 
 impl ClaimDirectory {
     /// Returns whether this directory still needs the first copy of the image's files.
-    pub(crate) async fn needs_first_copy(&self) -> io::Result<bool> {
+    pub(crate) async fn needs_files_from_image(&self) -> io::Result<bool> {
         let sub = self.sub_path.clone();
         let may_write = !self.is_read_only();
-        run_with_hang_timeout(self.claim_root(), RESPONSE_TIMEOUT, move |root| {
-            first_copy::needs_first_copy(root, &sub, may_write)
+        run_with_hang_timeout(self.host_path_of_claim_mount(), RESPONSE_TIMEOUT, move |root| {
+            first_copy::needs_files_from_image(root, &sub, may_write)
         })
         .await
     }
@@ -177,7 +181,9 @@ impl ClaimDirectory {
         let sub = self.sub_path.clone();
         let source = source.to_owned();
         let check = move |root: &Path| first_copy::is_copied_from(root, &sub, &source);
-        run_with_hang_timeout(self.claim_root(), RESPONSE_TIMEOUT, check).await.unwrap_or(false)
+        run_with_hang_timeout(self.host_path_of_claim_mount(), RESPONSE_TIMEOUT, check)
+            .await
+            .unwrap_or(false)
     }
 
     /// Returns whether this directory is known to have received its first files from the image
@@ -186,7 +192,9 @@ impl ClaimDirectory {
         let sub = self.sub_path.clone();
         let image_id = image_id.to_owned();
         let check = move |root: &Path| first_copy::is_from_image(root, &sub, &image_id);
-        run_with_hang_timeout(self.claim_root(), RESPONSE_TIMEOUT, check).await.unwrap_or(false)
+        run_with_hang_timeout(self.host_path_of_claim_mount(), RESPONSE_TIMEOUT, check)
+            .await
+            .unwrap_or(false)
     }
 
     /// Searches for a file in `image_dir` that the container cannot see, because this directory is
@@ -198,8 +206,8 @@ impl ClaimDirectory {
     ) -> io::Result<Option<PathBuf>> {
         let directory = self.clone();
         let search = move |_: &Path| {
-            hidden_files::find_hidden_file(
-                directory.claim_root(),
+            hidden_files::find_image_file_hidden_by_volume(
+                directory.host_path_of_claim_mount(),
                 &directory.sub_path,
                 &image_dir,
                 &mounted,
@@ -208,7 +216,7 @@ impl ClaimDirectory {
         // Calls with the same path run one at a time. Pass the subdirectory's path, so that the
         // search does not block other calls for the volume.
         run_with_hang_timeout(
-            &self.claim_root().join(&self.sub_path),
+            &self.host_path_of_claim_mount().join(&self.sub_path),
             hidden_files::SEARCH_TIMEOUT * 2,
             search,
         )
@@ -221,7 +229,7 @@ impl ClaimDirectory {
 
     /// Copies the files and the owner of `source` to this directory. `source` must exist until this
     /// future completes or is dropped.
-    pub(crate) async fn fill_from(
+    pub(crate) async fn copy_source_files_into_directory(
         &self,
         source: CopySource,
         fs_group: Option<i64>,
@@ -231,8 +239,8 @@ impl ClaimDirectory {
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let copy = move |_: &Path| {
-            first_copy::ensure_first_copy(
-                this.claim_root(),
+            first_copy::ensure_image_files_copied(
+                this.host_path_of_claim_mount(),
                 &this.sub_path,
                 &source,
                 fs_group,
@@ -242,7 +250,12 @@ impl ClaimDirectory {
         // There is no timeout, because the files may have any size. Calls with the same path run
         // one at a time, so pass the subdirectory's path. Then the copy does not block other calls
         // for the volume.
-        run_with_hang_timeout(&self.claim_root().join(&self.sub_path), Duration::MAX, copy).await
+        run_with_hang_timeout(
+            &self.host_path_of_claim_mount().join(&self.sub_path),
+            Duration::MAX,
+            copy,
+        )
+        .await
     }
 
     /// Bind-mounts this directory at the host path `host_path`. Returns a mount that shows
@@ -255,12 +268,12 @@ impl ClaimDirectory {
         let [source, target] = [host_path, target].map(|path| path.to_string_lossy().into_owned());
         let mount = Mount { source, target, ..self.claim_mount };
         let bind = move |place: &Path| {
-            subpath::bind_sub_path(self.claim_root(), &self.sub_path, place, false)
+            subpath::bind_sub_path(self.host_path_of_claim_mount(), &self.sub_path, place, false)
         };
         run_with_hang_timeout(host_path, RESPONSE_TIMEOUT, bind).await.map(|()| mount)
     }
 
-    fn claim_root(&self) -> &Path {
+    fn host_path_of_claim_mount(&self) -> &Path {
         Path::new(&self.claim_mount.source)
     }
 }
@@ -288,7 +301,7 @@ mod tests {
         let table =
             ContainerMountTable::for_container(&pod, &spec(&pod).containers[0], &mounts).unwrap();
         for path in ["/", "/db/", "/dbx/a", "/db/e", "/db/e/a", "/db/../a"] {
-            assert!(!table.is_below_claim(&normalize_container_path(path)), "{path}");
+            assert!(!table.is_inside_mounted_claim(&normalize_container_path(path)), "{path}");
         }
         for (path, sub) in [
             ("/db//x/y/", Some("x/y")),

@@ -94,7 +94,7 @@ impl Drivers {
         }
         let intact_volume = match existing_record {
             Some(Record { ready: Some(ready), .. }) => {
-                ready.is_intact().await.then(|| ready.to_prepared())
+                ready.is_volume_still_set_up().await.then(|| ready.to_prepared_volume())
             }
             Some(_) => None,
             // Older versions of the agent wrote only the set-up marker, and no record.
@@ -117,15 +117,15 @@ impl Drivers {
         let due = *self.next_set_ups.lock().entry(key.clone()).or_insert(now);
         let can_skip_driver = !is_known || due > now;
         if let Some(prepared) = intact_volume.clone().filter(|_| can_skip_driver) {
-            volumes.renew_no_later_than(due);
+            volumes.schedule_refresh_no_later_than(due);
             return Ok(prepared);
         }
-        match self.set_up_with_driver(wanted, &records, intact_volume.is_some()).await {
+        match self.set_up_volume_with_driver(wanted, &records, intact_volume.is_some()).await {
             Ok((prepared, next_set_up)) => {
                 // If the volume was marked as outdated during the set-up, its entry is missing. Do
                 // not insert it again, because the volume needs another set-up.
                 self.next_set_ups.lock().entry(key).and_modify(|due| *due = next_set_up);
-                volumes.renew_no_later_than(next_set_up);
+                volumes.schedule_refresh_no_later_than(next_set_up);
                 Ok(prepared)
             }
             Err(error) => {
@@ -139,7 +139,7 @@ impl Drivers {
 
     /// Calls the volume's driver. Returns the prepared volume, and the time at which the driver
     /// must be called again.
-    async fn set_up_with_driver(
+    async fn set_up_volume_with_driver(
         &self,
         wanted: WantedVolume<'_>,
         records: &[Record],
@@ -156,12 +156,13 @@ impl Drivers {
             .find_driver(|driver| driver.handles(source))
             .ok_or_else(|| unsupported_volume_message(source))?;
         let persistent = claimed.as_ref().and_then(|volume| volume.metadata.name.clone());
-        let mut record = plan_record(records, &volume.name, driver.plugin_name(), persistent)?;
+        let mut record =
+            plan_volume_set_up_record(records, &volume.name, driver.plugin_name(), persistent)?;
         record.write(pod_dir).await?;
 
         let place = record.volume_location(pod_dir);
         let data_dir = data_dir_of(pod_dir);
-        let read_only = is_claim_only_read(pod, volume);
+        let read_only = are_all_uses_of_claim_read_only(pod, volume);
         let request = SetUpRequest { pod, source, place: &place, read_only, data_dir, lookup };
         let mounted =
             record_storage_call("volume_mount", driver.plugin_name(), driver.set_up(&request))
@@ -183,7 +184,7 @@ impl Drivers {
             apply_fs_group_and_labels(wanted, &mounted, is_read_only, record.persistent.clone())
                 .await?;
         }
-        let prepared = record.ready.insert(ready).to_prepared();
+        let prepared = record.ready.insert(ready).to_prepared_volume();
         record.write(pod_dir).await?;
         Ok((prepared, mounted.renew_at.unwrap_or(Timestamp::MAX)))
     }
@@ -192,7 +193,7 @@ impl Drivers {
     /// volumes are still torn down, and the error lists all failures.
     pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), AgentStepError> {
         self.mark_volumes_outdated(record::pod_uid_of(pod_dir));
-        if !super::has_driver_records(pod_dir) {
+        if !super::has_volumes_to_tear_down(pod_dir) {
             return Ok(());
         }
         // Unmount the `subPath` mounts first, because they keep the file system of their volume in
@@ -227,7 +228,7 @@ impl Drivers {
         mounts::detach_and_remove_tree(&place.dir).await?;
         // Remove the set-up marker first. A marker without a record would be mistaken for a volume
         // that an older version of the agent has set up.
-        skiff_files::remove_tree(&marks::set_up_marker_path(pod_dir, &record.volume))?;
+        skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
         Ok(skiff_files::remove_tree(&record.file_path(pod_dir))?)
     }
 
@@ -238,7 +239,7 @@ impl Drivers {
             let driver = self.find_driver(|driver| driver.plugin_name() == record.plugin)?;
             let place = record.volume_location(pod_dir);
             let ready = record.ready?;
-            if !ready.is_intact().await {
+            if !ready.is_volume_still_set_up().await {
                 return None;
             }
             let measured =
@@ -265,7 +266,7 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
     let lost =
         record.ready.take_if(|ready| ready.path.starts_with(volumes_dir) && !ready.path.exists());
     if lost.is_some() {
-        skiff_files::remove_tree(&marks::set_up_marker_path(pod_dir, &record.volume))?;
+        skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
         record.write(pod_dir).await?;
     }
     Ok(())
@@ -274,7 +275,7 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
 /// Returns the record to write before the volume is set up. Fails if the volume would use the same
 /// directory as another volume of the pod, or if the volume's source has changed since an earlier
 /// set-up.
-fn plan_record(
+fn plan_volume_set_up_record(
     records: &[Record],
     volume: &str,
     plugin: &str,
@@ -341,7 +342,7 @@ async fn apply_fs_group_and_labels(
     // Apply `fsGroup` to a PersistentVolume only once for each pod, and never while a pod uses the
     // volume. It changes file modes, and databases and ssh reject unexpected modes.
     let is_already_applied =
-        is_persistent && marks::set_up_marker_path(pod_dir, &volume.name).is_symlink();
+        is_persistent && marks::prepared_volume_marker_path(pod_dir, &volume.name).is_symlink();
     let group = group.filter(|_| mounted.needs_fs_group && !read_only && !is_already_applied);
     let active_pod_dirs = if is_persistent { lookup.active_pod_dirs() } else { Vec::new() };
     let relabel = mounted.relabel && lookup.needs_labels().await?;
@@ -379,7 +380,7 @@ async fn apply_fs_group_and_labels(
         );
         lookup.warn("AlreadyMountedVolume", message);
     }
-    Ok(marks::write_set_up_marker(&pod_dir, &name, &mounted.path)?)
+    Ok(marks::mark_volume_as_prepared(&pod_dir, &name, &mounted.path)?)
 }
 
 fn claim_name_of(pod: &Pod, volume: &Volume) -> Option<String> {
@@ -388,7 +389,7 @@ fn claim_name_of(pod: &Pod, volume: &Volume) -> Option<String> {
 
 /// Returns whether all volumes of the pod that refer to the same claim as `volume` are read-only.
 /// These volumes share one mount, so the mount can be read-only only in that case.
-fn is_claim_only_read(pod: &Pod, volume: &Volume) -> bool {
+fn are_all_uses_of_claim_read_only(pod: &Pod, volume: &Volume) -> bool {
     let all = spec(pod).volumes.iter().flatten();
     all.filter(|other| claim_name_of(pod, other) == claim_name_of(pod, volume))
         .all(super::is_read_only_claim)
@@ -429,7 +430,7 @@ mod tests {
 
     #[test]
     fn no_volume_takes_the_place_of_another() {
-        let known = [plan_record(&[], "a", "nfs", Some("pv".into())).unwrap()];
+        let known = [plan_volume_set_up_record(&[], "a", "nfs", Some("pv".into())).unwrap()];
         for (volume, plugin, persistent, is_accepted) in [
             ("a", "nfs", Some("pv"), true),
             ("b", "nfs", Some("pv"), true),
@@ -437,7 +438,8 @@ mod tests {
             ("pv", "nfs", None, false),
             ("a", "nfs", Some("other"), false),
         ] {
-            let planned = plan_record(&known, volume, plugin, persistent.map(String::from));
+            let planned =
+                plan_volume_set_up_record(&known, volume, plugin, persistent.map(String::from));
             assert_eq!(planned.is_ok(), is_accepted, "{volume} {plugin} {persistent:?}");
         }
     }

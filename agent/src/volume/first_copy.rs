@@ -34,13 +34,13 @@ use skiff_files::remove_tree;
 
 use super::archive;
 use super::ownership::{apply_group_recursively, ignore_refused_change};
-use super::subpath::{descriptor_path, open_beneath};
+use super::subpath::{descriptor_path, open_path_inside_root};
 use crate::error::ignore_error_kind;
 
 /// The extended attribute that marks a directory as filled, so that a directory that a pod has
 /// emptied is not mistaken for a new directory. Its value is the path of the copy's source.
 const FILLED_ATTRIBUTE: &str = "user.skiff.filled";
-/// The extended attribute that stores the [`FirstCopyRecord`]. Its value consists of the
+/// The extended attribute that stores the [`ImageCopyRecord`]. Its value consists of the
 /// nanoseconds since 1970, a space, and the image's ID.
 pub(super) const RECORD_ATTRIBUTE: &str = "user.skiff.first-copy";
 /// The user IDs of root and of `nobody`, to which an NFS server with `root_squash` maps root.
@@ -62,14 +62,14 @@ pub(crate) struct CopySource {
 }
 
 /// Records when a directory received the files of an image, and which image that was.
-pub(super) struct FirstCopyRecord {
+pub(super) struct ImageCopyRecord {
     /// The time of the copy. It comes from the clock of the claim's file system, so that it can be
     /// compared with the modification times of files.
     pub(super) filled_at: SystemTime,
     image_id: String,
 }
 
-impl FirstCopyRecord {
+impl ImageCopyRecord {
     pub(super) fn read(dir: &File) -> Option<Self> {
         let mut value = [0; 256];
         let length = getxattr(descriptor_path(dir), RECORD_ATTRIBUTE, &mut value).ok()?;
@@ -88,9 +88,9 @@ impl FirstCopyRecord {
 /// Returns whether the directory `root`/`sub` needs the first copy, because it is new or because an
 /// earlier copy is incomplete. `may_write` is false for a container that mounts the claim
 /// read-only.
-pub(super) fn needs_first_copy(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
+pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
-    let parent = match open_beneath(root, parent, false) {
+    let parent = match open_path_inside_root(root, parent, false) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
         parent => parent?,
     };
@@ -103,7 +103,7 @@ pub(super) fn needs_first_copy(root: &Path, sub: &Path, may_write: bool) -> io::
 /// Returns whether the extended attribute of `root`/`sub` says that its files were copied from
 /// `source`.
 pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Result<bool> {
-    let dir = open_beneath(root, sub, false)?;
+    let dir = open_path_inside_root(root, sub, false)?;
     let mut attribute = [0; libc::PATH_MAX as usize];
     let length = getxattr(descriptor_path(&dir), FILLED_ATTRIBUTE, &mut attribute)?;
     Ok(attribute[..length] == *source.as_os_str().as_bytes())
@@ -112,13 +112,13 @@ pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Resu
 /// Returns whether `root`/`sub` is known to have received its first files from the image
 /// `image_id`.
 pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
-    let dir = File::from(open_beneath(root, sub, false)?);
-    Ok(FirstCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
+    let dir = File::from(open_path_inside_root(root, sub, false)?);
+    Ok(ImageCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
 }
 
 /// Copies `source` to `root`/`sub` if that directory needs the first copy. Before the files are
 /// moved into the directory, `is_source_intact` must confirm that the source still exists.
-pub(super) fn ensure_first_copy(
+pub(super) fn ensure_image_files_copied(
     root: &Path,
     sub: &Path,
     source: &CopySource,
@@ -126,7 +126,7 @@ pub(super) fn ensure_first_copy(
     is_source_intact: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(()) };
-    let parent = File::from(open_beneath(root, parent, true)?);
+    let parent = File::from(open_path_inside_root(root, parent, true)?);
     let dir = descriptor_path(&parent).join(name);
     let lock_path = sibling_path(&dir, "lock");
     let staging = sibling_path(&dir, "copy");
@@ -192,7 +192,7 @@ fn move_staged_files(
             fsetxattr(dir, FILLED_ATTRIBUTE, source_path, XattrFlags::empty()).map_err(Into::into),
         )?;
         if let Some(image_id) = source.image_id.clone() {
-            let record = FirstCopyRecord { filled_at: dir.metadata()?.modified()?, image_id };
+            let record = ImageCopyRecord { filled_at: dir.metadata()?.modified()?, image_id };
             ignore_refused_change(record.write(dir))?;
         }
     }
@@ -277,12 +277,12 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
             is_owned_by_root(entry)
         }
     };
-    Ok(contains_only_leftovers(&dir, MAX_DEPTH, &is_leftover))
+    Ok(contains_only_unused_empty_entries(&dir, MAX_DEPTH, &is_leftover))
 }
 
 /// Returns whether `dir` contains only directories and empty files, and `is_leftover` accepts all
 /// of them.
-fn contains_only_leftovers(
+fn contains_only_unused_empty_entries(
     dir: &File,
     depth: usize,
     is_leftover: &dyn Fn(&fs::Metadata) -> bool,
@@ -291,7 +291,7 @@ fn contains_only_leftovers(
         let file = open_no_follow(&entry?.path(), OFlags::PATH)?;
         let metadata = file.metadata()?;
         let is_empty = match metadata.is_dir() {
-            true => depth > 0 && contains_only_leftovers(&file, depth - 1, is_leftover),
+            true => depth > 0 && contains_only_unused_empty_entries(&file, depth - 1, is_leftover),
             false => metadata.is_file() && metadata.len() == 0,
         };
         io::Result::Ok(is_empty && is_leftover(&metadata))
@@ -395,7 +395,7 @@ mod tests {
         fn run_first_copy(&self, is_intact: &dyn Fn() -> bool) -> io::Result<()> {
             let source =
                 CopySource { dir: self.0[0].path().into(), image_id: Some("first".into()) };
-            ensure_first_copy(
+            ensure_image_files_copied(
                 &self.path_on_claim(""),
                 Path::new("data"),
                 &source,
@@ -405,7 +405,7 @@ mod tests {
         }
 
         fn needs_copy(&self) -> bool {
-            needs_first_copy(&self.path_on_claim(""), Path::new("data"), true).unwrap()
+            needs_files_from_image(&self.path_on_claim(""), Path::new("data"), true).unwrap()
         }
 
         fn count_entries(&self, dir: &str) -> usize {
@@ -556,7 +556,7 @@ mod tests {
     fn a_container_that_cannot_copy_uses_a_directory_that_a_pod_has_prepared() {
         let Some(claim) = Fixture::new(0) else { return };
         let is_due_if_read_only =
-            || needs_first_copy(&claim.path_on_claim(""), Path::new("data"), false).unwrap();
+            || needs_files_from_image(&claim.path_on_claim(""), Path::new("data"), false).unwrap();
         fs::create_dir_all(claim.path_on_claim("data/db")).unwrap();
         assert!(is_due_if_read_only(), "this may be a mount point");
         chown(claim.path_on_claim("data/db"), Some(999), None).unwrap();

@@ -50,7 +50,8 @@ impl KubeletDir {
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
         for uid in layout.stray_pods(data_dir) {
-            let rescued = Box::pin(super::csi::rescue_files_outside_volumes(&layout, &uid)).await;
+            let rescued =
+                Box::pin(super::csi::keep_files_of_unmounted_volumes(&layout, &uid)).await;
             rescued.map_err(|error| io::Error::other(format!("{error:#}")))?;
             detach_and_remove_tree(&layout.pod_dir(&uid)).await?;
         }
@@ -132,7 +133,7 @@ fn make_mount_shared(path: &Path) -> io::Result<()> {
 /// Makes the host's mounts shared where a container's `mountPropagation` needs that. Also adds the
 /// mounts that a log collector needs in order to read logs. `logs_dir` is the directory in which
 /// the container runtime writes logs.
-pub(crate) async fn prepare_propagation_and_log_mounts(
+pub(crate) async fn prepare_shared_mounts_and_log_access(
     mounts: &mut Vec<Mount>,
     data_dir: &Path,
     logs_dir: Option<PathBuf>,

@@ -174,7 +174,10 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
 /// Awaits `work`, and meanwhile aborts the pending requests of every hanging mount below `dir`.
 /// This is needed because a killed process exits only after its writes have finished. Data that the
 /// server has not received yet is lost.
-pub(crate) async fn aborting_hung_mounts<T>(dir: &Path, work: impl Future<Output = T>) -> T {
+pub(crate) async fn run_while_aborting_hung_mounts<T>(
+    dir: &Path,
+    work: impl Future<Output = T>,
+) -> T {
     let abort = |(point, _): (PathBuf, String)| async move {
         if check_mount_responds(&point)
             .await

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::OFlags;
 
-use super::first_copy::{FirstCopyRecord, open_no_follow};
-use super::subpath::{descriptor_path, open_beneath};
+use super::first_copy::{ImageCopyRecord, open_no_follow};
+use super::subpath::{descriptor_path, open_path_inside_root};
 
 /// The container's start waits for the search, so the search gives up after this time.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,14 +30,14 @@ const MAX_DEPTH: usize = 32;
 /// Returns a file below `image_dir` that is missing or different in `root`/`sub`, although no pod
 /// has changed the file there. The relative paths in `mounted` are skipped, because the container
 /// has other mounts at these paths.
-pub(super) fn find_hidden_file(
+pub(super) fn find_image_file_hidden_by_volume(
     root: &Path,
     sub: &Path,
     image_dir: &Path,
     mounted: &[PathBuf],
 ) -> io::Result<Option<PathBuf>> {
-    let claim_dir = File::from(open_beneath(root, sub, false)?);
-    let filled_at = FirstCopyRecord::read(&claim_dir).map(|record| record.filled_at);
+    let claim_dir = File::from(open_path_inside_root(root, sub, false)?);
+    let filled_at = ImageCopyRecord::read(&claim_dir).map(|record| record.filled_at);
     let search = HiddenFileSearch { image_dir, mounted, filled_at, started_at: Instant::now() };
     search.search_directory(&claim_dir, Path::new(""))
 }
@@ -226,7 +226,8 @@ mod tests {
                 let first = create_image_dir(first, SystemTime::now() - hour);
                 let source =
                     CopySource { dir: first.path().into(), image_id: Some("first".into()) };
-                first_copy::ensure_first_copy(claim.path(), data, &source, None, &|| true).unwrap();
+                first_copy::ensure_image_files_copied(claim.path(), data, &source, None, &|| true)
+                    .unwrap();
                 if !has_record {
                     let _ = rustix::fs::removexattr(&dir, RECORD_ATTRIBUTE);
                 }
@@ -243,8 +244,13 @@ mod tests {
                 let knows_creation = dir.metadata().unwrap().created().is_ok();
                 let built = if knows_creation { later + hour } else { later - hour / 2 };
                 let next = create_image_dir(next, built);
-                let hidden =
-                    find_hidden_file(claim.path(), data, next.path(), &["mounted".into()]).unwrap();
+                let hidden = find_image_file_hidden_by_volume(
+                    claim.path(),
+                    data,
+                    next.path(),
+                    &["mounted".into()],
+                )
+                .unwrap();
                 assert_eq!(hidden, expected.map(PathBuf::from), "{name}, record: {has_record}");
             }
         }

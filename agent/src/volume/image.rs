@@ -38,15 +38,18 @@ const MAX_LINKS: u8 = 40;
 
 /// An image volume that is not unpacked yet.
 #[derive(Debug, PartialEq)]
-pub(super) struct NotUnpacked {
+pub(super) struct ImageVolumeNotUnpacked {
     pub(super) destination: PathBuf,
 }
 
 /// Returns the directory of an image volume that is already unpacked. Otherwise, the error contains
 /// the directory into which to unpack the image.
-pub(super) fn find_unpacked_volume(pod_dir: &Path, volume: &str) -> Result<PathBuf, NotUnpacked> {
+pub(super) fn find_unpacked_volume(
+    pod_dir: &Path,
+    volume: &str,
+) -> Result<PathBuf, ImageVolumeNotUnpacked> {
     let dir = volume_path(pod_dir, volume);
-    if dir.is_dir() { Ok(dir) } else { Err(NotUnpacked { destination: dir }) }
+    if dir.is_dir() { Ok(dir) } else { Err(ImageVolumeNotUnpacked { destination: dir }) }
 }
 
 /// Unpacks the image into `dir`. The directory appears only after it is complete.
@@ -284,12 +287,12 @@ type ReadLink<'a> = &'a dyn Fn(&Path) -> io::Result<PathBuf>;
 pub(super) fn resolve_in_container(path: &Path, read_link: ReadLink<'_>) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
     let mut links_left = MAX_LINKS;
-    follow_components(read_link, &mut resolved, path, &mut links_left).map(|()| resolved)
+    follow_path_components(read_link, &mut resolved, path, &mut links_left).map(|()| resolved)
 }
 
 /// Follows `path` one component at a time, and updates `resolved` to the directory or file that is
 /// reached.
-fn follow_components(
+fn follow_path_components(
     read_link: ReadLink<'_>,
     resolved: &mut PathBuf,
     path: &Path,
@@ -304,7 +307,7 @@ fn follow_components(
             Component::Normal(name) => match read_link(&resolved.join(name)) {
                 Ok(target) => {
                     *links_left = links_left.checked_sub(1).ok_or(rustix::io::Errno::LOOP)?;
-                    follow_components(read_link, resolved, &target, links_left)?;
+                    follow_path_components(read_link, resolved, &target, links_left)?;
                 }
                 Err(error) if matches!(error.kind(), InvalidInput | NotFound) => {
                     resolved.push(name)
@@ -413,7 +416,7 @@ mod tests {
         ]);
         assert_eq!(
             find_unpacked_volume(dir.path(), "v"),
-            Err(NotUnpacked { destination: dir.path().join("volumes/v") })
+            Err(ImageVolumeNotUnpacked { destination: dir.path().join("volumes/v") })
         );
         unpack_image(build_image_tar(&[lower, gzip_layer(&upper)]), &volume_path(dir.path(), "v"))
             .await

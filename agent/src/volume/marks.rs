@@ -8,16 +8,16 @@ use crate::error::ignore_error_kind;
 
 /// Returns the path of a volume's set-up marker, which is a symbolic link to the volume. After a
 /// restart, the marker tells the agent that the volume is already set up for the pod.
-pub(super) fn set_up_marker_path(pod_dir: &Path, volume: &str) -> PathBuf {
+pub(super) fn prepared_volume_marker_path(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join("set-up").join(volume)
 }
 
-pub(super) fn write_set_up_marker(
+pub(super) fn mark_volume_as_prepared(
     pod_dir: &Path,
     volume: &str,
     path: &Path,
 ) -> std::io::Result<()> {
-    let marker = set_up_marker_path(pod_dir, volume);
+    let marker = prepared_volume_marker_path(pod_dir, volume);
     if std::fs::read_link(&marker).is_ok_and(|target| target == path) {
         return Ok(());
     }
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn a_shared_volume_is_known_by_its_mount() {
         let pod = tempfile::tempdir().unwrap();
-        write_set_up_marker(
+        mark_volume_as_prepared(
             pod.path(),
             "v",
             Path::new("/kubelet/pods/u/volumes/skiff.dev~shared/a"),

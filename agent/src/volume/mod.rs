@@ -58,7 +58,7 @@ use k8s_openapi::api::core::v1::{
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 use drivers::WantedVolume;
-use marks::{is_set_up_for_any_pod, set_up_marker_path, write_set_up_marker};
+use marks::{is_set_up_for_any_pod, mark_volume_as_prepared, prepared_volume_marker_path};
 use skiff_api::messages::{self, UNSUPPORTED_VOLUME};
 use skiff_api::pod::{all_containers, spec};
 use skiff_api::reasons;
@@ -67,7 +67,7 @@ use crate::env::Sources;
 use crate::error::AgentStepError;
 use crate::runtime::Tar;
 
-pub(crate) use access::DriverVolumeAccess;
+pub(crate) use access::VolumesSetUpByDrivers;
 pub use container::container_mounts;
 pub(crate) use container::{is_recursive_read_only, normalize_mount_path};
 pub(crate) use drivers::Drivers;
@@ -164,7 +164,7 @@ pub struct Volumes {
 
 impl Volumes {
     /// Moves the next renewal to `deadline`, unless an earlier renewal is already planned.
-    fn renew_no_later_than(&mut self, deadline: Timestamp) {
+    fn schedule_refresh_no_later_than(&mut self, deadline: Timestamp) {
         if deadline < self.renew_at.unwrap_or(Timestamp::MAX) {
             self.renew_at = Some(deadline);
         }
@@ -231,7 +231,7 @@ pub(crate) async fn prepare_with_drivers(
         .iter()
         .flatten()
         .filter(|volume| is_used_by_any_container(pod, &volume.name))
-        .partition(|volume| needs_driver(volume));
+        .partition(|volume| needs_volume_driver(volume));
     for volume in plain_volumes {
         let is_set_up_once = !payload::is_made_from_api_objects(volume);
         if is_set_up_once && let Some(prepared) = known.paths.get(&volume.name) {
@@ -269,7 +269,7 @@ pub(crate) async fn prepare_with_drivers(
     Ok(volumes)
 }
 
-fn needs_driver(volume: &Volume) -> bool {
+fn needs_volume_driver(volume: &Volume) -> bool {
     let is_plain =
         volume.empty_dir.is_some() || volume.host_path.is_some() || volume.image.is_some();
     !is_plain && !payload::is_made_from_api_objects(volume)
@@ -279,10 +279,10 @@ fn needs_driver(volume: &Volume) -> bool {
 fn find_previously_prepared(volume: &Volume, pod_dir: &Path) -> Option<Prepared> {
     if payload::is_made_from_api_objects(volume) {
         let path = volume_path(pod_dir, &volume.name);
-        let has_files = atomic::has_current_version(&path);
+        let has_files = atomic::has_complete_set_of_files(&path);
         return has_files.then_some(Prepared { path, read_only: true, of_image: false });
     }
-    let path = std::fs::read_link(set_up_marker_path(pod_dir, &volume.name)).ok()?;
+    let path = std::fs::read_link(prepared_volume_marker_path(pod_dir, &volume.name)).ok()?;
     Some(Prepared { path, read_only: is_read_only_claim(volume), of_image: false })
 }
 
@@ -305,7 +305,7 @@ async fn prepare_volume_without_driver(
     if let Some(source) = &volume.image {
         let path = match image::find_unpacked_volume(pod_dir, &volume.name) {
             Ok(path) => path,
-            Err(image::NotUnpacked { destination: path }) => {
+            Err(image::ImageVolumeNotUnpacked { destination: path }) => {
                 let tar = lookup.image(source).await?;
                 image::unpack_image(tar, &path).await.map_err(|error| failed(error.into()))?;
                 path
@@ -343,16 +343,17 @@ async fn prepare_non_image_volume(
         let kind = host.type_.clone();
         let check_or_create = move |path: &Path| host_path::ensure_host_path(path, kind.as_deref());
         mounts::run_with_hang_timeout(&path, mounts::RESPONSE_TIMEOUT, check_or_create).await?;
-        write_set_up_marker(pod_dir, &name, &path)?;
+        mark_volume_as_prepared(pod_dir, &name, &path)?;
         return Ok(Prepared { path, ..Prepared::default() });
     }
-    let timeout = if atomic::has_current_version(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
+    let timeout =
+        if atomic::has_complete_set_of_files(&dir) { LOOKUP_TIMEOUT } else { Duration::MAX };
     let gathered =
         tokio::time::timeout(timeout, payload::collect_payload(pod, volume, sources, lookup)).await;
     let content = gathered.map_err(|_| "the API server did not respond in time")??;
     let content = content.ok_or_else(|| format!("this kind of volume is {UNSUPPORTED_VOLUME}"))?;
     if let Some(renew_at) = content.renew_at {
-        volumes.renew_no_later_than(renew_at);
+        volumes.schedule_refresh_no_later_than(renew_at);
     }
     let target = dir.clone();
     run_blocking(move || {
@@ -416,14 +417,14 @@ fn expose_empty_dir_to_add_ons(pod_dir: &Path, name: &str) {
 }
 
 /// Returns whether the pod has a volume that its driver still has to tear down.
-pub(crate) fn has_driver_records(pod_dir: &Path) -> bool {
+pub(crate) fn has_volumes_to_tear_down(pod_dir: &Path) -> bool {
     record::records_dir(pod_dir).exists()
 }
 
 /// Removes a pod's files to free disk space, but keeps the records that drivers need for the
 /// teardown. Returns false if only these records were left, so that nothing was removed.
-pub(crate) async fn remove_files_except_records(pod_dir: &Path) -> std::io::Result<bool> {
-    if !has_driver_records(pod_dir) {
+pub(crate) async fn remove_files_except_teardown_info(pod_dir: &Path) -> std::io::Result<bool> {
+    if !has_volumes_to_tear_down(pod_dir) {
         return remove(pod_dir).await.map(|()| true);
     }
     let mut parts: Vec<_> =
@@ -437,7 +438,7 @@ pub(crate) async fn remove_files_except_records(pod_dir: &Path) -> std::io::Resu
 
 /// Removes the volumes in the directory of a finished pod. The containers' termination messages are
 /// kept.
-pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
+pub(crate) async fn remove_volumes_of_finished_pod(pod_dir: &Path) -> std::io::Result<()> {
     let parts = ["subpaths", "volumes", "set-up"].map(|part| pod_dir.join(part));
     for part in parts.into_iter().chain([record::kubelet_pod_dir(pod_dir)]) {
         run_blocking(move || mounts::unmount_and_remove_tree(&part)).await?;
@@ -448,11 +449,12 @@ pub(crate) async fn release(pod_dir: &Path) -> std::io::Result<()> {
 /// Removes a pod's directory and unmounts everything below it. If a driver has not torn down its
 /// volume yet, the volume is only unmounted, without a call to the driver.
 pub async fn remove(pod_dir: &Path) -> std::io::Result<()> {
-    if has_driver_records(pod_dir) {
+    if has_volumes_to_tear_down(pod_dir) {
         mounts::detach_and_remove_tree(&pod_dir.join("subpaths")).await?;
         let layout = crate::layout::Layout::of(data_dir_of(pod_dir));
         let rescued =
-            Box::pin(csi::rescue_files_outside_volumes(&layout, record::pod_uid_of(pod_dir))).await;
+            Box::pin(csi::keep_files_of_unmounted_volumes(&layout, record::pod_uid_of(pod_dir)))
+                .await;
         rescued.map_err(|error| std::io::Error::other(format!("{error:#}")))?;
         mounts::detach_and_remove_tree(&record::kubelet_pod_dir(pod_dir)).await?;
     }

@@ -49,11 +49,13 @@ pub(super) fn outermost_mount_points(dir: &Path) -> io::Result<Vec<PathBuf>> {
     if let Ok(Some(points)) = find_mount_points_with_statx(dir, MAX_STATX_ENTRIES) {
         return Ok(points);
     }
-    Ok(remove_nested_points(mounts_below(dir)?.into_iter().map(|(point, _)| point).collect()))
+    Ok(keep_outermost_mount_points(
+        mounts_below(dir)?.into_iter().map(|(point, _)| point).collect(),
+    ))
 }
 
 /// Returns the `points` that are not inside another of the `points`.
-fn remove_nested_points(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
+fn keep_outermost_mount_points(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));
     points
@@ -256,7 +258,7 @@ mod tests {
             assert_eq!(found, [bound.clone(), outer.clone()]);
             // With a limit of three entries, the search with `statx` gives up.
             assert_eq!(find_mount_points_with_statx(&dir, 3)?, None);
-            let of_table = remove_nested_points(rows);
+            let of_table = keep_outermost_mount_points(rows);
             assert_eq!(of_table, found);
 
             for path in [&bound, &outer] {

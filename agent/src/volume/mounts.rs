@@ -17,7 +17,7 @@ use super::mount_points::{is_mount_point, mounts_below, outermost_mount_points};
 use super::run_blocking;
 
 pub(crate) use super::hanging::{
-    RESPONSE_TIMEOUT, aborting_hung_mounts, detach_and_remove_tree, run_on_host,
+    RESPONSE_TIMEOUT, detach_and_remove_tree, run_on_host, run_while_aborting_hung_mounts,
     run_with_hang_timeout,
 };
 

@@ -42,12 +42,12 @@ pub(super) struct Ready {
 impl Ready {
     /// Returns whether the volume is still at its path, which is false after a reboot or if its
     /// mount was lost. Sends no request to the volume's server.
-    pub(super) async fn is_intact(&self) -> bool {
+    pub(super) async fn is_volume_still_set_up(&self) -> bool {
         self.boot_id == boot_id()
             && (!self.is_mount || mounts::is_mounted(&self.path).await.unwrap_or(false))
     }
 
-    pub(super) fn to_prepared(&self) -> Prepared {
+    pub(super) fn to_prepared_volume(&self) -> Prepared {
         Prepared { path: self.path.clone(), read_only: self.read_only, of_image: false }
     }
 }

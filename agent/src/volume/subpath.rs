@@ -35,7 +35,7 @@ pub(super) fn bind_sub_path(
     target: &Path,
     create: bool,
 ) -> io::Result<()> {
-    bind_opened_file(target, || open_beneath(root, sub, create))
+    bind_opened_file(target, || open_path_inside_root(root, sub, create))
 }
 
 /// Creates a file or directory at `root`/`sub`, on which `source` can be mounted. This is safe only
@@ -44,7 +44,7 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
     in_host_namespace(|| {
         // Create the mount point itself if it is a directory, and otherwise only its parents.
         let dir_to_create = if source.is_dir() { sub } else { sub.parent().unwrap_or(sub) };
-        open_beneath(root, dir_to_create, true)?;
+        open_path_inside_root(root, dir_to_create, true)?;
         let mode = MOUNT_POINT_MODE_BIT | 0o644;
         match File::options().write(true).create_new(true).mode(mode).open(root.join(sub)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -72,7 +72,7 @@ pub(super) fn read_file_start(root: &Path, sub: &Path, bytes: usize) -> io::Resu
 
 /// Opens the file or directory `root`/`sub` for reading, without leaving `root`.
 pub(super) fn open_to_read(root: &Path, sub: &Path) -> io::Result<File> {
-    let handle = open_beneath(root, sub, false)?;
+    let handle = open_path_inside_root(root, sub, false)?;
     let opened = descriptor_path(&handle);
     let metadata = fs::metadata(&opened)?;
     // Reading a pipe or device could block or have side effects.
@@ -130,7 +130,7 @@ fn create_mount_point_of_type(target: &Path, is_dir: bool) -> io::Result<()> {
 }
 
 /// Opens `root`/`sub` without leaving `root`. If `create` is true, missing directories are created.
-pub(super) fn open_beneath(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
+pub(super) fn open_path_inside_root(root: &Path, sub: &Path, create: bool) -> io::Result<OwnedFd> {
     let parts = sub.components().filter(|part| !matches!(part, Component::CurDir));
     let parts: Vec<_> = parts
         .map(|part| match part {
@@ -226,7 +226,7 @@ mod tests {
         ];
         for (sub, create, works) in cases {
             assert_eq!(
-                open_beneath(&root, Path::new(sub), create).is_ok(),
+                open_path_inside_root(&root, Path::new(sub), create).is_ok(),
                 works,
                 "{sub}, create {create}"
             );

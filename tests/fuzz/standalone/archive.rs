@@ -49,7 +49,7 @@ pub fn check(data: &[u8]) -> bool {
 
     let mut packed = Vec::new();
     let mut send = |piece: bytes::Bytes| packed.write_all(&piece);
-    let mut packer = product::Packer::new(&mut send);
+    let mut packer = product::TarArchiveWriter::new(&mut send);
     packer.add_tree(&File::open(first.volume()).expect("the volume")).expect("packed");
     assert_eq!(packer.finish().expect("packed").summary(TAR_BLOCK_BYTES), None);
     assert_eq!(

@@ -50,7 +50,7 @@ pub(super) async fn prepare_mounts(
     // Find the image's `VOLUME`s that are below the mount point of a claim.
     let declared = ctx.runtime.declared_volumes(&spec.image).await?;
     let mut paths: Vec<_> = declared.iter().map(|path| normalize_container_path(path)).collect();
-    paths.retain(|path| mount_table.is_below_claim(path));
+    paths.retain(|path| mount_table.is_inside_mounted_claim(path));
     // Handle outer paths first. Otherwise, creating an inner directory would make its parent look
     // as if it were already in use.
     paths.sort();
@@ -114,7 +114,7 @@ impl NewContainer<'_> {
         };
 
         // A new directory gets the files that the container would have seen at this path.
-        if directory.needs_first_copy().await.with_context(|| error_context(path))? {
+        if directory.needs_files_from_image().await.with_context(|| error_context(path))? {
             let has_files = self.copy_first_files(&directory, path, old_volumes.first()).await?;
             return Ok(has_files.then_some(directory));
         }
@@ -155,7 +155,7 @@ impl NewContainer<'_> {
 
         let security_context = skiff_api::pod::spec(self.pod).security_context.as_ref();
         let fs_group = security_context.and_then(|context| context.fs_group);
-        match directory.fill_from(source, fs_group).await {
+        match directory.copy_source_files_into_directory(source, fs_group).await {
             Ok(()) => Ok(true),
             Err(error) if WRITE_REFUSED_ERRORS.contains(&error.kind()) => Ok(false),
             Err(error) if is_image_content => Err(error).context(error_context(path)),

@@ -440,7 +440,7 @@ pub async fn release_sandbox(
     // Remove the volumes before the sandbox. If this fails, the sandbox still exists, and so the
     // next plan tries again.
     tear_down_volumes(ctx, pod).await?;
-    let released = volume::release(&ctx.config.pod_dir(uid(pod))).await;
+    let released = volume::remove_volumes_of_finished_pod(&ctx.config.pod_dir(uid(pod))).await;
     released.map_err(|error| format!("cannot remove the pod's volumes: {error}"))?;
 
     // Remove the sandbox, and then the cgroup in which it ran.

@@ -133,7 +133,7 @@ async fn build_container_spec(
 
     // Check that the container's volumes are still usable. If not, notify the pod worker.
     let volume_access =
-        volume::DriverVolumeAccess::check_volumes(desired, &pod_dir).await.map_err(|error| {
+        volume::VolumesSetUpByDrivers::check_volumes(desired, &pod_dir).await.map_err(|error| {
             ctx.pods.volumes_changed(uid(pod));
             create_error(error)
         })?;
@@ -215,7 +215,7 @@ async fn apply_add_on_settings(
 ) -> Result<(), Failed> {
     let data_dir = &ctx.config.data_dir;
     let logs_dir = ctx.runtime.logs_dir();
-    volume::for_add_ons::prepare_propagation_and_log_mounts(&mut spec.mounts, data_dir, logs_dir)
+    volume::for_add_ons::prepare_shared_mounts_and_log_access(&mut spec.mounts, data_dir, logs_dir)
         .await
         .map_err(config_error)?;
     for add_on in ctx.add_ons() {

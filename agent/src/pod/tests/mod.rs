@@ -205,7 +205,8 @@ impl<R: Runtime> TestNode<R> {
         let bus = self.logind.as_ref().map(|logind| &logind.address).or(self.bus_address.as_ref());
         // The fallback is a path that does not exist, so that a test never uses the machine's real
         // D-Bus.
-        let shutdown = shutdown.on_bus(bus.map_or("unix:path=/nonexistent", String::as_str));
+        let shutdown =
+            shutdown.with_dbus_address(bus.map_or("unix:path=/nonexistent", String::as_str));
         tasks.spawn(shutdown.run(cancel.clone()));
         let devices = Arc::new(Devices::open(&self.config(), self.offers.clone()));
         tasks.spawn(devices.plugins.clone().run(|| {}, cancel.clone()));

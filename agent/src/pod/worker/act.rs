@@ -79,7 +79,7 @@ impl Worker {
         if has_other_work || self.is_runtime_down || self.removal.retry.is_waiting(now) {
             return;
         }
-        if volume::has_driver_records(&self.ctx.config.pod_dir(uid(&self.pod))) {
+        if volume::has_volumes_to_tear_down(&self.ctx.config.pod_dir(uid(&self.pod))) {
             self.spawn_sandbox_release();
         }
     }

@@ -20,7 +20,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
 
-pub(super) use pack::{Packer, estimate_archive_size};
+pub(super) use pack::{TarArchiveWriter, estimate_archive_size};
 pub(super) use unpack::unpack;
 
 /// Copies the tree `from` into the new directory `to`. `error_policy` decides whether the copy
@@ -34,7 +34,7 @@ pub(super) fn copy_tree(
     let (reader, mut writer) = io::pipe()?;
     let pack = move || {
         let mut send = |piece: bytes::Bytes| writer.write_all(&piece);
-        let mut packer = Packer::new(&mut send);
+        let mut packer = TarArchiveWriter::new(&mut send);
         packer.add_tree(from)?;
         match packer.finish()?.summary(500) {
             Some(files) => Err(io::Error::other(format!("files changed during the copy: {files}"))),

@@ -48,7 +48,7 @@ pub(crate) fn estimate_archive_size(root: &Path) -> io::Result<u64> {
 }
 
 /// Writes a tar archive, and passes it to a callback in chunks.
-pub(crate) struct Packer<'a> {
+pub(crate) struct TarArchiveWriter<'a> {
     send: &'a mut dyn FnMut(Bytes) -> io::Result<()>,
     chunk: BytesMut,
     filled_bytes: usize,
@@ -61,7 +61,7 @@ pub(crate) struct Packer<'a> {
     changes: ChangedFiles,
 }
 
-impl<'a> Packer<'a> {
+impl<'a> TarArchiveWriter<'a> {
     pub(crate) fn new(send: &'a mut dyn FnMut(Bytes) -> io::Result<()>) -> Self {
         let chunk = BytesMut::zeroed(CHUNK_BYTES);
         let changes = ChangedFiles::starting_now();
@@ -91,13 +91,14 @@ impl<'a> Packer<'a> {
             };
             let dir = opened.as_fd();
             let before = opened.metadata()?;
-            self.add_entry(dir, c".", &path).map_err(|error| error_with_path(&path, &error))?;
+            self.add_directory_entry(dir, c".", &path)
+                .map_err(|error| error_with_path(&path, &error))?;
             for entry in Dir::read_from(dir)? {
                 let entry = entry?;
                 let name = entry.file_name();
                 let path = [path.as_slice(), name.to_bytes()].concat();
                 if name != c"." && name != c".." {
-                    let added = self.add_entry(dir, name, &path);
+                    let added = self.add_directory_entry(dir, name, &path);
                     let subdirectory = added.map_err(|error| error_with_path(&path, &error))?;
                     pending_dirs.extend(subdirectory);
                 }
@@ -117,7 +118,7 @@ impl<'a> Packer<'a> {
 
     /// Adds one directory entry to the archive. A subdirectory is not added yet. Instead, its path
     /// is returned, so that the caller can add it later together with its content.
-    fn add_entry(
+    fn add_directory_entry(
         &mut self,
         dir: BorrowedFd<'_>,
         name: &CStr,

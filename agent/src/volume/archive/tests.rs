@@ -28,7 +28,7 @@ fn run_shell(dir: &Path, script: &str) -> Vec<u8> {
 fn pack_to_bytes(dir: &Path) -> Vec<u8> {
     let mut archive = Vec::new();
     let mut send = |piece: bytes::Bytes| io::Write::write_all(&mut archive, &piece);
-    let mut packer = Packer::new(&mut send);
+    let mut packer = TarArchiveWriter::new(&mut send);
     packer.add_tree(&File::open(dir).unwrap()).unwrap();
     packer.finish().unwrap();
     archive
@@ -106,7 +106,7 @@ fn files_that_change_meanwhile_are_named() {
             }
             io::Write::write_all(&mut archive, &piece)
         };
-        let mut packer = Packer::new(&mut send);
+        let mut packer = TarArchiveWriter::new(&mut send);
         packer.add_tree(&File::open(tree.path()).unwrap()).unwrap();
         match (packer.finish().unwrap().summary(4096), expected) {
             (Some(summary), Some(part)) => {

@@ -117,13 +117,14 @@ pub(super) fn unpack_tar(
             continue;
         }
         let dir = directories.open(&parent, true).map_err(failed)?;
-        match create_member(&member, dir, name, root, input, error_policy) {
+        match create_file_from_archive(&member, dir, name, root, input, error_policy) {
             // If a file is listed twice on its command line, GNU tar stores a hard link from the
             // file to itself. Ignore that link.
             Err(_) if member.kind.is_hard_link() && member.link == member.path => {}
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::unlinkat(dir, name, AtFlags::empty()).map_err(|error| failed(error.into()))?;
-                create_member(&member, dir, name, root, input, error_policy).map_err(failed)?;
+                create_file_from_archive(&member, dir, name, root, input, error_policy)
+                    .map_err(failed)?;
             }
             created => created.map_err(failed)?,
         }
@@ -161,7 +162,7 @@ fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
 
 /// Creates the file for an archive member that is not a directory. If the name already exists, this
 /// function fails without reading from `input`, so the caller can try again.
-fn create_member(
+fn create_file_from_archive(
     member: &ArchiveMember,
     dir: BorrowedFd<'_>,
     name: &[u8],

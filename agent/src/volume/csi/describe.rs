@@ -17,8 +17,8 @@ use skiff_client::Api;
 use super::client::DriverClient;
 use super::files::{CsiVolume, Record, sha256_hex};
 use super::proto::{
-    AccessMode, EnumMessage, MountVolume, NodeFeature, PublishVolumeRequest, StageVolumeRequest,
-    StringMap, VolumeCapability,
+    AccessMode, EnumMessage, FileSystemMountOptions, NodeFeature, PublishVolumeRequest,
+    StageVolumeRequest, StringMap, VolumeCapability,
 };
 use super::with_api_timeout;
 use crate::volume::Lookup;
@@ -145,7 +145,7 @@ impl VolumeDescription {
         let group = fs_group.filter(|_| client.has_feature(NodeFeature::MountGroup));
         VolumeCapability {
             block: self.is_block.then_some(()),
-            mount: (!self.is_block).then(|| MountVolume {
+            mount: (!self.is_block).then(|| FileSystemMountOptions {
                 fs_type: self.csi.fs_type.clone().unwrap_or_default(),
                 mount_flags: self.mount_options.clone(),
                 volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
@@ -163,7 +163,7 @@ impl VolumeDescription {
 
     /// Builds the requests that stage and publish the volume. The first request is `None` if the
     /// volume is not staged.
-    pub(super) async fn build_stage_and_publish_requests(
+    pub(super) async fn build_csi_mount_requests(
         &self,
         api: &kube::Client,
         client: &DriverClient,

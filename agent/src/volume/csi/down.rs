@@ -82,7 +82,7 @@ mod tests {
         let CsiVolume { record, staging, target } =
             CsiVolume::new(&layout, &place, Record::default());
         for point in [&staging, &target] {
-            point.write_record(&record, Some(&point.path)).await.unwrap();
+            point.write_vol_data_file(&record, Some(&point.path)).await.unwrap();
             ensure_tmpfs(&point.path, "mode=755").unwrap();
         }
         for (ended, is_still_mounted) in

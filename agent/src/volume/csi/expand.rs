@@ -42,7 +42,7 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(120);
 
 /// Expands one volume of one pod.
-pub(super) struct Expander {
+pub(super) struct VolumeExpander {
     pub(super) csi: Csi,
     pub(super) volume: CsiVolume,
     pub(super) description: VolumeDescription,
@@ -51,7 +51,7 @@ pub(super) struct Expander {
 }
 
 #[derive(Debug, PartialEq)]
-enum ExpansionStep {
+enum VolumeExpansionStep {
     /// Expand the volume to this size, and report the result in the claim's status.
     Finish(Quantity),
     /// Expand a `ReadWriteMany` volume to this size on this node. Another node has already updated
@@ -59,7 +59,7 @@ enum ExpansionStep {
     CatchUp(Quantity),
 }
 
-impl Expander {
+impl VolumeExpander {
     /// Watches the claim and the PersistentVolume, and expands the volume after each change if
     /// necessary. Runs until `stop` is cancelled, but does not interrupt a call to the driver.
     pub(super) async fn watch_and_expand(self, lock: VolumeLock, stop: CancellationToken) {
@@ -72,16 +72,16 @@ impl Expander {
                 change = volume.next() => matches!(change, Change::Put(_)),
             };
             if has_changed {
-                self.expand_with_retries(&lock, &stop).await;
+                self.expand_volume_with_retries(&lock, &stop).await;
             }
         }
     }
 
-    async fn expand_with_retries(&self, lock: &VolumeLock, stop: &CancellationToken) {
+    async fn expand_volume_with_retries(&self, lock: &VolumeLock, stop: &CancellationToken) {
         let mut back_off = RETRY_MIN;
         loop {
             let mut progress = lock.lock().await;
-            if stop.is_cancelled() || self.try_expand(&mut progress).await {
+            if stop.is_cancelled() || self.try_expand_volume(&mut progress).await {
                 return;
             }
             drop(progress);
@@ -92,20 +92,20 @@ impl Expander {
 
     /// Expands the volume if it needs to be expanded. Returns false if the attempt should be
     /// repeated.
-    pub(super) async fn try_expand(&self, progress: &mut KnownVolumeState) -> bool {
+    pub(super) async fn try_expand_volume(&self, progress: &mut KnownVolumeState) -> bool {
         let Ok(claim) = with_api_timeout(self.claims_api().get(&self.claim.name)).await else {
             return false;
         };
         let name = &self.volume.record.name;
         let Ok(volume) = with_api_timeout(self.volumes_api().get(name)).await else { return false };
-        let Some(step) = plan_expansion(&claim, &volume, progress.size_bytes) else {
+        let Some(step) = plan_volume_expansion(&claim, &volume, progress.size_bytes) else {
             progress.size_bytes =
                 progress.size_bytes.or(reported_capacity(&claim).map(quantity_in_bytes));
             return true;
         };
         let event_subjects =
             [self.pod.clone(), About::from_metadata("PersistentVolumeClaim", &claim.metadata)];
-        let result = self.apply_expansion(claim, &step, progress).await;
+        let result = self.expand_volume_on_node(claim, &step, progress).await;
         let (severity, reason, outcome) = match &result {
             Ok(()) => (
                 Severity::Normal,
@@ -129,10 +129,10 @@ impl Expander {
         result.is_ok() || self.description.read_only
     }
 
-    async fn apply_expansion(
+    async fn expand_volume_on_node(
         &self,
         mut claim: PersistentVolumeClaim,
-        step: &ExpansionStep,
+        step: &VolumeExpansionStep,
         progress: &mut KnownVolumeState,
     ) -> Result<()> {
         anyhow::ensure!(
@@ -140,8 +140,10 @@ impl Expander {
             "the volume is mounted read-only; a pod must mount it for writing"
         );
         let size = match step {
-            ExpansionStep::CatchUp(size) => return self.call_node_expand(size, progress).await,
-            ExpansionStep::Finish(size) => size,
+            VolumeExpansionStep::CatchUp(size) => {
+                return self.call_node_expand(size, progress).await;
+            }
+            VolumeExpansionStep::Finish(size) => size,
         };
         if let Some(phase) = resize_phase_mut(claim.status.get_or_insert_default()) {
             IN_PROGRESS.clone_into(phase);
@@ -203,11 +205,11 @@ impl Expander {
 
 /// Decides whether this node must expand the volume, and to which size. `bytes_on_node` is the
 /// volume's size on this node, if that is known.
-fn plan_expansion(
+fn plan_volume_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     bytes_on_node: Option<i64>,
-) -> Option<ExpansionStep> {
+) -> Option<VolumeExpansionStep> {
     let status = claim.status.as_ref()?;
     let reported = reported_capacity(claim)?;
     let spec = volume.spec.as_ref()?;
@@ -226,15 +228,15 @@ fn plan_expansion(
         || (allocated.is_none() && !has_condition("Resizing"));
     match phase.map(String::as_str) {
         Some("NodeResizePending" | IN_PROGRESS) => {
-            Some(ExpansionStep::Finish(allocated.unwrap_or(disk).clone()))
+            Some(VolumeExpansionStep::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
         // Older resizers and Longhorn's resizer write no phase to `allocatedResourceStatuses`, so
         // the conditions and sizes decide.
         None if is_handed_over && quantity_in_bytes(disk) > quantity_in_bytes(reported) => {
-            Some(ExpansionStep::Finish(disk.clone()))
+            Some(VolumeExpansionStep::Finish(disk.clone()))
         }
-        None => is_behind.then(|| ExpansionStep::CatchUp(reported.clone())),
+        None => is_behind.then(|| VolumeExpansionStep::CatchUp(reported.clone())),
     }
 }
 
@@ -302,16 +304,21 @@ mod tests {
                 "1Gi",
                 Some("NodeResizePending"),
                 "ReadWriteOnce",
-                Some(ExpansionStep::Finish(size("2Gi"))),
+                Some(VolumeExpansionStep::Finish(size("2Gi"))),
             ),
-            ("1Gi", Some(IN_PROGRESS), "ReadWriteOnce", Some(ExpansionStep::Finish(size("2Gi")))),
+            (
+                "1Gi",
+                Some(IN_PROGRESS),
+                "ReadWriteOnce",
+                Some(VolumeExpansionStep::Finish(size("2Gi"))),
+            ),
             ("1Gi", Some("NodeResizeInfeasible"), "ReadWriteOnce", None),
-            ("1Gi", None, "ReadWriteOnce", Some(ExpansionStep::Finish(size("3Gi")))),
+            ("1Gi", None, "ReadWriteOnce", Some(VolumeExpansionStep::Finish(size("3Gi")))),
             ("3072Mi", None, "ReadWriteOnce", None),
-            ("3Gi", None, "ReadWriteMany", Some(ExpansionStep::CatchUp(size("3Gi")))),
+            ("3Gi", None, "ReadWriteMany", Some(VolumeExpansionStep::CatchUp(size("3Gi")))),
         ] {
             let volume = json!({"spec": {"capacity": {STORAGE: "3Gi"}, "accessModes": [mode]}});
-            let step = plan_expansion(
+            let step = plan_volume_expansion(
                 &claim_with_status(capacity, phase),
                 &from_value(volume).unwrap(),
                 Some(1 << 30),
@@ -327,7 +334,7 @@ mod tests {
             let conditions = json!([{"type": kind, "status": "True"}]);
             let claim = json!({"status": {"capacity": {STORAGE: "1Gi"}, "conditions": conditions}});
             assert_eq!(
-                plan_expansion(&from_value(claim).unwrap(), &volume, None).is_some(),
+                plan_volume_expansion(&from_value(claim).unwrap(), &volume, None).is_some(),
                 expands
             );
         }

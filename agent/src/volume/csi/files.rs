@@ -71,13 +71,17 @@ impl DriverMountPoint {
     }
 
     /// Returns whether the record file exists. Returns true if that cannot be checked.
-    pub(super) fn is_recorded(&self) -> bool {
+    pub(super) fn has_vol_data_file(&self) -> bool {
         self.record_file.try_exists().unwrap_or(true)
     }
 
     /// Creates the directory `dir` if it is given, and writes the record file so that it survives a
     /// crash.
-    pub(super) async fn write_record(&self, record: &Record, dir: Option<&Path>) -> Result<()> {
+    pub(super) async fn write_vol_data_file(
+        &self,
+        record: &Record,
+        dir: Option<&Path>,
+    ) -> Result<()> {
         let file = self.record_file.clone();
         let dir = dir.map(Path::to_owned);
         let text = serde_json::to_vec(record)?;
@@ -93,7 +97,7 @@ impl DriverMountPoint {
     }
 
     /// Removes the record file, and the directories that are then empty.
-    pub(super) fn remove_record(&self) -> Result<()> {
+    pub(super) fn remove_vol_data_file(&self) -> Result<()> {
         let removed =
             ignore_error_kind(ErrorKind::NotFound, std::fs::remove_file(&self.record_file));
         removed.with_context(|| format!("cannot remove {}", self.record_file.display()))?;
@@ -195,7 +199,7 @@ impl CsiVolume {
 /// Rescues the files that a pod wrote to the node's disk because its CSI claim was not mounted.
 /// Moves them to `kept` in the kubelet's directory. Call this before the pod's directory is removed
 /// without the driver.
-pub(crate) async fn rescue_files_outside_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
+pub(crate) async fn keep_files_of_unmounted_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
     for place in list_volume_locations(layout) {
         let target = DriverMountPoint::in_pod(&place);
         let record = Record::read(&place);

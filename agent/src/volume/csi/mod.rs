@@ -54,12 +54,12 @@ use crate::events::{About, Recorder, Severity};
 use crate::layout::Layout;
 use client::DriverClient;
 use describe::VolumeDescription;
-use expand::Expander;
+use expand::VolumeExpander;
 use files::{CsiVolume, DriverMountPoint, Record};
 use proto::NodeFeature;
 use state::{CsiState, VolumeLock};
 
-pub(super) use files::rescue_files_outside_volumes;
+pub(super) use files::keep_files_of_unmounted_volumes;
 
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time to wait for a driver's registration before the driver is reported as missing. After a
@@ -175,7 +175,7 @@ impl Csi {
         }
         let spec = self.state.borrow().driver_spec(&client.name);
         let requests = description
-            .build_stage_and_publish_requests(&self.api, &client, &spec, &volume, request)
+            .build_csi_mount_requests(&self.api, &client, &spec, &volume, request)
             .await?;
         let republishes = spec.requires_republish == Some(true);
         let mounted = MountedVolume {
@@ -192,11 +192,11 @@ impl Csi {
         let mut progress = self.warn_if_slow(request, &record, lock.lock_owned()).await;
         let csi = self.clone();
         let owned_place = place.clone();
-        let operation = self.spawn_operation(place, async move {
+        let operation = self.spawn_csi_operation(place, async move {
             operations::set_up_volume(&client, &volume, &mut progress, requests).await?;
             if let Some(expander) = expander {
-                expander.try_expand(&mut progress).await;
-                csi.spawn_expander(&owned_place, expander);
+                expander.try_expand_volume(&mut progress).await;
+                csi.spawn_volume_expander(&owned_place, expander);
             }
             Ok(())
         });
@@ -238,7 +238,7 @@ impl Csi {
         });
         let csi = self.clone();
         let owned_place = place.clone();
-        let operation = self.spawn_operation(place, async move {
+        let operation = self.spawn_csi_operation(place, async move {
             if let Some(record) = Record::read(&owned_place)? {
                 let client = csi.connect(&record.driver_name).await?;
                 let volume = CsiVolume::new(&csi.layout, &owned_place, record);
@@ -246,12 +246,14 @@ impl Csi {
                     &client,
                     &volume,
                     &mut progress,
-                    csi.is_last_user(&volume),
+                    csi.is_last_pod_using_volume(&volume),
                 )
                 .await?;
             } else {
-                operations::remove_mount_point_and_record(&DriverMountPoint::in_pod(&owned_place))
-                    .await?;
+                operations::remove_mount_point_and_vol_data(&DriverMountPoint::in_pod(
+                    &owned_place,
+                ))
+                .await?;
             }
             csi.state.send_modify(|state| drop(state.users.remove(&owned_place.dir)));
             csi.volumes_changed.notify_one();
@@ -323,7 +325,7 @@ impl Csi {
         client: &DriverClient,
         volume: &CsiVolume,
         description: VolumeDescription,
-    ) -> Option<Expander> {
+    ) -> Option<VolumeExpander> {
         let claim = request.source.spec()?.claim_ref.as_ref()?;
         let claim = Key::new(claim.namespace.as_deref()?, claim.name.as_deref()?);
         let is_running = self.state.borrow().users.get(&request.place.dir)?.expanding.is_some();
@@ -331,21 +333,21 @@ impl Csi {
         let volume = volume.clone();
         let pod = About::pod(request.pod, None);
         let is_needed = client.has_feature(NodeFeature::Expand) && !is_running;
-        is_needed.then_some(Expander { csi, volume, description, claim, pod })
+        is_needed.then_some(VolumeExpander { csi, volume, description, claim, pod })
     }
 
-    fn spawn_expander(&self, place: &VolumeLocation, expander: Expander) {
+    fn spawn_volume_expander(&self, place: &VolumeLocation, expander: VolumeExpander) {
         self.update_user(place, |user| {
             let stop = CancellationToken::new();
             let following = expander.watch_and_expand(user.lock.clone(), stop.clone());
             user.expanding = Some(stop.drop_guard());
-            self.spawn_operation(place, following.map(Ok));
+            self.spawn_csi_operation(place, following.map(Ok));
         });
     }
 
     /// Runs `work` in a separate task. The task continues if the caller is dropped, and it is
     /// cancelled only when the agent stops.
-    fn spawn_operation(
+    fn spawn_csi_operation(
         &self,
         place: &VolumeLocation,
         work: impl Future<Output = Result<()>> + Send + 'static,

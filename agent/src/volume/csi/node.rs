@@ -69,12 +69,13 @@ impl Csi {
     async fn run_reporting_loops(&self) {
         let drivers = || async move {
             let _report_guard = self.driver_report_lock.lock().await;
-            self.report_drivers().await
+            self.report_csi_drivers_to_api().await
         };
-        let volumes = run_passes_with_retries(&self.volumes_changed, || self.report_volumes());
+        let volumes =
+            run_on_each_wake_with_retries(&self.volumes_changed, || self.report_volumes());
         tokio::join!(
             volumes,
-            run_passes_with_retries(&self.drivers_changed, drivers),
+            run_on_each_wake_with_retries(&self.drivers_changed, drivers),
             self.watch_api_objects(),
             self.end_registration_grace_period()
         );
@@ -141,7 +142,7 @@ impl Csi {
         self.state
             .send_modify(|state| state.drivers.entry(name.clone()).or_default().push(instance));
         self.wake_waiting_pods();
-        self.report_drivers().await.inspect_err(|_| self.deregister(plugin))
+        self.report_csi_drivers_to_api().await.inspect_err(|_| self.deregister(plugin))
     }
 
     async fn read_node(&self) -> Result<Node> {
@@ -180,14 +181,14 @@ impl Csi {
 
     /// Writes the registered drivers to the Node, and then to the CSINode. The Node comes first,
     /// because readers of the CSINode expect the Node to have the topology labels.
-    async fn report_drivers(&self) -> Result<()> {
+    async fn report_csi_drivers_to_api(&self) -> Result<()> {
         let api = Api::<CSINode>::all(self.api.clone());
         let params = PostParams::default();
         let node = self.read_node().await?;
         let observed = with_api_timeout(api.get_opt(&self.node)).await?;
         let mut object = observed.clone().unwrap_or_default();
         let (entries, patch) =
-            plan_driver_entries(&self.state.borrow(), &node, &object.spec.drivers);
+            plan_csi_node_driver_list(&self.state.borrow(), &node, &object.spec.drivers);
         if let Some(patch) = patch {
             let nodes = Api::<Node>::all(self.api.clone());
             let written = with_api_timeout(nodes.patch(
@@ -218,7 +219,7 @@ impl Csi {
 
 /// Runs `pass` at the start and after each notification of `wake`. A failed pass is retried with a
 /// back-off until it succeeds.
-async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
+async fn run_on_each_wake_with_retries<F: Future<Output = Result<()>>>(
     wake: &Notify,
     pass: impl Fn() -> F,
 ) {
@@ -245,7 +246,7 @@ async fn run_passes_with_retries<F: Future<Output = Result<()>>>(
 /// Returns the desired driver entries of the CSINode, and the patch for the Node if the Node must
 /// change. Topology labels are kept after their driver is removed, because PersistentVolumes select
 /// nodes by these labels.
-fn plan_driver_entries(
+fn plan_csi_node_driver_list(
     state: &CsiState,
     node: &Node,
     observed: &[CSINodeDriver],
@@ -297,7 +298,7 @@ mod tests {
             ..CsiState::default()
         };
         let registered = state_with(vec![(plugin, info)]);
-        let (entries, patch) = plan_driver_entries(&registered, &Node::default(), &[]);
+        let (entries, patch) = plan_csi_node_driver_list(&registered, &Node::default(), &[]);
         let entry = json!({"name": "d", "nodeID": "n", "topologyKeys": ["zone"], "allocatable": {"count": 3}});
         assert_eq!(json!(entries), json!([entry]));
         let node: Node = serde_json::from_value(patch.unwrap()).unwrap();
@@ -306,14 +307,14 @@ mod tests {
             ["a", r#"{"d":"n"}"#]
         );
         for state in [registered, CsiState::default()] {
-            assert_eq!(plan_driver_entries(&state, &node, &entries), (entries.clone(), None));
+            assert_eq!(plan_csi_node_driver_list(&state, &node, &entries), (entries.clone(), None));
         }
         for state in
             [state_with(vec![]), CsiState { is_grace_period_over: true, ..CsiState::default() }]
         {
             let patch =
                 json!({"metadata": {"labels": {}, "annotations": {NODE_IDS_ANNOTATION: null}}});
-            assert_eq!(plan_driver_entries(&state, &node, &entries), (vec![], Some(patch)));
+            assert_eq!(plan_csi_node_driver_list(&state, &node, &entries), (vec![], Some(patch)));
         }
     }
 }

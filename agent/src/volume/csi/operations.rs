@@ -39,9 +39,9 @@ pub(super) async fn set_up_volume(
     (stage, publish): (Option<StageVolumeRequest>, PublishVolumeRequest),
 ) -> Result<()> {
     let CsiVolume { record, staging, target } = volume;
-    let is_first_attempt = !target.is_recorded();
+    let is_first_attempt = !target.has_vol_data_file();
     // Create only the parent of the target path, because the driver creates the target itself.
-    target.write_record(record, target.path.parent()).await?;
+    target.write_vol_data_file(record, target.path.parent()).await?;
     let calls = async {
         if let Some(stage) = stage {
             ensure_staged(client, volume, progress, stage).await?;
@@ -63,9 +63,9 @@ pub(super) async fn set_up_volume(
         // without a call to the driver.
         if is_first_attempt
             && !call_error.is_some_and(CallError::has_unknown_outcome)
-            && !staging.is_recorded()
+            && !staging.has_vol_data_file()
         {
-            let _ = remove_mount_point_and_record(target).await;
+            let _ = remove_mount_point_and_vol_data(target).await;
         }
         return Err(error);
     }
@@ -94,7 +94,7 @@ pub(super) async fn tear_down_volume(
     let CsiVolume { staging, target, .. } = volume;
     unpublish_or_unstage(client, UNPUBLISH, volume, target).await?;
     ensure_mount_point_removed(target).await?;
-    if is_last && staging.is_recorded() {
+    if is_last && staging.has_vol_data_file() {
         progress.staged.remove(&staging.path);
         if client.has_feature(NodeFeature::Stage) {
             unpublish_or_unstage(client, UNSTAGE, volume, staging).await?;
@@ -106,18 +106,18 @@ pub(super) async fn tear_down_volume(
                 "the CSI driver left files behind in its staging directory; Skiff keeps them"
             );
         }
-        staging.remove_record()?;
+        staging.remove_vol_data_file()?;
     }
     // Remove the target's record last, because this record keeps the volume in the Node's
     // `volumesInUse`.
-    target.remove_record()
+    target.remove_vol_data_file()
 }
 
 /// Removes a mount point and its record. Fails if the mount point is still mounted or contains
 /// data.
-pub(super) async fn remove_mount_point_and_record(point: &DriverMountPoint) -> Result<()> {
+pub(super) async fn remove_mount_point_and_vol_data(point: &DriverMountPoint) -> Result<()> {
     ensure_mount_point_removed(point).await?;
-    point.remove_record()
+    point.remove_vol_data_file()
 }
 
 async fn ensure_staged(
@@ -135,11 +135,11 @@ async fn ensure_staged(
         return Ok(());
     }
     progress.staged.remove(&staging.path);
-    let is_first_attempt = !staging.is_recorded();
-    staging.write_record(record, Some(&staging.path)).await?;
+    let is_first_attempt = !staging.has_vol_data_file();
+    staging.write_vol_data_file(record, Some(&staging.path)).await?;
     if let Err(error) = client.call::<()>(STAGE, request).await {
         if is_first_attempt && !error.has_unknown_outcome() {
-            let _ = remove_mount_point_and_record(staging).await;
+            let _ = remove_mount_point_and_vol_data(staging).await;
         }
         return Err(error.into());
     }
@@ -313,7 +313,11 @@ mod tests {
                 node.set_up_pod("a").await.unwrap_err();
             }
             assert_eq!(node.count_records(), records, "{faults:?}");
-            assert_eq!(node.volume_for_pod("a").staging.is_recorded(), records > 0, "{faults:?}");
+            assert_eq!(
+                node.volume_for_pod("a").staging.has_vol_data_file(),
+                records > 0,
+                "{faults:?}"
+            );
         }
     }
 

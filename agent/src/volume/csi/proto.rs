@@ -74,13 +74,13 @@ pub(super) struct VolumeCapability {
     #[prost(message, optional)]
     pub(super) block: Option<()>,
     #[prost(message, optional)]
-    pub(super) mount: Option<MountVolume>,
+    pub(super) mount: Option<FileSystemMountOptions>,
     #[prost(message, optional)]
     pub(super) access_mode: Option<EnumMessage>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct MountVolume {
+pub(super) struct FileSystemMountOptions {
     #[prost(string)]
     pub(super) fs_type: String,
     #[prost(string, repeated)]

@@ -107,11 +107,11 @@ impl Csi {
 
     /// Returns whether this pod is the volume's last user, which means that no other pod may have
     /// published the volume from the same staging path.
-    pub(super) fn is_last_user(&self, volume: &CsiVolume) -> bool {
+    pub(super) fn is_last_pod_using_volume(&self, volume: &CsiVolume) -> bool {
         !self.state.borrow().users.values().any(|VolumeUser { volume: other, .. }| {
             other.staging == volume.staging
                 && other.target != volume.target
-                && other.target.is_recorded()
+                && other.target.has_vol_data_file()
         })
     }
 }

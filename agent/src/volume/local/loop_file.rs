@@ -139,7 +139,7 @@ impl LoopFile {
             if refused.kind() == ErrorKind::NotFound {
                 return Err(refused);
             }
-            if is_used || self.has_second_mount()? {
+            if is_used || self.is_mounted_more_than_once()? {
                 return Err(resource_busy_error(refused.to_string()));
             }
             self.unmount()?;
@@ -191,7 +191,7 @@ impl LoopFile {
 
     /// Returns whether the file system is mounted more than once on the host, for example through a
     /// bind mount.
-    fn has_second_mount(&self) -> io::Result<bool> {
+    fn is_mounted_more_than_once(&self) -> io::Result<bool> {
         let source = format!("{} ", self.find_loop_device()?.unwrap_or_default().display());
         let table = fs::read("/proc/thread-self/mounts")?;
         let table = String::from_utf8_lossy(&table);

@@ -43,14 +43,14 @@ const NEW_VOLUME_MODE: u32 = 0o777;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredVolume {
     path: PathBuf,
-    expected: ExpectedContent,
+    expected: ExpectedVolumeStorage,
     /// The volume's claim as `NAMESPACE/CLAIM`. It is only used for the advice in error messages.
     claim: Option<String>,
 }
 
 /// The content that must exist on disk for a volume, according to its PersistentVolume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExpectedContent {
+enum ExpectedVolumeStorage {
     Nothing,
     Directory,
     LoopFile,
@@ -70,9 +70,9 @@ impl StoredVolume {
     /// existed but its files are lost, the volume is neither created again nor treated as empty.
     pub(crate) fn from_object(volume: &PersistentVolume, volumes_dir: &Path) -> io::Result<Self> {
         let expected = match (was_created(volume), size_limit(volume)) {
-            (false, _) => ExpectedContent::Nothing,
-            (true, None) => ExpectedContent::Directory,
-            (true, Some(_)) => ExpectedContent::LoopFile,
+            (false, _) => ExpectedVolumeStorage::Nothing,
+            (true, None) => ExpectedVolumeStorage::Directory,
+            (true, Some(_)) => ExpectedVolumeStorage::LoopFile,
         };
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         Ok(Self {
@@ -90,7 +90,11 @@ impl StoredVolume {
             let message = format!("{name:?} is not a valid name for a volume");
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
-        Ok(Self { path: volumes_dir.join(name), expected: ExpectedContent::Nothing, claim: None })
+        Ok(Self {
+            path: volumes_dir.join(name),
+            expected: ExpectedVolumeStorage::Nothing,
+            claim: None,
+        })
     }
 
     /// Returns the directory that contains the volume's files.
@@ -112,7 +116,7 @@ impl StoredVolume {
     /// Returns the volume's directory like [`Self::find_and_mount`], but fails if the volume's
     /// files are lost. Returns `None` if the volume was never used.
     pub(crate) fn content_dir(&self) -> io::Result<Option<PathBuf>> {
-        self.with_volume_lock(|| self.check_not_lost())?;
+        self.with_volume_lock(|| self.check_volume_files_not_lost())?;
         self.find_and_mount()
     }
 
@@ -120,7 +124,7 @@ impl StoredVolume {
     /// never used. Also finishes a pending expansion.
     pub(crate) fn open_or_create(&self, limit: Option<u64>) -> io::Result<PathBuf> {
         self.with_volume_lock(|| {
-            self.create_if_unused(limit)?;
+            self.create_volume_if_never_used(limit)?;
             if self.loop_file().exists()? {
                 // A failed expansion is only logged, because a volume with the old size is better
                 // for the pod than no volume.
@@ -141,7 +145,7 @@ impl StoredVolume {
     /// with `ResourceBusy` if the expansion must wait until no pod uses the volume.
     pub(crate) fn create_or_expand(&self, limit: u64) -> io::Result<()> {
         self.with_volume_lock(|| {
-            self.create_if_unused(Some(limit))?;
+            self.create_volume_if_never_used(Some(limit))?;
             self.loop_file().extend_file(limit)?;
             self.loop_file().grow_file_system(self.is_set_up_for_pod())
         })
@@ -165,7 +169,7 @@ impl StoredVolume {
             self.ensure_volumes_dir()?;
             self.discard_staged()?;
             match limit {
-                Some(bytes) => self.staged_loop_file().create(bytes, NEW_VOLUME_MODE),
+                Some(bytes) => self.loop_file_for_new_content().create(bytes, NEW_VOLUME_MODE),
                 None => ensure_dir(&staged.path, NEW_VOLUME_MODE),
             }
         })?;
@@ -187,7 +191,7 @@ impl StoredVolume {
             self.discard_staged()?;
             self.ensure_unmounted()?;
             self.loop_file().remove()?;
-            skiff_files::remove_tree(&self.move_marker_path())?;
+            skiff_files::remove_tree(&self.path_of_moved_away_marker())?;
             // Rename the directory first, so that the volume disappears in one step. On a full disk
             // the rename may fail, and then the directory is removed directly.
             match skiff_files::rename(&self.path, &self.path_with_suffix(".new")) {
@@ -198,11 +202,11 @@ impl StoredVolume {
     }
 
     /// Removes the volume, and records on disk that its content has moved to `node`.
-    pub(crate) fn remove_after_move_to(&self, node: &str) -> io::Result<()> {
+    pub(crate) fn remove_volume_moved_to(&self, node: &str) -> io::Result<()> {
         self.remove()?;
         self.ensure_volumes_dir()?;
         skiff_files::replace(
-            &self.move_marker_path(),
+            &self.path_of_moved_away_marker(),
             node.as_bytes(),
             skiff_files::Access::Private,
         )
@@ -211,19 +215,19 @@ impl StoredVolume {
     /// Returns the node that received the content, if the volume has moved away from this node.
     /// After an older backup is restored, the PersistentVolume may still refer to this node.
     pub(crate) fn moved_to_node(&self) -> io::Result<Option<String>> {
-        let marker = self.move_marker_path();
+        let marker = self.path_of_moved_away_marker();
         let has_left = marker.is_file() && !self.path.try_exists()?;
         has_left.then(|| fs::read_to_string(marker)).transpose()
     }
 
     /// Fails if the volume's files were on this node, but are now missing or have moved to another
     /// node.
-    fn check_not_lost(&self) -> io::Result<()> {
+    fn check_volume_files_not_lost(&self) -> io::Result<()> {
         if self.loop_file().exists()? {
             return Ok(());
         }
         let mut missing = self.path.clone();
-        if self.expected == ExpectedContent::LoopFile {
+        if self.expected == ExpectedVolumeStorage::LoopFile {
             // A reboot leaves the empty mount point behind. Remove it, so that it is not mistaken
             // for the volume.
             skiff_files::data_dir::remove_if_empty(&self.path)?;
@@ -240,7 +244,7 @@ impl StoredVolume {
                  which also accepts the tar archive of an empty directory"
             )));
         }
-        if self.expected == ExpectedContent::Nothing || self.path.try_exists()? {
+        if self.expected == ExpectedVolumeStorage::Nothing || self.path.try_exists()? {
             return Ok(());
         }
         let claim = self.claim.clone().unwrap_or_else(|| format!("pv/{name}"));
@@ -253,11 +257,11 @@ impl StoredVolume {
     }
 
     /// Creates the volume unless it already exists. Fails if the volume's files are lost.
-    fn create_if_unused(&self, limit: Option<u64>) -> io::Result<()> {
+    fn create_volume_if_never_used(&self, limit: Option<u64>) -> io::Result<()> {
         if self.loop_file().exists()? {
             return Ok(());
         }
-        self.check_not_lost()?;
+        self.check_volume_files_not_lost()?;
         self.ensure_volumes_dir()?;
         if limit.is_none() {
             return ensure_dir(&self.path, NEW_VOLUME_MODE);
@@ -313,7 +317,7 @@ impl StoredVolume {
     }
 
     fn discard_staged(&self) -> io::Result<()> {
-        self.staged_loop_file().remove()?;
+        self.loop_file_for_new_content().remove()?;
         skiff_files::remove_tree(&self.staging_dir())?;
         skiff_files::remove_tree(&self.path_with_suffix(".new"))
     }
@@ -339,7 +343,7 @@ impl StoredVolume {
         self.path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
 
-    fn move_marker_path(&self) -> PathBuf {
+    fn path_of_moved_away_marker(&self) -> PathBuf {
         self.path.with_file_name(format!(".{}", self.name()))
     }
 
@@ -360,7 +364,7 @@ impl StoredVolume {
         LoopFile { file: self.path_with_suffix(".img"), mount_point: self.path.clone() }
     }
 
-    fn staged_loop_file(&self) -> LoopFile {
+    fn loop_file_for_new_content(&self) -> LoopFile {
         LoopFile {
             file: self.path_with_suffix(".img.new"),
             mount_point: self.path_with_suffix(".new"),
@@ -385,16 +389,19 @@ impl StagedContent {
     /// is atomic and survives a crash. The caller must make sure that no pod uses the volume.
     pub(crate) fn commit(self) -> io::Result<()> {
         self.volume.with_volume_lock(|| self.replace_volume_content())?;
-        skiff_files::remove_tree(&self.volume.move_marker_path())
+        skiff_files::remove_tree(&self.volume.path_of_moved_away_marker())
     }
 
     fn replace_volume_content(&self) -> io::Result<()> {
         let volume = &self.volume;
         syncfs(File::open(&self.path)?)?;
-        volume.staged_loop_file().unmount()?;
+        volume.loop_file_for_new_content().unmount()?;
         volume.ensure_unmounted()?;
         if self.is_limited {
-            skiff_files::rename(&volume.staged_loop_file().file, &volume.loop_file().file)?;
+            skiff_files::rename(
+                &volume.loop_file_for_new_content().file,
+                &volume.loop_file().file,
+            )?;
             skiff_files::remove_tree(&volume.path)?;
             return volume.loop_file().mount();
         }
@@ -462,7 +469,7 @@ pub(crate) fn recover_after_restart(volumes_dir: &Path) {
 pub(crate) fn unmount_all(volumes_dir: &Path) -> Vec<String> {
     let unmount = |volume: StoredVolume| {
         let done = volume.with_volume_lock(|| {
-            volume.loop_file().unmount().and(volume.staged_loop_file().unmount())
+            volume.loop_file().unmount().and(volume.loop_file_for_new_content().unmount())
         });
         done.err().map(|error| error.to_string())
     };

@@ -96,7 +96,7 @@ fn a_restart_mounts_again_and_never_shows_an_empty_volume() {
     let Some(node) = TestNode::new() else { return };
     let path = node.volume.open_or_create(Some(16 * MIB)).unwrap();
     node.write_big_file(1).unwrap();
-    node.volume.staged_loop_file().create(16 * MIB, NEW_VOLUME_MODE).unwrap();
+    node.volume.loop_file_for_new_content().create(16 * MIB, NEW_VOLUME_MODE).unwrap();
     assert!(Command::new("umount").arg(&path).status().unwrap().success());
     recover_after_restart(&node.volumes_dir());
     assert_eq!(entry_names(&path), ["big"]);
@@ -114,14 +114,14 @@ fn a_volume_that_has_left_is_not_created_again() {
     for limit in [None, Some(16 * MIB)] {
         let Some(node) = TestNode::new() else { return };
         node.volume.open_or_create(limit).unwrap();
-        node.volume.remove_after_move_to("b").unwrap();
+        node.volume.remove_volume_moved_to("b").unwrap();
         recover_after_restart(&node.volumes_dir());
         assert!(
             node.volume.open_or_create(limit).unwrap_err().to_string().contains("--to b --adopt")
         );
         node.volume.stage_new_content(limit).unwrap().commit().unwrap();
         node.volume.open_or_create(limit).unwrap();
-        assert!(!node.volume.move_marker_path().exists());
+        assert!(!node.volume.path_of_moved_away_marker().exists());
     }
 }
 
@@ -136,9 +136,10 @@ fn a_limit_hides_no_files() {
 
 #[test]
 fn a_lost_volume_is_neither_created_again_nor_empty() {
-    for (limit, expected) in
-        [(None, ExpectedContent::Directory), (Some(16 * MIB), ExpectedContent::LoopFile)]
-    {
+    for (limit, expected) in [
+        (None, ExpectedVolumeStorage::Directory),
+        (Some(16 * MIB), ExpectedVolumeStorage::LoopFile),
+    ] {
         let Some(node) = TestNode::new() else { return };
         assert_eq!(node.volume.content_dir().unwrap(), None, "never used");
         let lost = StoredVolume { expected, ..node.volume.clone() };

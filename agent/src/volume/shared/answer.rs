@@ -21,7 +21,10 @@ use crate::volume::persistent::volumes_dir;
 /// An export must be on the volume's home node, and its path must end in the volume's name. Only an
 /// export of this node itself may have another path, because the volume's directory may be a
 /// symbolic link.
-pub(super) fn verified_volume_access(state: &State, node: &str) -> BTreeMap<String, Used> {
+pub(super) fn volumes_with_checked_nfs_sources(
+    state: &State,
+    node: &str,
+) -> BTreeMap<String, Used> {
     let mut volumes = state.used.clone();
     for (name, Used { home, access }) in &mut volumes {
         let Access::Nfs(server, path) = &*access else { continue };
@@ -110,7 +113,7 @@ mod tests {
                 "used": {"v": {"home": "home", "access": {"Nfs": [server, path]}}},
             }));
             assert_eq!(
-                verified_volume_access(&state, node) == state.used,
+                volumes_with_checked_nfs_sources(&state, node) == state.used,
                 is_kept,
                 "{node} {server}:{path}"
             );

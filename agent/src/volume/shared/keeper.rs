@@ -63,7 +63,7 @@ impl SharedVolumeManager {
             data_dir: data_dir.to_owned(),
             node: node.to_owned(),
             address,
-            used_tx: watch::Sender::new(answer::verified_volume_access(&state, node)),
+            used_tx: watch::Sender::new(answer::volumes_with_checked_nfs_sources(&state, node)),
             state,
             active_exports: BTreeMap::new(),
             firewall: None,
@@ -93,7 +93,7 @@ impl SharedVolumeManager {
             tokio::select! {
                 job = jobs_rx.recv() => {
                     let Some((desired, report_tx)) = job else { return };
-                    let _ = report_tx.send(self.apply_assignment(&desired).await);
+                    let _ = report_tx.send(self.apply_shared_volume_assignment(&desired).await);
                 }
                 () = self.wait_for_firewall_removal() => self.firewall = None,
                 () = tokio::time::sleep(RESTORE_RETRY_DELAY), if restored.is_err() => {}
@@ -109,7 +109,10 @@ impl SharedVolumeManager {
         }
     }
 
-    async fn apply_assignment(&mut self, desired: &Assignment) -> anyhow::Result<Report> {
+    async fn apply_shared_volume_assignment(
+        &mut self,
+        desired: &Assignment,
+    ) -> anyhow::Result<Report> {
         let mut next = self.state.plan_next_state(desired);
         drop_unused_addresses(&mut next).await?;
         let mut paths = BTreeMap::new();
@@ -123,7 +126,7 @@ impl SharedVolumeManager {
                 }
             };
             paths.insert(name, export.path.clone());
-            if next.needs_new_export(&self.node, name, held) {
+            if next.must_start_serving_over_nfs(&self.node, name, held) {
                 if let Some(reason) = server::reason_export_is_impossible().await {
                     failures.insert(name.clone(), reason.to_owned());
                 } else {
@@ -140,16 +143,25 @@ impl SharedVolumeManager {
         self.switch_to_state(next).await?;
         self.ensure_firewall_table().await?;
         failures.extend(self.ensure_exports().await);
-        self.used_tx.send_replace(answer::verified_volume_access(&self.state, &self.node));
+        self.used_tx
+            .send_replace(answer::volumes_with_checked_nfs_sources(&self.state, &self.node));
         let report = desired.held.iter().map(|(name, held)| {
-            (name.clone(), self.access_by_client(name, held, paths.get(name), failures.get(name)))
+            (
+                name.clone(),
+                self.plan_volume_access_for_each_node(
+                    name,
+                    held,
+                    paths.get(name),
+                    failures.get(name),
+                ),
+            )
         });
         Ok(report.collect())
     }
 
     /// Decides how each client node can access a volume that is stored on this node. Clients that
     /// must still wait for their export are left out.
-    fn access_by_client(
+    fn plan_volume_access_for_each_node(
         &self,
         name: &str,
         held: &Held,
@@ -190,7 +202,7 @@ impl SharedVolumeManager {
             return Ok(());
         }
         self.active_exports.retain(|name, export| next.exports.get(name) == Some(&*export));
-        remove_outdated_exports(&self.state, &next).await?;
+        remove_outdated_nfs_exports(&self.state, &next).await?;
         let dir = self.data_dir.join(SHARED_STATE_DIR);
         let json = serde_json::to_vec(&next)?;
         let write = move || {
@@ -216,7 +228,7 @@ impl SharedVolumeManager {
             return exports.keys().map(|name| (name.clone(), error.to_string())).collect();
         }
         if self.active_exports.is_empty() {
-            server::ensure_shutdown_order().await;
+            server::ensure_nfs_server_stops_last().await;
         }
         for (name, export) in exports {
             if self.active_exports.contains_key(name) {
@@ -263,7 +275,7 @@ impl SharedVolumeManager {
 /// exports.
 pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let state = load_state(data_dir);
-    remove_outdated_exports(&state, &State::default()).await?;
+    remove_outdated_nfs_exports(&state, &State::default()).await?;
     let exported = (!state.exports.is_empty()).then_some(&LOOPBACK);
     if let Some(address) = state.servers.values().chain(&state.retired).next().or(exported) {
         nft::apply(guard::plan_table_removal(*address)).await?;
@@ -285,11 +297,11 @@ async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
-async fn remove_outdated_exports(observed: &State, desired: &State) -> io::Result<()> {
-    server::revoke_exports(&observed.exports, &desired.exports).await?;
+async fn remove_outdated_nfs_exports(observed: &State, desired: &State) -> io::Result<()> {
+    server::revoke_nfs_exports(&observed.exports, &desired.exports).await?;
     if desired.exports.is_empty() && !observed.exports.is_empty() {
         server::write_exports_file(&desired.exports).await?;
-        server::remove_shutdown_order().await;
+        server::remove_nfs_stop_order_unit().await;
     }
     Ok(())
 }

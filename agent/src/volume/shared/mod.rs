@@ -72,7 +72,10 @@ impl Shared {
 
     /// Applies an assignment, and returns the report for the controllers. The assignment is applied
     /// completely even if this future is dropped.
-    pub(crate) async fn apply_assignment(&self, desired: Assignment) -> anyhow::Result<Report> {
+    pub(crate) async fn apply_shared_volume_assignment(
+        &self,
+        desired: Assignment,
+    ) -> anyhow::Result<Report> {
         let (report_tx, report_rx) = oneshot::channel();
         anyhow::ensure!(
             self.jobs_tx.send((desired, report_tx)).await.is_ok(),
@@ -84,7 +87,7 @@ impl Shared {
     /// Waits until the volume's home node `home` has said how this node can access the volume.
     /// Returns `None` after a timeout. A response from an earlier home node is ignored, because it
     /// would lead to outdated files.
-    async fn wait_for_access(&self, name: &str, home: &str) -> Option<Access> {
+    async fn wait_for_volume_access(&self, name: &str, home: &str) -> Option<Access> {
         let mut used_rx = self.used_rx.clone();
         let assigned =
             used_rx.wait_for(|volumes| volumes.get(name).is_some_and(|used| used.home == home));
@@ -114,7 +117,7 @@ impl Driver for Shared {
             return Ok(mounted);
         }
         let home = home(volume).unwrap_or_default();
-        match self.wait_for_access(name, home).await {
+        match self.wait_for_volume_access(name, home).await {
             Some(Access::Directory(path)) => {
                 let data_dir = request.data_dir.to_owned();
                 let source = PathBuf::from(&path);
@@ -180,12 +183,12 @@ mod tests {
         let used = [("v".into(), Used { home: "n1".into(), access: access.clone() })].into();
         tokio::select! {
             () = task => panic!("the keeper has ended"),
-            report = shared.apply_assignment(Assignment { used, ..Assignment::default() }) => assert!(
+            report = shared.apply_shared_volume_assignment(Assignment { used, ..Assignment::default() }) => assert!(
                 report.unwrap().is_empty()
             ),
         }
         let (shared, _task) = start().await.unwrap();
-        assert_eq!(shared.wait_for_access("v", "n1").await, Some(access));
-        assert_eq!(shared.wait_for_access("v", "n3").await, None);
+        assert_eq!(shared.wait_for_volume_access("v", "n1").await, Some(access));
+        assert_eq!(shared.wait_for_volume_access("v", "n3").await, None);
     }
 }

@@ -30,7 +30,7 @@ const START_COMMANDS: [(&str, [&str; 2]); 3] = [
 /// distinguish this case from other errors.
 const NOT_EXPORTED: &str = "Could not find";
 /// The name of a transient systemd unit that only sets the shutdown order and has no process. See
-/// [`ensure_shutdown_order`].
+/// [`ensure_nfs_server_stops_last`].
 const SHUTDOWN_ORDER_UNIT: &str = "nfs-server-for-skiff.service";
 
 /// Returns the reason why this machine cannot export volumes until the user fixes something, or
@@ -75,7 +75,7 @@ async fn is_running() -> bool {
 /// Makes systemd stop the NFS server only after the containers and NFS mounts. Otherwise, the
 /// containers and mounts on this machine would wait for the stopped server, and would delay a
 /// reboot by minutes.
-pub(super) async fn ensure_shutdown_order() {
+pub(super) async fn ensure_nfs_server_stops_last() {
     let args = [
         "--unit",
         SHUTDOWN_ORDER_UNIT,
@@ -96,8 +96,8 @@ pub(super) async fn ensure_shutdown_order() {
     }
 }
 
-/// Removes the systemd unit that [`ensure_shutdown_order`] has created.
-pub(super) async fn remove_shutdown_order() {
+/// Removes the systemd unit that [`ensure_nfs_server_stops_last`] has created.
+pub(super) async fn remove_nfs_stop_order_unit() {
     if let Err(error) =
         run_on_host("systemctl", &["stop", SHUTDOWN_ORDER_UNIT], COMMAND_TIMEOUT).await
     {
@@ -136,7 +136,7 @@ pub(super) async fn add_export(name: &str, export: &Export) -> io::Result<()> {
 
 /// Tells the running NFS server to remove each export and client that is in `observed` but not in
 /// `desired`.
-pub(super) async fn revoke_exports(
+pub(super) async fn revoke_nfs_exports(
     observed: &BTreeMap<String, Export>,
     desired: &BTreeMap<String, Export>,
 ) -> io::Result<()> {
@@ -152,7 +152,7 @@ pub(super) async fn revoke_exports(
             }
         }
         if remaining_clients.is_empty() && export.is_file_system {
-            close_server_files(export.path.clone()).await;
+            close_files_open_in_nfs_server(export.path.clone()).await;
         }
     }
     Ok(())
@@ -161,7 +161,7 @@ pub(super) async fn revoke_exports(
 /// Makes the NFS server close its open files in the file system at `path`. The open files of a
 /// client that has died would keep the file system busy for a day. Older kernels close only the
 /// files of NFS 3.
-async fn close_server_files(path: String) {
+async fn close_files_open_in_nfs_server(path: String) {
     let close = move || {
         // Skip a plain directory, because the request would then apply to the node's whole disk.
         if !is_mount_point(Path::new(&path))? {

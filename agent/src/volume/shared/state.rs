@@ -90,7 +90,7 @@ impl State {
         reached.retain(|node| desired.servers.contains_key(node));
         // Keep the owners and exports only of the volumes that are still assigned to this node.
         let owner_entry = |(name, held): (&String, &Held)| {
-            Some((name.clone(), self.choose_owner_node(name, held)?))
+            Some((name.clone(), self.choose_read_write_once_node(name, held)?))
         };
         let owners: BTreeMap<_, _> = desired.held.iter().filter_map(owner_entry).collect();
         let exports = self
@@ -118,7 +118,7 @@ impl State {
 
     /// Returns the only node that may use a `ReadWriteOnce` volume, or `None` if the volume allows
     /// several nodes. The current owner is kept as long as it has a pod that uses the volume.
-    fn choose_owner_node(&self, name: &str, held: &Held) -> Option<String> {
+    fn choose_read_write_once_node(&self, name: &str, held: &Held) -> Option<String> {
         let modes = held.volume.spec.as_ref()?.access_modes.as_ref()?;
         let allows_several_nodes = modes.iter().any(|mode| mode.ends_with("Many"));
         if allows_several_nodes {
@@ -132,7 +132,7 @@ impl State {
     ///
     /// If pods use the volume as a plain directory, it is exported only when another machine needs
     /// it. In this way, the file locks of these pods remain effective for as long as possible.
-    pub(super) fn needs_new_export(&self, node: &str, name: &str, held: &Held) -> bool {
+    pub(super) fn must_start_serving_over_nfs(&self, node: &str, name: &str, held: &Held) -> bool {
         let has_remote_client =
             held.clients.values().any(|client| matches!(client, Client::Guarded(_)));
         self.servers.contains_key(node)
@@ -202,7 +202,7 @@ mod tests {
         for (state, client, expected) in cases {
             let state: State = from_json(state);
             assert_eq!(
-                state.needs_new_export("n", "v", &held_with_client("c", client)),
+                state.must_start_serving_over_nfs("n", "v", &held_with_client("c", client)),
                 expected,
                 "{state:?}"
             );

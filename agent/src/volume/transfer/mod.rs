@@ -58,7 +58,7 @@ pub(crate) struct VolumeTransfers {
     /// This lock is held from the check for free space until the new file system has reserved that
     /// space.
     allocating: Mutex<()>,
-    extra_space: room::ExtraSpace,
+    extra_space: room::FileSystemEnlargements,
     pub(crate) space: DiskSpace,
     /// Notified when a new volume may have appeared on the disk, so that its claim is recorded.
     changed: Notify,
@@ -81,7 +81,7 @@ impl VolumeTransfers {
             volumes_dir: persistent::volumes_dir(&space.data_dir),
             locks: Mutex::default(),
             allocating: Mutex::default(),
-            extra_space: room::ExtraSpace::default(),
+            extra_space: room::FileSystemEnlargements::default(),
             space,
             changed: Notify::new(),
         }
@@ -89,8 +89,8 @@ impl VolumeTransfers {
 
     /// Keeps the file on disk up to date that maps this node's volumes to their claims. Never
     /// returns.
-    pub(crate) async fn keep_claims_file_updated(&self) {
-        claims::keep_claims_file_updated(&self.client, &self.space.data_dir, &self.changed).await;
+    pub(crate) async fn keep_saving_claim_names(&self) {
+        claims::keep_saving_claim_names(&self.client, &self.space.data_dir, &self.changed).await;
     }
 
     /// Returns the number of bytes that are available on the disk for new content of the volume.
@@ -279,13 +279,13 @@ impl VolumeTransfers {
     }
 
     /// Deletes the old copy of a volume that has moved from this node to another node.
-    pub(crate) async fn remove_spare_copy(&self, name: &str) -> anyhow::Result<()> {
+    pub(crate) async fn remove_old_copy_of_moved_volume(&self, name: &str) -> anyhow::Result<()> {
         let stored = self.stored_volume(name)?;
         let lock = self.lock_volume(name).await;
         let volume = self.read_volume(name).await?;
         let node = self.read_node(&self.node).await?;
         ensure!(
-            is_spare_copy(&volume, &node),
+            is_unneeded_copy_of_volume(&volume, &node),
             "cannot delete the data of volume {name} on this node, because it is not a spare copy"
         );
         let remove = move || {
@@ -295,7 +295,7 @@ impl VolumeTransfers {
             if stored.is_set_up_for_pod() {
                 return Err(io::Error::other(VOLUME_IN_USE_ERROR));
             }
-            stored.remove_after_move_to(skiff_api::volume::home(&volume).unwrap_or_default())
+            stored.remove_volume_moved_to(skiff_api::volume::home(&volume).unwrap_or_default())
         };
         Ok(run_blocking(remove).await?)
     }
@@ -336,7 +336,7 @@ impl VolumeTransfers {
             let limit = size_limit(&volume);
             let enlarged_limit = limit
                 .filter(|_| must_fit)
-                .map(|limit| this.extra_space.enlarged_size(&name, limit));
+                .map(|limit| this.extra_space.size_for_next_copy_attempt(&name, limit));
             let allocating = this.allocating.lock();
             budget
                 .room
@@ -350,15 +350,15 @@ impl VolumeTransfers {
             // A volume with a size limit has already reserved its space, so count the unpacked
             // bytes only for other volumes.
             let mut count_bytes =
-                |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked(bytes) };
+                |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked_bytes(bytes) };
             // An archive without members is suspicious. `tar` writes such an archive for a mistyped
             // path, and a disk image looks the same.
             let has_members = match archive::unpack(archive, &root, &mut count_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
                         drop((root, staged));
-                        let bytes = budget.bytes_available_at_overflow();
-                        this.space.record_overflow(&volume, bytes);
+                        let bytes = budget.bytes_available_to_failed_copy();
+                        this.space.record_lack_of_disk_space(&volume, bytes);
                         bail!("{error}; {}", not_enough_space_error(bytes));
                     }
                     if enlarged_limit.is_some() {
@@ -368,7 +368,7 @@ impl VolumeTransfers {
                 }
                 unpacked => unpacked?,
             };
-            this.extra_space.reset_steps(&name);
+            this.extra_space.forget_enlargements(&name);
             // An older version of the agent sends a lost volume like an unused volume, as an
             // archive that does not even contain `./`.
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
@@ -480,7 +480,7 @@ fn copy_source_for(volume: &PersistentVolume, node: &Node) -> Option<String> {
 }
 
 /// Returns whether the volume's data on `node` is a spare copy that is no longer needed.
-fn is_spare_copy(volume: &PersistentVolume, node: &Node) -> bool {
+fn is_unneeded_copy_of_volume(volume: &PersistentVolume, node: &Node) -> bool {
     let is_needed = is_home(volume, node) || copy_source_for(volume, node).is_some();
     !is_needed && copies(volume).contains(&node.name_any().as_str())
 }
@@ -564,7 +564,11 @@ mod tests {
             );
             let object: Node = from_json(json!({"metadata": {"name": node}}));
             assert_eq!(copy_source_for(&volume, &object).as_deref(), source, "{transfer} {node}");
-            assert_eq!(is_spare_copy(&volume, &object), may_delete, "{transfer} {node}");
+            assert_eq!(
+                is_unneeded_copy_of_volume(&volume, &object),
+                may_delete,
+                "{transfer} {node}"
+            );
         }
     }
 }

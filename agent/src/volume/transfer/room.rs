@@ -18,11 +18,11 @@ const MAX_STEPS: u64 = 4;
 /// For each volume with an unfinished copy, the number of steps by which its file system is
 /// enlarged.
 #[derive(Default)]
-pub(super) struct ExtraSpace(Mutex<HashMap<String, u64>>);
+pub(super) struct FileSystemEnlargements(Mutex<HashMap<String, u64>>);
 
-impl ExtraSpace {
+impl FileSystemEnlargements {
     /// Returns the size in bytes of the file system for the next attempt to copy the volume.
-    pub(super) fn enlarged_size(&self, name: &str, limit: u64) -> u64 {
+    pub(super) fn size_for_next_copy_attempt(&self, name: &str, limit: u64) -> u64 {
         let step = (limit / 8).next_multiple_of(MIB).saturating_add(4 * MIB);
         limit.saturating_add(step.saturating_mul(self.step_count(name)))
     }
@@ -36,7 +36,7 @@ impl ExtraSpace {
         self.0.lock().insert(name.to_owned(), steps);
     }
 
-    pub(super) fn reset_steps(&self, name: &str) {
+    pub(super) fn forget_enlargements(&self, name: &str) {
         self.0.lock().remove(name);
     }
 }
@@ -47,12 +47,12 @@ mod tests {
 
     #[test]
     fn room_grows_with_each_overflow_up_to_a_bound() {
-        let room = ExtraSpace::default();
+        let room = FileSystemEnlargements::default();
         for expected in [128, 148, 168, 188, 208, 208] {
-            assert_eq!(room.enlarged_size("v", 128 * MIB), expected * MIB);
+            assert_eq!(room.size_for_next_copy_attempt("v", 128 * MIB), expected * MIB);
             room.add_step("v");
         }
-        room.reset_steps("v");
-        assert_eq!(room.enlarged_size("v", 128 * MIB), 128 * MIB);
+        room.forget_enlargements("v");
+        assert_eq!(room.size_for_next_copy_attempt("v", 128 * MIB), 128 * MIB);
     }
 }

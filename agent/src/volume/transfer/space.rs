@@ -112,7 +112,7 @@ impl DiskSpace {
         Ok(())
     }
 
-    pub(super) fn record_overflow(&self, volume: &PersistentVolume, bytes: u64) {
+    pub(super) fn record_lack_of_disk_space(&self, volume: &PersistentVolume, bytes: u64) {
         let name = volume.name_any();
         let overflow = (volume.resource_version(), bytes, Instant::now());
         self.overflows.lock().insert(name, overflow);
@@ -160,7 +160,7 @@ impl DiskBudget {
 
     /// Counts bytes that were unpacked from an archive. Fails with `StorageFull` if too few bytes
     /// or inodes are left on the disk.
-    pub(super) fn count_unpacked(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn count_unpacked_bytes(&mut self, bytes: u64) -> io::Result<()> {
         if !self.thresholds.iter().all(DiskThresholds::has_enough_free_inodes) {
             return Err(io::Error::new(ErrorKind::StorageFull, "too few inodes are free"));
         }
@@ -173,7 +173,7 @@ impl DiskBudget {
     /// This can be less than at the start, because other processes may have written to the disk. It
     /// is at least the number of unpacked bytes, because some file systems free the discarded
     /// blocks late.
-    pub(super) fn bytes_available_at_overflow(&self) -> u64 {
+    pub(super) fn bytes_available_to_failed_copy(&self) -> u64 {
         self.room.left().unwrap_or(0).max(self.unpacked_bytes).min(self.available_bytes)
     }
 }
@@ -212,7 +212,7 @@ mod tests {
             |revision| from_json(json!({"metadata": {"name": "v", "resourceVersion": revision}}));
         let space = DiskSpace::new(Path::new("/"), Thresholds::default(), None);
         for (revision, bytes, is_tried) in [("1", 101, false), ("1", 120, true), ("2", 100, true)] {
-            space.record_overflow(&volume("1"), 100);
+            space.record_lack_of_disk_space(&volume("1"), 100);
             assert_eq!(space.check_retry_allowed(&volume(revision), bytes).is_ok(), is_tried);
         }
     }

@@ -14,7 +14,7 @@ use skiff_panics::Work;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::volume::archive::Packer;
+use crate::volume::archive::TarArchiveWriter;
 
 /// The number of chunks that may wait in a channel for their receiver. If the channel is full, the
 /// sender waits.
@@ -47,12 +47,12 @@ pub(super) fn pack_into_stream(
                 .blocking_send(chunk)
                 .map_err(|_| io::Error::other("the receiver of the archive has disconnected"))
         };
-        let mut packer = Packer::new(&mut send);
+        let mut packer = TarArchiveWriter::new(&mut send);
         let packed = root.iter().try_for_each(|root| packer.add_tree(root));
         let packed = packed.map_err(anyhow::Error::from).and_then(|()| confirm());
         let finished = packed.and_then(|()| Ok(packer.finish()?)).and_then(|changes| {
             if let Some(list) = changes.summary(TRAILER_BYTES) {
-                send(pad_trailer(list.into_bytes()))?;
+                send(pad_block_after_archive(list.into_bytes()))?;
             }
             Ok(())
         });
@@ -66,8 +66,9 @@ pub(super) fn pack_into_stream(
                 Report::Failed(error.chars().take(TRAILER_BYTES / 7).collect())
             }
         };
-        let _ =
-            chunks_tx.blocking_send(pad_trailer(serde_json::to_vec(&report).unwrap_or_default()));
+        let _ = chunks_tx.blocking_send(pad_block_after_archive(
+            serde_json::to_vec(&report).unwrap_or_default(),
+        ));
     });
     ReceiverStream::new(chunks_rx).map(Ok).boxed()
 }
@@ -112,7 +113,7 @@ pub(super) fn stream_from_response(body: hyper::body::Incoming) -> ArchiveStream
     chunks.boxed()
 }
 
-fn pad_trailer(mut trailer: Vec<u8>) -> Bytes {
+fn pad_block_after_archive(mut trailer: Vec<u8>) -> Bytes {
     trailer.resize(TRAILER_BYTES, b' ');
     trailer.into()
 }
