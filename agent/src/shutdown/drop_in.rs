@@ -10,8 +10,9 @@ use std::time::Duration;
 /// Skiff's drop-in file in logind's configuration directory.
 pub struct DropIn {
     path: PathBuf,
-    /// The path that early versions of Skiff used. A file there has no effect, because the file of
-    /// unattended-upgrades sorts after it and overrides it.
+    /// The path at which early versions of Skiff wrote this file. That name does not work: the
+    /// package `unattended-upgrades` installs a file with the same logind setting, and that file's
+    /// name sorts later, so it overrides Skiff's file.
     old_path: PathBuf,
 }
 

@@ -20,7 +20,7 @@ const PATH: &str = "/org/freedesktop/login1";
 
 /// A private D-Bus on which the fake logind service runs.
 pub struct FakeLogind {
-    /// The address at which clients connect to the fake's bus.
+    /// The address of the private D-Bus at which clients reach this fake logind.
     pub address: String,
     _daemon: TestDbusDaemon,
     bus: Connection,
@@ -28,8 +28,8 @@ pub struct FakeLogind {
 }
 
 struct FakeLogindState {
-    /// For each delay lock, the end of the pipe that the fake keeps. The lock is released when the
-    /// client closes the other end.
+    /// A client delays a shutdown by holding a lock, which is one end of a pipe. These are the
+    /// other ends, one for each lock. A lock is released when the client closes its end.
     locks: Vec<OwnedFd>,
     delay: Duration,
     /// The directory from which the fake logind reads its settings.
@@ -38,8 +38,9 @@ struct FakeLogindState {
 }
 
 impl FakeLogind {
-    /// Starts a fake logind whose maximum delay is `delay`, until a reload finds another value in
-    /// `conf_dir`. The socket of its bus is created in `dir`.
+    /// Starts a fake logind, and creates the socket of its D-Bus in `dir`. At first it lets clients
+    /// delay a shutdown by at most `delay`. When it is told to reload its settings, it reads a new
+    /// maximum from the files in `conf_dir`.
     pub async fn start(dir: &Path, conf_dir: &Path, delay: Duration) -> Self {
         let daemon = TestDbusDaemon::start(dir);
         let address = daemon.address.clone();
@@ -63,14 +64,14 @@ impl FakeLogind {
         LogindManagerInterface::prepare_for_shutdown(&emitter, begins).await.unwrap();
     }
 
-    /// Returns the number of delay locks that clients currently hold.
+    /// Returns the number of locks that clients currently hold to delay a shutdown.
     pub fn locks(&self) -> usize {
         let mut state = self.state.lock();
         state.locks.retain(|end| !is_closed(end));
         state.locks.len()
     }
 
-    /// Waits until clients hold exactly `count` delay locks.
+    /// Waits until clients hold exactly `count` locks that delay a shutdown.
     pub async fn until_locks(&self, count: usize) {
         let wait = async {
             while self.locks() != count {
@@ -81,7 +82,7 @@ impl FakeLogind {
         assert!(waited.is_ok(), "{} locks are held, not {count}", self.locks());
     }
 
-    /// Returns the maximum time by which the fake currently lets a shutdown be delayed.
+    /// Returns the maximum time by which this fake logind currently lets clients delay a shutdown.
     pub fn delay(&self) -> Duration {
         self.state.lock().delay
     }

@@ -42,8 +42,8 @@ use crate::events::{Recorder, Severity};
 use crate::pod::model::Disruption;
 use crate::pod::workers::PodWorkers;
 
-/// Time by which a shutdown is delayed in addition to the grace periods. It is needed to kill the
-/// last pods and to report their status.
+/// After the pods' grace periods have ended, the agent delays the machine's shutdown by this much
+/// longer. It needs this time to kill the last pods and to report their status.
 const EXTRA_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of checks whether logind has reloaded its settings. Several checks are needed,
 /// because logind handles the reload signal asynchronously.
@@ -67,8 +67,9 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// Creates the shutdown handler for the pods that `workers` run. The handler sends true to
-    /// `begun_tx` when a shutdown starts, and false when it is cancelled.
+    /// Creates the handler that stops the pods of `workers` when the machine shuts down. The
+    /// handler publishes on the channel `begun_tx` whether a shutdown is in progress: `true` when a
+    /// shutdown starts, and `false` when the shutdown is cancelled.
     pub fn new(
         config: &Config,
         workers: Arc<PodWorkers>,
@@ -250,7 +251,7 @@ pub(crate) async fn teardown(conf_dir: PathBuf, instance: &str) -> std::io::Resu
 async fn reload_logind(bus: Option<&str>) {
     let reloaded = async { Logind::connect(bus).await?.reload().await };
     if let Err(error) = reloaded.await {
-        // This is not a problem, because logind reads its settings again at its next start.
+        // The failed reload is harmless, because logind reads its settings again at its next start.
         info!(error = format!("{error:#}"), "logind has not reloaded its settings");
     }
 }

@@ -11,10 +11,10 @@ use crate::config::grace_periods::GracePeriods;
 /// A group of pods that are stopped at the same time during a shutdown.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Turn<'a> {
-    /// The longest grace period that a pod of this group gets. If a pod's spec has a shorter grace
-    /// period, that one applies.
+    /// The longest grace period that each of the `pods` gets at a shutdown. If a pod's spec has a
+    /// shorter grace period, the shorter period applies.
     pub grace: Duration,
-    /// The pods in this group.
+    /// The pods that are stopped together, because their priorities are in the same range.
     pub pods: Vec<&'a Pod>,
 }
 

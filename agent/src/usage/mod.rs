@@ -35,7 +35,8 @@ const MIN_WINDOW: Duration = Duration::from_secs(1);
 /// The preferred time between the two readings from which the CPU usage is computed. It is long
 /// enough that autoscalers do not react to every short peak.
 const PREFERRED_WINDOW: Duration = Duration::from_secs(10);
-/// A reading that is older than this is no longer used to compute the CPU usage.
+/// A measurement of the CPU time that is older than this is no longer used to compute the CPU
+/// usage.
 const MAX_READING_AGE: Duration = Duration::from_secs(60);
 /// Number of cgroups that are read at the same time.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -48,7 +49,8 @@ pub struct Meter {
     workers: Arc<PodWorkers>,
     /// The directory `pods` in the data directory, which contains the pods' volumes.
     pods_dir: PathBuf,
-    /// Recent readings, the oldest first.
+    /// Recent measurements of the CPU time and memory of the node and its containers, the oldest
+    /// first.
     recent: Mutex<Vec<Reading>>,
     /// The accumulated CPU time of each pod, by pod UID.
     pod_cpu: parking_lot::Mutex<HashMap<String, pod_cpu::PodCpu>>,
@@ -86,7 +88,8 @@ pub(crate) struct ContainerUsage {
 }
 
 impl Meter {
-    /// Creates a meter for the containers of the node `node` in the installation `instance`.
+    /// Creates a `Meter`, which measures the resource usage of the node `node` and its containers.
+    /// `instance` is the id of the Skiff installation.
     pub fn new(runtime: Arc<dyn Runtime>, instance: &str, node: &str) -> Self {
         Self {
             runtime,
@@ -99,8 +102,8 @@ impl Meter {
         }
     }
 
-    /// Gives the meter access to the node's pods. It needs them to report volumes, probes and image
-    /// names.
+    /// Adds access to the node's pods. The usage reports need the pods to describe volumes, probes
+    /// and image names.
     pub(crate) fn with_pods(self, workers: Arc<PodWorkers>, data_dir: &Path) -> Self {
         Self { workers, pods_dir: data_dir.join("pods"), ..self }
     }
@@ -169,7 +172,8 @@ impl Meter {
             tokio::time::sleep(MIN_WINDOW).await;
         }
         let now = self.measure_node_and_containers().await?;
-        // If requests are frequent, store only some of the readings.
+        // Keep this measurement for later calculations of the CPU usage, unless the last stored
+        // measurement is very recent. The list then stays short even if clients ask frequently.
         let is_apart = |last: &Reading| elapsed(last.at, now.at) >= PREFERRED_WINDOW / 2;
         if recent.last().is_none_or(is_apart) {
             recent.push(now.clone());
@@ -229,8 +233,8 @@ impl Meter {
 }
 
 impl Reading {
-    /// Takes a reading of only the node's counters. It has no containers, and is marked as
-    /// incomplete.
+    /// Measures only the CPU time and memory of the whole machine. The result has no containers,
+    /// and is marked as incomplete.
     fn without_containers() -> Self {
         Self { at: Timestamp::now(), node: NodeUsage::read(), ..Self::default() }
     }
@@ -240,11 +244,14 @@ impl Reading {
     }
 }
 
-/// Selects the earlier readings against which the CPU usage is computed.
+/// Selects the earlier measurements (readings) with which a new measurement is compared to compute
+/// the CPU usage.
 ///
-/// The first is the newest reading that is at least `PREFERRED_WINDOW` old, or else the oldest
-/// reading. The later readings follow, for containers that the first reading lacks. Readings that
-/// are newer than `MIN_WINDOW` are left out.
+/// The result begins with the main reading to compare with. This is the newest reading that is at
+/// least `PREFERRED_WINDOW` old. If no reading is that old, it is the oldest reading.
+///
+/// The newer readings follow. They are used for containers that the main reading lacks. A reading
+/// must be at least `MIN_WINDOW` old to be included.
 fn select_earlier_readings(recent: &[Reading], now: Timestamp) -> &[Reading] {
     let is_before = |age: Duration| move |reading: &Reading| elapsed(reading.at, now) >= age;
     let usual = recent.partition_point(is_before(PREFERRED_WINDOW)).saturating_sub(1);

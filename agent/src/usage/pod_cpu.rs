@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use super::ContainerUsage;
 
-/// The CPU time of one pod.
+/// The total CPU time that one pod has used, including the time of its containers that have exited.
 #[derive(Default)]
 pub(super) struct PodCpu {
     pub(super) total_nanos: u64,

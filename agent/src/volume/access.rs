@@ -63,8 +63,9 @@ impl VolumesSetUpByDrivers {
         Ok(all)
     }
 
-    /// Adds the supplementary groups of the volumes and the container's `volumeDevices` to `spec`,
-    /// from which the runtime creates the container.
+    /// Adds to `spec` what the container needs to use its volumes: its `volumeDevices`, and
+    /// membership in each Linux group that a volume requires. The runtime creates the container
+    /// from `spec`.
     pub(crate) fn add_groups_and_devices(&self, container: &Container, spec: &mut ContainerSpec) {
         for (name, ready) in &self.0 {
             let group = ready.group.map(i64::from).filter(|group| !spec.groups.contains(group));
@@ -76,8 +77,9 @@ impl VolumesSetUpByDrivers {
                 let target = normalize_mount_path(&device.device_path);
                 let read_only = ready.read_only;
                 if spec.privileged {
-                    // A privileged container gets all devices of the host. The host's `/dev/xvda`
-                    // would replace a device with the same name, but it does not replace a mount.
+                    // Pass the block device as a mount. A privileged container gets all devices of
+                    // the host, and they would replace a device that Skiff adds at the same path,
+                    // such as `/dev/xvda`. They do not replace a mount.
                     spec.mounts.push(Mount::without_propagation(&ready.path, target, read_only));
                 } else {
                     let permissions = if read_only { "r" } else { "rwm" };

@@ -24,7 +24,7 @@ use super::payload::Files;
 use super::subpath::MOUNT_POINT_MODE_BIT;
 use crate::error::ignore_error_kind;
 
-/// The symbolic link to the directory of the current version.
+/// The symbolic link to the directory that contains the current version of the volume's files.
 const DATA_LINK: &str = "..data";
 /// The temporary name of the new link, which is then renamed to `..data`.
 const NEW_DATA_LINK: &str = "..data_tmp";
@@ -42,20 +42,23 @@ pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) ->
         cleaned.insert(normalize_item_path(path)?, file.clone());
     }
     let files = &cleaned;
-    // A pod's set-up and a refresh of its volumes may run at the same time. Without this lock, each
-    // would remove the version that the other is writing.
+    // A pod's set-up and a refresh of its volumes may run at the same time. Each writes the
+    // volume's files into a new directory, and removes the other such directories. Without this
+    // lock, each would remove the directory that the other is writing.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock();
     let old_version = fs::read_link(dir.join(DATA_LINK)).ok();
-    // Remove unfinished versions first, so that failed attempts do not accumulate.
+    // Each update writes the volume's files into a new directory. First remove the directories that
+    // failed updates have left behind, so that they do not accumulate.
     remove_other_versions(dir, &old_version.clone().unwrap_or_default().to_string_lossy())?;
     if old_version.as_ref().is_some_and(|old| contains_exactly(&dir.join(old), files)) {
-        // An earlier update may have been interrupted after it replaced `..data`, so the links that
-        // the pod sees may still be outdated.
+        // The files are unchanged, but update the links through which the pod reaches them. An
+        // earlier update may have been interrupted after it switched to the new files, and before
+        // it updated those links.
         return update_top_level_symlinks(dir, files);
     }
-    // The directory is named as the kubelet names it, because applications recognize and skip such
-    // directories by their name.
+    // Name the directory for the new files `..TIMESTAMP`, as the kubelet does. Applications rely on
+    // that name to skip this internal directory when they list the volume.
     let now = jiff::Timestamp::now();
     let version = format!("..{}.{:09}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond());
     let version_dir = dir.join(&version);
@@ -148,7 +151,7 @@ fn contains_exactly(dir: &Path, files: &Files) -> bool {
 }
 
 /// Counts the files in `dir` and its subdirectories. Files that only serve as mount points are not
-/// counted, because they must not cause a new version.
+/// counted. Otherwise the volume would look changed, and all its files would be written again.
 fn count_files(dir: &Path) -> io::Result<usize> {
     let mut total = 0;
     for entry in fs::read_dir(dir)? {

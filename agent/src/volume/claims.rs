@@ -11,13 +11,14 @@ use tokio::sync::Notify;
 
 use super::{local, mounts, persistent, run_blocking};
 
-/// The directory of the file that maps volume names to claims. Every release of Skiff erases this
-/// whole directory in a purge.
+/// The directory of the file that maps volume names to claims. The file is kept here because every
+/// release of Skiff knows this directory, and erases it when the user purges the node's data.
 const CLAIMS_DIR: &str = "agent/shared";
 const CLAIMS_FILE: &str = "claims.json";
 
-/// Lists the volumes that a purge of `data_dir` would erase. Each volume is shown as
-/// `NAMESPACE/CLAIM`, or as `pv/NAME` if its claim is unknown.
+/// Lists the volumes that are stored in `data_dir`, and whose files would be lost if the user
+/// purged that directory. Each volume is shown as `NAMESPACE/CLAIM`, or as `pv/NAME` if its claim
+/// is unknown.
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
     let dir = persistent::volumes_dir(data_dir);
     let claims = read_claims_file(data_dir);
@@ -53,8 +54,9 @@ pub(super) fn claim_name_of(volume: &PersistentVolume) -> Option<String> {
     Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?))
 }
 
-/// Updates the file that maps volume names to claims. `requested_volumes` contains the volumes that
-/// were already requested from the API server, so that a known claim is not requested again.
+/// Updates the file that maps volume names to the names of their PersistentVolumeClaims.
+/// `requested_volumes` lists the PersistentVolumes that were already read from the API server. If
+/// the file has the claim of such a volume, the volume is not read again.
 async fn ensure_claim_names_saved(
     api: &Api<PersistentVolume>,
     data_dir: &Path,

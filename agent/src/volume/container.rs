@@ -60,7 +60,8 @@ pub async fn container_mounts(
             let failed = config_error(format!(
                 "failed to prepare {subject} {name:?} of container {container:?}: {error}"
             ));
-            // An image never changes, so a retry would not help.
+            // For an image volume, report the failure as `CreateContainerError`. An image's files
+            // never change, so preparing the mount again would not help.
             let reason = if volume.of_image { "CreateContainerError" } else { failed.reason };
             NoMount { reason, ..failed }
         })?;

@@ -124,8 +124,9 @@ impl ContainerMountTable {
         !self.0.contains_key(path) && self.claim_directory_at(path).is_some()
     }
 
-    /// Follows symbolic links, and returns the directory on a claim that the container reaches at
-    /// `path`. Returns `None` if the path or a link leads outside the container's claims.
+    /// Finds out which directory of a PersistentVolumeClaim's volume the container reaches at
+    /// `path`. Symbolic links are followed. Returns `None` if the path or a link leads outside the
+    /// container's mounts of claims.
     pub(crate) async fn resolve_claim_directory(
         &self,
         path: &Path,
@@ -165,7 +166,8 @@ impl ContainerMountTable {
 }
 
 impl ClaimDirectory {
-    /// Returns whether this directory still needs the first copy of the image's files.
+    /// Returns whether this directory still has to be filled with the files that the container's
+    /// image has at the same path. A new directory gets those files once.
     pub(crate) async fn needs_files_from_image(&self) -> io::Result<bool> {
         let sub = self.sub_path.clone();
         let may_write = !self.is_read_only();
@@ -175,8 +177,8 @@ impl ClaimDirectory {
         .await
     }
 
-    /// Returns whether this directory is known to have received its first files from the host
-    /// directory `source`.
+    /// Returns whether Skiff has filled this directory, when it was new, by copying the host
+    /// directory `source`. Returns `false` if that is unknown.
     pub(crate) async fn is_copied_from(&self, source: &Path) -> bool {
         let sub = self.sub_path.clone();
         let source = source.to_owned();
@@ -186,8 +188,8 @@ impl ClaimDirectory {
             .unwrap_or(false)
     }
 
-    /// Returns whether this directory is known to have received its first files from the image
-    /// `image_id`.
+    /// Returns whether Skiff has filled this directory of the claim's volume, when it was new, with
+    /// files from the image `image_id`. Returns `false` if that is unknown.
     pub(crate) async fn is_from_image(&self, image_id: &str) -> bool {
         let sub = self.sub_path.clone();
         let image_id = image_id.to_owned();
@@ -197,8 +199,8 @@ impl ClaimDirectory {
             .unwrap_or(false)
     }
 
-    /// Searches for a file in `image_dir` that the container cannot see, because this directory is
-    /// mounted over it. See [`hidden_files::find_hidden_file`].
+    /// Searches the image's directory `image_dir` for a file that the container cannot see, because
+    /// the claim's directory (`self`) is mounted over it. See [`hidden_files::find_hidden_file`].
     pub(crate) async fn find_hidden_file(
         &self,
         image_dir: PathBuf,
@@ -213,8 +215,9 @@ impl ClaimDirectory {
                 &mounted,
             )
         };
-        // Calls with the same path run one at a time. Pass the subdirectory's path, so that the
-        // search does not block other calls for the volume.
+        // `run_with_hang_timeout` runs only one operation at a time for each path. Pass the
+        // subdirectory's path instead of the volume's path, so that a slow search for hidden files
+        // does not block other operations on the volume.
         run_with_hang_timeout(
             &self.host_path_of_claim_mount().join(&self.sub_path),
             hidden_files::SEARCH_TIMEOUT * 2,
@@ -235,7 +238,9 @@ impl ClaimDirectory {
         fs_group: Option<i64>,
     ) -> io::Result<()> {
         let this = self.clone();
-        // The copying thread notices through the weak reference that this future was dropped.
+        // The files are copied on another thread, which keeps running if this future is dropped.
+        // That thread can detect the drop: the future owns the `Arc` `caller`, and the thread has
+        // only a weak reference to it.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let copy = move |_: &Path| {
@@ -247,9 +252,10 @@ impl ClaimDirectory {
                 &|| waiting.strong_count() > 0,
             )
         };
-        // There is no timeout, because the files may have any size. Calls with the same path run
-        // one at a time, so pass the subdirectory's path. Then the copy does not block other calls
-        // for the volume.
+        // Copy without a timeout, because the files may have any size.
+        //
+        // `run_with_hang_timeout` runs only one operation at a time for each path. Pass the
+        // subdirectory's path, so that a long copy does not block other operations on the volume.
         run_with_hang_timeout(
             &self.host_path_of_claim_mount().join(&self.sub_path),
             Duration::MAX,

@@ -106,17 +106,19 @@ pub(crate) struct SetUpRequest<'a> {
     pub(crate) lookup: &'a dyn Lookup,
 }
 
-/// A volume that a driver has set up, and the work that is left for the driver's caller.
+/// The result of `Driver::set_up`: where the volume is, and what the agent must still do to it,
+/// such as applying `fsGroup`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MountedVolume {
     /// The volume's directory or block device, in the host's mount namespace.
     pub(crate) path: PathBuf,
     /// Whether the volume is read-only for containers, even if the pod requests write access.
     pub(crate) read_only: bool,
-    /// Whether the driver's caller must apply the pod's `fsGroup` to the volume's files.
+    /// Whether the agent must still apply the pod's `fsGroup` to the volume's files after the
+    /// driver has set the volume up.
     pub(crate) needs_fs_group: bool,
-    /// Whether the driver's caller must give the files SELinux labels, if containers on this node
-    /// need labels.
+    /// Whether the agent must still set the SELinux labels of the volume's files after the driver
+    /// has set the volume up. This applies only on nodes whose containers need such labels.
     pub(crate) relabel: bool,
     /// The time at which `set_up` must be called again, if the driver needs that.
     pub(crate) renew_at: Option<Timestamp>,

@@ -1,9 +1,11 @@
 //! Sets volumes up and tears them down through their [`Driver`].
 //!
-//! A volume is *intact* if it is still at the path where its driver has set it up. A pod never
-//! waits for the driver or the API server if its volume is intact. After a restart of the agent,
-//! the pod is adopted with the volume's [`Record`] on disk, and the driver is called afterwards.
-//! After a reboot, no volume is intact.
+//! For each volume, the agent saves on disk which driver has set the volume up, and at which path
+//! (see [`Record`]). A volume is *intact* if it is still at that path. A pod whose volume is intact
+//! never waits for the driver or the API server.
+//!
+//! So after a restart of the agent, a running pod continues at once with the saved path, and the
+//! driver is called later. After a reboot of the machine, no volume is intact.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -66,16 +68,17 @@ impl Drivers {
         self.registered.lock().insert(0, driver);
     }
 
-    /// Forgets the planned set-up times of the pod's volumes, so that the next pass sets these
-    /// volumes up again.
+    /// Makes the drivers set up the volumes of the pod `uid` again, the next time that the pod's
+    /// volumes are prepared. It does so by forgetting when each volume's next set-up is due.
     pub(crate) fn mark_volumes_outdated(&self, uid: &str) {
         self.next_set_ups.lock().retain(|(pod, _), _| pod != uid);
     }
 
-    /// Sets the volume up if its set-up is due, and stores the time of the next set-up in
-    /// `volumes`. If the set-up fails but the volume is still usable, the error is stored in
-    /// `volumes` instead of being returned. `is_known` is true if the pod worker has prepared the
-    /// volume before.
+    /// Prepares one volume, and calls its driver if a set-up is due. `is_known` is true if the pod
+    /// worker has prepared this volume before.
+    ///
+    /// The time of the next set-up is stored in `volumes`. If the set-up fails but the volume is
+    /// still usable, the function succeeds, and stores the error in `volumes`.
     pub(super) async fn prepare(
         &self,
         wanted: WantedVolume<'_>,
@@ -97,10 +100,13 @@ impl Drivers {
                 ready.is_volume_still_set_up().await.then(|| ready.to_prepared_volume())
             }
             Some(_) => None,
-            // Older versions of the agent wrote only the set-up marker, and no record.
+            // No file describes a driver's set-up of this volume. An older version of the agent may
+            // still have set it up, because such versions left only a symbolic link to the volume.
+            // Look for that link.
             None => match super::find_previously_prepared(wanted.volume, wanted.pod_dir) {
-                // Older agents did not use paths in the kubelet's directory. So the record was
-                // lost, and the path may be a mount point without a mount.
+                // Ignore a link that points into the kubelet's directory, because older agents
+                // never put volumes there. The current agent has then lost its file about this
+                // volume, and the volume may no longer be mounted at that path.
                 Some(earlier)
                     if earlier.path.starts_with(record::kubelet_pod_dir(wanted.pod_dir)) =>
                 {
@@ -122,8 +128,9 @@ impl Drivers {
         }
         match self.set_up_volume_with_driver(wanted, &records, intact_volume.is_some()).await {
             Ok((prepared, next_set_up)) => {
-                // If the volume was marked as outdated during the set-up, its entry is missing. Do
-                // not insert it again, because the volume needs another set-up.
+                // Store the time of the volume's next set-up, but only if `next_set_ups` still has
+                // the volume. If `mark_volumes_outdated` has removed the volume in the meantime,
+                // the volume needs another set-up at once.
                 self.next_set_ups.lock().entry(key).and_modify(|due| *due = next_set_up);
                 volumes.schedule_refresh_no_later_than(next_set_up);
                 Ok(prepared)
@@ -176,8 +183,9 @@ impl Drivers {
             boot_id: boot_id(),
         };
         verify_driver_result(&ready, record.ready.as_ref()).await?;
-        // When the driver renews an inline volume, it may write new files, such as a certificate.
-        // These files need the pod's group and labels too.
+        // A driver may be called regularly for a volume that the pod's spec defines directly. Each
+        // such call may write new files, such as a renewed certificate. These files need the pod's
+        // `fsGroup` and SELinux labels too.
         let is_renewed = mounted.renew_at.is_some() && claimed.is_none();
         if !ready.is_block && (!is_intact || is_renewed) {
             let is_read_only = read_only || mounted.read_only;
@@ -226,8 +234,9 @@ impl Drivers {
         record_storage_call("volume_unmount", driver.plugin_name(), driver.tear_down(&place))
             .await?;
         mounts::detach_and_remove_tree(&place.dir).await?;
-        // Remove the set-up marker first. A marker without a record would be mistaken for a volume
-        // that an older version of the agent has set up.
+        // Remove the symbolic link that marks the volume as set up, before the file that describes
+        // the driver's set-up. The link alone would look like a volume that an older version of the
+        // agent has set up.
         skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
         Ok(skiff_files::remove_tree(&record.file_path(pod_dir))?)
     }
@@ -259,8 +268,9 @@ impl Drivers {
 /// metrics scrape may take.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// If the directory of a provisioned volume is missing, forgets that the volume was set up. When
-/// the files are restored, the next set-up then applies `fsGroup` to them.
+/// Marks a provisioned volume as not set up if its directory is missing. If the user restores the
+/// volume's files later, the volume is then set up from the beginning, which applies `fsGroup` to
+/// those files.
 async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std::io::Result<()> {
     let volumes_dir = super::persistent::volumes_dir(data_dir_of(pod_dir));
     let lost =
@@ -272,9 +282,9 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
     Ok(())
 }
 
-/// Returns the record to write before the volume is set up. Fails if the volume would use the same
-/// directory as another volume of the pod, or if the volume's source has changed since an earlier
-/// set-up.
+/// Returns the `Record` that notes on disk which driver sets up this volume of the pod. The caller
+/// writes it before the set-up. Fails if the volume would use the same directory as another volume
+/// of the pod, or if the volume's source has changed since an earlier set-up.
 fn plan_volume_set_up_record(
     records: &[Record],
     volume: &str,
@@ -352,9 +362,10 @@ async fn apply_fs_group_and_labels(
     let apply_to_files = move |path: &Path| {
         let mut conflicting_group = None;
         if let Some(group) = group {
-            // Each pod has a different path to a disk or a CSI volume, so search the records for
-            // the volume's name. Search the set-up markers too, because older versions of the agent
-            // wrote no records.
+            // Find out whether a running pod already uses this volume. Each pod has a different
+            // path to a disk or a CSI volume, so search the files that describe the pods' volumes
+            // for the PersistentVolume's name. Older agents wrote no such files, but only a
+            // symbolic link to each volume, so search those links too.
             let is_mounted = persistent
                 .is_some_and(|name| record::is_mounted_for_any_pod(&name, &active_pod_dirs));
             if is_mounted || super::is_set_up_for_any_pod(path, &active_pod_dirs) {
@@ -364,8 +375,8 @@ async fn apply_fs_group_and_labels(
                 apply_fs_group_by_policy(path, group, change_policy)?;
             }
         }
-        // Relabel the files for each new pod, because an SELinux policy may give a file the level
-        // of the process that created it.
+        // Set the files' SELinux labels again for each new pod. A file that an earlier pod created
+        // may have that pod's private SELinux level, which denies access to other pods.
         if relabel && !(is_already_applied && selinux::has_container_file_type(path)) {
             selinux::relabel(path, selinux::level::SHARED);
         }

@@ -37,24 +37,28 @@ use super::ownership::{apply_group_recursively, ignore_refused_change};
 use super::subpath::{descriptor_path, open_path_inside_root};
 use crate::error::ignore_error_kind;
 
-/// The extended attribute that marks a directory as filled, so that a directory that a pod has
-/// emptied is not mistaken for a new directory. Its value is the path of the copy's source.
+/// The extended attribute that shows that Skiff has already copied an image's files into a
+/// directory. With it, a directory that a pod has emptied is not mistaken for a new directory. Its
+/// value is the path from which the files were copied.
 const FILLED_ATTRIBUTE: &str = "user.skiff.filled";
 /// The extended attribute that stores the [`ImageCopyRecord`]. Its value consists of the
 /// nanoseconds since 1970, a space, and the image's ID.
 pub(super) const RECORD_ATTRIBUTE: &str = "user.skiff.first-copy";
 /// The user IDs of root and of `nobody`, to which an NFS server with `root_squash` maps root.
 const ROOT_USER_IDS: [u32; 2] = [0, 65534];
-/// The maximum number of attempts to take the lock while other pods take it first. After that, the
-/// container's start fails and is retried.
+/// While a pod copies an image's files to a claim, it holds a lock file. This is the maximum number
+/// of attempts to get that lock while other pods get it first. After that, the container's start
+/// fails and is retried.
 const MAX_LOCK_ATTEMPTS: usize = 100;
-/// The maximum depth to which subdirectories are examined. A directory with deeper subdirectories
-/// is treated as used.
+/// The maximum depth to which the agent examines a directory on a claim. If the directory has
+/// deeper subdirectories, the agent assumes that it contains a pod's data, and copies no files into
+/// it.
 const MAX_DEPTH: usize = 16;
 
-/// The files that are copied into a new directory on a claim.
+/// Describes the files that an image has at a `VOLUME` path. The agent copies them into a new
+/// directory on a claim's volume.
 pub(crate) struct CopySource {
-    /// The directory on the host that contains the files.
+    /// The directory on the host that contains the image's files that are to be copied.
     pub(crate) dir: PathBuf,
     /// The ID of the image that the files come from. It is `None` if a container may have changed
     /// the files.
@@ -63,8 +67,8 @@ pub(crate) struct CopySource {
 
 /// Records when a directory received the files of an image, and which image that was.
 pub(super) struct ImageCopyRecord {
-    /// The time of the copy. It comes from the clock of the claim's file system, so that it can be
-    /// compared with the modification times of files.
+    /// The time at which the image's files were copied into the directory. It comes from the clock
+    /// of the claim's file system, so that it can be compared with the modification times of files.
     pub(super) filled_at: SystemTime,
     image_id: String,
 }
@@ -85,9 +89,9 @@ impl ImageCopyRecord {
     }
 }
 
-/// Returns whether the directory `root`/`sub` needs the first copy, because it is new or because an
-/// earlier copy is incomplete. `may_write` is false for a container that mounts the claim
-/// read-only.
+/// Returns whether the image's files must still be copied into the directory `root`/`sub`. That is
+/// so if the directory is new, or if an earlier copy is incomplete. `may_write` is false for a
+/// container that mounts the claim read-only.
 pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -> io::Result<bool> {
     let Some((parent, name)) = sub.parent().zip(sub.file_name()) else { return Ok(false) };
     let parent = match open_path_inside_root(root, parent, false) {
@@ -95,8 +99,9 @@ pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -
         parent => parent?,
     };
     let dir = descriptor_path(&parent).join(name);
-    // Check the directory before the lock file. A concurrent copy creates its lock file before it
-    // changes the directory, so this order cannot miss that copy.
+    // Another pod may be copying the image's files right now. That pod creates its lock file before
+    // it changes the directory. So check the directory first and the lock file second: if the other
+    // pod has already changed the directory, its lock file is found.
     Ok(is_new_directory(&dir, may_write)? || sibling_path(&dir, "lock").symlink_metadata().is_ok())
 }
 
@@ -109,15 +114,16 @@ pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Resu
     Ok(attribute[..length] == *source.as_os_str().as_bytes())
 }
 
-/// Returns whether `root`/`sub` is known to have received its first files from the image
-/// `image_id`.
+/// Returns whether Skiff has filled the directory `root`/`sub`, when it was new, with files from
+/// the image `image_id`. Returns `false` if the directory has no record of that.
 pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
     let dir = File::from(open_path_inside_root(root, sub, false)?);
     Ok(ImageCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
 }
 
-/// Copies `source` to `root`/`sub` if that directory needs the first copy. Before the files are
-/// moved into the directory, `is_source_intact` must confirm that the source still exists.
+/// Copies the image's files from `source` to `root`/`sub`, if that directory is new or an earlier
+/// copy is incomplete. Before the files are moved into the directory, `is_source_intact` must
+/// confirm that the source still exists.
 pub(super) fn ensure_image_files_copied(
     root: &Path,
     sub: &Path,
@@ -134,16 +140,18 @@ pub(super) fn ensure_image_files_copied(
     remove_tree(&staging)?;
     let was_interrupted = lock.metadata()?.len() > 0;
     if was_interrupted || is_new_directory(&dir, true)? {
-        // Apply `fsGroup` only if the volume's root has that group. The group shows that `fsGroup`
-        // applies to this kind of volume.
+        // `fsGroup` does not apply to every kind of volume. Where it applies, the volume's root
+        // directory has already been given that group. So give the group to the copied files only
+        // if the root directory has it.
         let root_metadata = root.metadata()?;
         let group = fs_group.filter(|group| *group == i64::from(root_metadata.gid()));
         let filled = copy_to_staging_dir(&source.dir, &staging, group).and_then(|staged| {
             if !is_source_intact() {
                 return Err(ErrorKind::Interrupted.into());
             }
-            // If the copy could not get the source's owner, use the owner and mode of the volume's
-            // root. The directory is then as accessible as a new `subPath` directory.
+            // The new directory should get the owner and mode that it has in the image. If the file
+            // system did not allow setting that owner, use the owner and mode of the volume's root
+            // instead. The directory is then as accessible as a new `subPath` directory.
             let copied = staged.metadata()?;
             let has_owner = copied.uid() == source.dir.metadata()?.uid();
             lock.set_len(1)?;
@@ -156,8 +164,9 @@ pub(super) fn ensure_image_files_copied(
         lock.set_len(0)?;
     }
     ignore_error_kind(ErrorKind::NotFound, fs::remove_file(lock_path))?;
-    // Sync the removal of the lock file. Otherwise a power cut could bring the lock file back, and
-    // a second copy would restore files that the pod has deleted.
+    // Write the removal of `.skiff-lock-NAME` to disk. Otherwise a power cut could bring that lock
+    // file back. The agent would then copy the image's files again, and so restore files that the
+    // pod has deleted.
     ignore_refused_change(File::open(descriptor_path(&parent)).and_then(|parent| parent.sync_all()))
 }
 
@@ -171,8 +180,9 @@ fn copy_to_staging_dir(source: &Path, staging: &Path, group: Option<i64>) -> io:
     Ok(staged)
 }
 
-/// Moves the staged files into `dir`. If `dir` is missing or has the default owner and mode, it
-/// gets the owner and mode of `model`.
+/// Moves the copied files from the temporary directory `staged` into `dir`. `model` has the owner
+/// and mode that `dir` should get. They are set only if `dir` is missing or still has the default
+/// owner and mode.
 fn move_staged_files(
     staged: &File,
     dir: &Path,
@@ -184,8 +194,9 @@ fn move_staged_files(
     let dir = &create_and_open_dir(dir)?;
     let has_files = fs::read_dir(descriptor_path(staged))?.next().is_some();
     move_entries(staged, dir, MAX_DEPTH)?;
-    // If the image provides neither files nor a special owner or mode, do not mark the directory as
-    // filled. Then the next image can still fill it.
+    // Mark the directory as having received an image's files. Skip this if the image has no files
+    // there, and no special owner or mode. A container with another image can then still copy its
+    // files into the directory.
     if has_files || !has_default_owner_and_mode(model) {
         let source_path = source.dir.as_os_str().as_bytes();
         ignore_refused_change(
@@ -214,7 +225,8 @@ fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
             continue;
         }
         let Ok(existing) = to.symlink_metadata() else {
-            // NFS does not support `RENAME_NOREPLACE`. The name is free, so use a plain rename.
+            // The rename has failed although nothing exists at `to`. That happens on NFS, which
+            // does not support `RENAME_NOREPLACE`. Use a plain rename.
             fs::rename(from, to)?;
             continue;
         };
@@ -225,8 +237,9 @@ fn move_entries(staged: &File, dir: &File, depth: usize) -> io::Result<()> {
             if has_default_owner_and_mode(&existing) {
                 copy_owner_and_mode(&model, &subdirectory)?;
             }
-            // The move must not look like a change by a pod, so the subdirectory gets the
-            // modification time that it has in the image.
+            // Moving files into the subdirectory has changed its modification time, which would
+            // later look like a change by a pod. So give the subdirectory the modification time
+            // that it has in the image.
             ignore_refused_change(subdirectory.set_modified(model.modified()?))?;
             ignore_refused_change(subdirectory.sync_all())?;
         }
@@ -239,7 +252,8 @@ fn copy_owner_and_mode(model: &fs::Metadata, dir: &File) -> io::Result<()> {
     ignore_refused_change(dir.set_permissions(model.permissions()))
 }
 
-/// Returns whether `dir` is missing, or contains no data and was never filled.
+/// Returns whether `dir` is missing, or contains no data and has never received the files of an
+/// image.
 fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
     let dir = match open_no_follow(dir, OFlags::DIRECTORY) {
         Ok(dir) => dir,
@@ -249,8 +263,8 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
         Ok(_) => return Ok(false),
         Err(error) => error == rustix::io::Errno::NODATA,
     };
-    // Check for write access, because an NFS server may deny it to root. A copy that can never
-    // succeed would keep the container from starting.
+    // Check whether the agent may write here, because an NFS server may deny that to root. Copying
+    // the image's files would then fail every time, and the container would never start.
     let write_access =
         [".", ".."].map(|name| access(descriptor_path(&dir).join(name), Access::WRITE_OK));
     let is_denied = write_access.contains(&Err(rustix::io::Errno::ACCESS));
@@ -262,18 +276,20 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
     let is_owned_by_root = |entry: &fs::Metadata| ROOT_USER_IDS.contains(&entry.uid());
     let is_leftover = |entry: &fs::Metadata| {
         if is_denied || is_read_only {
-            // If the directory counts as new but cannot be filled, Docker's anonymous volume hides
-            // it, and that volume is deleted with the container. So treat the directory as used if
-            // there is any sign that somebody uses it.
+            // The agent cannot copy the image's files into this directory. If it reported the
+            // directory as new, the container would get an anonymous Docker volume instead, whose
+            // files are deleted with the container. So treat the directory as used if there is any
+            // sign that somebody uses it.
             if entry.is_dir() { is_owned_by_root(entry) } else { has_default_owner_and_mode(entry) }
         } else if is_known_unfilled {
-            // Ignore the entry's mode and owner. The mode of a mount point depends on runc's
-            // version, and an init container may have run `chown -R`.
+            // The directory has never received an image's files, so accept any empty file or
+            // subdirectory. Their mode and owner prove nothing: the mode of a mount point depends
+            // on runc's version, and an init container may have run `chown -R`.
             true
         } else {
-            // This file system cannot store the attribute that marks a directory as filled. An
-            // owner other than root is then the only sign that a pod has used the directory, and
-            // has deleted the image's files on purpose.
+            // This file system has no extended attributes, so it is unknown whether the directory
+            // once received an image's files. A pod may have deleted those files on purpose. The
+            // only sign of such a pod is a file or subdirectory that root does not own.
             is_owned_by_root(entry)
         }
     };
@@ -300,9 +316,9 @@ fn contains_only_unused_empty_entries(
         .is_ok_and(|mut entries| entries.all(|entry| has_no_data(entry).unwrap_or(false)))
 }
 
-/// Returns whether a directory has the owner and mode that runc or a plain `mkdir` gives it, which
-/// means that nobody has chosen them on purpose. The mode is 755, or 775 after `fsGroup` was
-/// applied.
+/// Returns whether a directory still has the owner and mode that runc or a plain `mkdir` gives it.
+/// Such values can be overwritten, because no user has set them on purpose. The default mode is
+/// 755, or 775 after `fsGroup` was applied.
 fn has_default_owner_and_mode(dir: &fs::Metadata) -> bool {
     ROOT_USER_IDS.contains(&dir.uid()) && matches!(dir.mode() & 0o777, 0o755 | 0o775)
 }

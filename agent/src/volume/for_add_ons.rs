@@ -28,8 +28,9 @@ const SELF_BIND_MARKER: &str = ".skiff-bound";
 /// The directory in which the Helm charts of log collectors expect Docker's logs.
 const DOCKER_LOGS: &str = "/var/lib/docker/containers";
 
-/// Keeps the kubelet's directory on a shared mount while the agent runs. If the node has no pods
-/// when this value is dropped, Skiff's mount is removed.
+/// A guard that keeps the kubelet's directory, where add-ons mount volumes, on a mount with shared
+/// propagation. Without shared propagation, the add-ons' mounts would not reach the host. If the
+/// node has no pods when the guard is dropped, Skiff's mount is removed.
 pub(crate) struct KubeletDir(Layout);
 
 impl KubeletDir {
@@ -44,9 +45,9 @@ impl KubeletDir {
         Self(Layout::of(data_dir))
     }
 
-    /// Unmounts the staged volumes and removes the kubelet's directories. The node must have no
-    /// containers. The directories are kept if a driver or a user has mounted something else in
-    /// them.
+    /// Unmounts the volumes that CSI drivers have mounted once for the whole node (their staging
+    /// mounts), and removes the kubelet's directories. The node must have no containers. The
+    /// directories are kept if a driver or a user has mounted something else in them.
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
         for uid in layout.stray_pods(data_dir) {
@@ -157,9 +158,11 @@ pub(crate) async fn prepare_shared_mounts_and_log_access(
     Ok(())
 }
 
-/// Returns the additional mounts for a container that looks for logs at a standard path, although
-/// the logs are elsewhere. This happens if a real kubelet runs on the same machine, or if Docker
-/// has another `data-root`. Each mount is paired with a directory that must exist on the host.
+/// Returns the additional mounts that a log collector's container needs to find the logs.
+///
+/// Such a container mounts a standard path, such as `/var/log`. But the logs are elsewhere if a
+/// real kubelet runs on the same machine, or if Docker has another `data-root`. Each returned mount
+/// is paired with a directory that must exist on the host.
 fn plan_log_mounts(
     mounts: &[Mount],
     log_dir: &Path,

@@ -171,7 +171,9 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Awaits `work`, and meanwhile aborts the pending requests of every hanging mount below `dir`.
+/// Awaits `work`. Meanwhile, it looks for mounts below `dir` whose file server does not respond,
+/// and aborts the pending requests to those servers.
+///
 /// This is needed because a killed process exits only after its writes have finished. Data that the
 /// server has not received yet is lost.
 pub(crate) async fn run_while_aborting_hung_mounts<T>(
@@ -188,8 +190,9 @@ pub(crate) async fn run_while_aborting_hung_mounts<T>(
                 "the volume's server does not respond, so Skiff aborts the pending requests to it"
             );
             let force = move || {
-                // The open descriptor keeps the mount busy. So the forced unmount aborts the
-                // requests, but the mount remains for the next iteration.
+                // A forced unmount aborts the requests that are waiting for the file server. Keep a
+                // file descriptor open on the mount, so that the unmount itself fails. The mount
+                // then remains, and new requests can be aborted in the same way.
                 let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
                 let _held = nix::fcntl::open(&point, flags, nix::sys::stat::Mode::empty())?;
                 Ok(umount2(&point, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW)?)

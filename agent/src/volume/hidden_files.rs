@@ -21,15 +21,20 @@ use rustix::fs::OFlags;
 use super::first_copy::{ImageCopyRecord, open_no_follow};
 use super::subpath::{descriptor_path, open_path_inside_root};
 
-/// The container's start waits for the search, so the search gives up after this time.
+/// The time limit for searching an image for files that a mounted volume hides. The limit is needed
+/// because the container's start waits for this search.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum depth to which directories are compared. The depth is limited because the search
 /// keeps files open at each level.
 const MAX_DEPTH: usize = 32;
 
-/// Returns a file below `image_dir` that is missing or different in `root`/`sub`, although no pod
-/// has changed the file there. The relative paths in `mounted` are skipped, because the container
-/// has other mounts at these paths.
+/// Finds a file of an image that the container cannot see, because a volume's directory is mounted
+/// over it.
+///
+/// Compares the image's directory `image_dir` with the directory `sub` inside the volume at `root`.
+/// Returns the first file that is missing or different in the volume. A difference that a pod has
+/// caused does not count. The relative paths in `mounted` are skipped, because the container has
+/// other mounts at these paths.
 pub(super) fn find_image_file_hidden_by_volume(
     root: &Path,
     sub: &Path,
@@ -45,15 +50,16 @@ pub(super) fn find_image_file_hidden_by_volume(
 struct HiddenFileSearch<'a> {
     image_dir: &'a Path,
     mounted: &'a [PathBuf],
-    /// The time at which the image's files were first copied to the claim, if that time was
-    /// recorded.
+    /// When the volume's directory was new, the agent filled it with the files of an image. This is
+    /// the time of that copy, if the time was recorded.
     filled_at: Option<SystemTime>,
     started_at: Instant,
 }
 
 impl HiddenFileSearch<'_> {
-    /// Compares the image's directory at the relative `path` with `claim_dir`, and returns the
-    /// first hidden file.
+    /// Compares the image's directory at the relative `path` with the volume's directory
+    /// `claim_dir`. Returns the first file of the image that is missing or different in the volume,
+    /// unless a pod has caused that difference.
     fn search_directory(&self, claim_dir: &File, path: &Path) -> io::Result<Option<PathBuf>> {
         if path.components().count() > MAX_DEPTH {
             return Ok(None);
@@ -73,8 +79,9 @@ impl HiddenFileSearch<'_> {
                 OFlags::PATH,
             ) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    // The file is missing on the claim. If a pod had deleted it, the directory
-                    // would have changed too.
+                    // The image has this file, but the volume does not. Report the file unless a
+                    // pod has deleted it. A deletion would have changed the modification time of
+                    // `claim_dir`.
                     if self.is_unchanged(claim_dir, &in_image)? {
                         return Ok(Some(file));
                     }
@@ -95,20 +102,23 @@ impl HiddenFileSearch<'_> {
         Ok(None)
     }
 
-    /// Returns whether a file or directory on the claim is unchanged since the image's files were
-    /// first copied there.
+    /// Returns whether no pod has changed `on_claim` since the agent filled the volume with the
+    /// files of an image. `on_claim` is a file or directory in the volume of a
+    /// PersistentVolumeClaim.
     fn is_unchanged(&self, on_claim: &File, in_image: &Metadata) -> io::Result<bool> {
         let metadata = on_claim.metadata()?;
         let modified = metadata.modified()?;
         if let Some(filled_at) = self.filled_at {
             return Ok(modified <= filled_at);
         }
-        // The time of the first copy is unknown, because release 0.1.5 did not record it or because
-        // the file system cannot store it. Use the timestamps of the files instead.
+        // It is unknown when the image's files were copied to the volume, because release 0.1.5 did
+        // not record that time or because the file system cannot store it. Use the timestamps of
+        // the files instead.
         if !metadata.is_dir() && metadata.created().is_ok() {
             return Ok(!was_written_in_place(&metadata));
         }
-        // A file that a pod with this image has written is newer than the file in the image.
+        // Treat the volume's file as changed if it is newer than the image's file. Any file that a
+        // pod with this image has written is newer than the image.
         if modified > in_image.modified()? {
             return Ok(false);
         }
@@ -117,7 +127,8 @@ impl HiddenFileSearch<'_> {
         }
         for entry in fs::read_dir(descriptor_path(on_claim))? {
             let child = entry?.metadata()?;
-            // Ignore empty files, because they may be mount points.
+            // Ignore empty files, because the runtime creates an empty file as the mount point
+            // whenever it mounts a single file here.
             if child.is_file() && child.len() > 0 && was_written_in_place(&child) {
                 return Ok(false);
             }
@@ -136,8 +147,8 @@ fn was_written_in_place(file: &Metadata) -> bool {
     }
 }
 
-/// Returns whether the file on the claim and the file in the image differ in type or content.
-/// Symbolic links are not followed.
+/// Compares a file in a volume (`on_claim`) with the container image's version of that file
+/// (`image_path`). Returns whether they differ in type or content. Symbolic links are not followed.
 fn differs_from_image_file(
     on_claim: &File,
     image_path: &Path,

@@ -1,7 +1,7 @@
 //! Checks that the path of a `hostPath` volume has the volume's `type`.
 //!
-//! The agent mounts any path of the node. Only admission can reject a `hostPath` volume, if the
-//! namespace has a Pod Security level.
+//! The agent itself allows any path of the node. To forbid `hostPath` volumes, give the namespace a
+//! Pod Security level. The API server's admission then rejects such pods.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -55,8 +55,8 @@ pub(super) fn ensure_host_path(path: &Path, kind: Option<&str>) -> io::Result<()
         io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display()))
     };
     let created = match kind {
-        // Docker refuses to mount a missing path. So create a directory for an empty type too, as
-        // the kubelet's container runtime does.
+        // Docker refuses to mount a missing path. So also create a directory if the `hostPath`
+        // volume specifies no `type`, as the kubelet's container runtime does.
         "" | "DirectoryOrCreate" if !path.exists() => {
             Some(DirBuilder::new().recursive(true).mode(0o755).create(path))
         }

@@ -143,7 +143,8 @@ fn invalid_image_error(reason: &str) -> io::Error {
 /// The position and size of each entry in a tar archive, by the entry's name.
 struct TarIndex {
     offsets_and_sizes: HashMap<PathBuf, (u64, u64)>,
-    /// The targets of the entries that are links. A layer can be a link to another entry.
+    /// The target of each link in the tar archive, by the link's name. In the archive of a
+    /// container image, the file of a layer can be a link to another file of the archive.
     links: HashMap<PathBuf, PathBuf>,
 }
 
@@ -211,7 +212,8 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         if let Some(deleted_name) = name.strip_prefix(WHITEOUT_PREFIX) {
-            // The whiteout prefix is ASCII, so the name is still valid after the prefix is removed.
+            // A file named `.wh.NAME` in an image layer means that `NAME` must be deleted. The
+            // prefix `.wh.` is ASCII, so removing it cannot damage the encoding of `NAME`.
             let deleted_name = String::from_utf8_lossy(deleted_name);
             if !matches!(&*deleted_name, "" | "." | "..") {
                 remove_tree(&target.with_file_name(&*deleted_name))?;
@@ -242,8 +244,8 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         entry.unpack(&target)?;
-        // If Docker did not build the image, an entry may have no owner. Then the file belongs to
-        // root.
+        // If another tool than Docker has built the image, a file's tar header may lack a user id
+        // or group id. Use 0 (root) in that case.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let user = id(entry.header().uid());
         let group = id(entry.header().gid());
@@ -257,7 +259,8 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
 /// Applies an opaque whiteout: removes everything in `dir` except the paths in `written`, which
 /// come from the current layer.
 fn remove_lower_layer_files(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Result<()> {
-    // If no lower layer has created the directory, there is nothing to remove.
+    // Remove the files that earlier layers of the image have put into `dir`. If `dir` does not
+    // exist, there are no such files, so the error of `read_dir` is ignored.
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry?;
         if !written.contains(&entry.path()) {

@@ -1,5 +1,7 @@
-//! Set-up markers: symbolic links in `DATA/pods/UID/set-up/` that point to the pod's volumes
-//! outside the pod's directory.
+//! Remembers across restarts of the agent that a volume is already set up for a pod.
+//!
+//! For each of the pod's volumes that is outside the pod's directory, the agent creates a symbolic
+//! link to the volume in `DATA/pods/UID/set-up/`. Such a link is called a *set-up marker*.
 
 use std::path::{Path, PathBuf};
 
@@ -28,9 +30,11 @@ pub(super) fn mark_volume_as_prepared(
     std::os::unix::fs::symlink(path, marker)
 }
 
-/// Returns whether any of the pods in `pod_dirs` has a set-up marker for the volume at `path`.
+/// Returns whether the volume at `path` is set up for any of the pods in `pod_dirs`. A pod's
+/// subdirectory `set-up` has a symbolic link to each volume that is set up for the pod.
 pub(super) fn is_set_up_for_any_pod(path: &Path, pod_dirs: &[PathBuf]) -> bool {
-    // The marker of a shared volume does not point to `path`, but to the pod's mount of the volume.
+    // For a shared volume, the link in a pod's `set-up` directory does not point to `path`. It
+    // points to the pod's own mount of the volume, so look for that mount too.
     let shared_mount = Path::new(shared::PLUGIN).join(path.file_name().unwrap_or_default());
     let marker_dirs = pod_dirs.iter().filter_map(|dir| std::fs::read_dir(dir.join("set-up")).ok());
     let markers = marker_dirs.flatten().flatten();

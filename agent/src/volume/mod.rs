@@ -198,14 +198,16 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join("volumes").join(volume)
 }
 
-/// Prepares the volumes of `pod`. `known` contains the volumes that an earlier call has prepared. A
-/// known volume is updated only if it is made from API objects. As in the kubelet, other volumes
-/// are set up once.
+/// Prepares the volumes of `pod`, or updates them if they already exist.
 ///
-/// If a volume already has content and cannot be updated, it keeps that content and does not delay
-/// the other volumes. So while the API server is unavailable or an object is missing, a pod keeps
-/// running, and it can start again after a restart of the container runtime. This function fails
-/// only for a volume that has no content yet.
+/// `known` contains the volumes that an earlier call has prepared. Volumes that are made from API
+/// objects, such as ConfigMaps, are updated in each call. As in the kubelet, other volumes are set
+/// up only once.
+///
+/// This function fails only for a volume that has no content yet. If an update fails, the volume
+/// keeps its old content and does not delay the other volumes. So a pod keeps running while the API
+/// server is unavailable or an object is missing. It can also start again after a restart of the
+/// container runtime.
 pub async fn prepare(
     pod: &Pod,
     pod_dir: &Path,
@@ -243,8 +245,9 @@ pub(crate) async fn prepare_with_drivers(
             Ok(prepared) => prepared,
             Err(error) => {
                 let Some(earlier) = find_previously_prepared(volume, pod_dir) else {
-                    // The error may be a missing Secret. The secrets-store CSI driver creates such
-                    // a Secret only after its CSI volume is mounted, so mount those volumes.
+                    // This volume may have failed because its Secret does not exist yet. The
+                    // secrets-store CSI driver creates Secrets only after the pod has mounted that
+                    // driver's volume. So mount the pod's CSI volumes before returning the error.
                     for &volume in &driver_volumes {
                         if volume.csi.is_some() {
                             let wanted = WantedVolume { pod, volume, pod_dir, lookup };
@@ -259,7 +262,8 @@ pub(crate) async fn prepare_with_drivers(
         };
         volumes.paths.insert(volume.name.clone(), prepared);
     }
-    // Volumes with a driver come last, so that tokens are still renewed while a driver fails.
+    // Prepare the volumes that need a driver last, because a driver's error ends this function. The
+    // volumes with service account tokens have then already been renewed.
     for volume in driver_volumes {
         let wanted = WantedVolume { pod, volume, pod_dir, lookup };
         let is_known = known.paths.contains_key(&volume.name);

@@ -54,7 +54,8 @@ pub(super) fn outermost_mount_points(dir: &Path) -> io::Result<Vec<PathBuf>> {
     ))
 }
 
-/// Returns the `points` that are not inside another of the `points`.
+/// Returns the outermost of these mount points, by dropping each mount point that is inside
+/// another.
 fn keep_outermost_mount_points(mut points: Vec<PathBuf>) -> Vec<PathBuf> {
     points.sort();
     points.dedup_by(|inner, outer| inner.starts_with(outer));

@@ -43,8 +43,9 @@ pub(super) fn ensure_dir_with_group(dir: &Path, mode: u32, group: Option<u32>) -
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         ensure_dir(parent, 0o755)?;
     }
-    // Only one thread creates a directory at a time. Otherwise, a second thread's rename would
-    // replace the new directory while it is still empty.
+    // The directory is created under a temporary name, and then renamed to `dir`. Let only one
+    // thread do this at a time. Otherwise a second thread could replace the first thread's new
+    // directory, because a rename replaces an empty directory.
     static CREATING: Mutex<()> = Mutex::new(());
     let _creating = CREATING.lock();
     if dir.is_dir() {
@@ -134,12 +135,13 @@ pub(super) async fn run_mount_command(
     Err(io::Error::other("the mount command reported success, but mounted nothing"))
 }
 
-/// Unmounts everything in a directory and then removes the directory, so that the mounted files of
-/// the host are not deleted. Succeeds if the directory does not exist.
+/// Unmounts everything in a directory, and then removes the directory. Unmounting comes first, so
+/// that host files that are mounted there are not deleted. Succeeds if the directory does not
+/// exist.
 ///
-/// Both steps run in the host's mount namespace. In a lab, the agent's own namespace may still
-/// contain a mount that was removed on the host. A removal in that namespace would delete the
-/// host's files behind the mount.
+/// Both steps run in the host's mount namespace. In a lab, the agent has its own mount namespace,
+/// in which a mount can still exist after it was unmounted on the host. If the agent removed the
+/// directory in its own namespace, it would delete the files of that mount.
 pub(crate) fn unmount_and_remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         unmount_below(dir)?;
@@ -226,8 +228,8 @@ pub(crate) fn in_host_namespace<T: Send>(
 fn run_in_host_namespace(work: Box<dyn FnOnce() -> io::Result<()> + Send + '_>) -> io::Result<()> {
     let host = Path::new("/proc/1/ns/mnt");
     let inode = |path: &Path| fs::metadata(path).map(|meta| meta.ino());
-    // If process 1 is inaccessible, the agent runs in a container, and Docker runs there too. So
-    // the current namespace is the right one.
+    // If process 1 is inaccessible, the agent runs in a container, and Docker runs there too. The
+    // agent is then already in Docker's mount namespace, so run `work` directly.
     let Ok(host_inode) = inode(host) else { return work() };
     if host_inode == inode(Path::new("/proc/thread-self/ns/mnt"))? {
         return work();

@@ -94,8 +94,8 @@ async fn ensure_nfs_mount(source: &str, options: &str, target: &Path) -> io::Res
             Err(error) if error.kind() != ErrorKind::TimedOut => {
                 hanging::detach_and_remove_tree(target).await?;
             }
-            // Keep a working mount. Keep a hanging mount too, because it recovers when its server
-            // responds again.
+            // Do not mount again if the existing mount works, or if its server merely does not
+            // respond. Such a mount recovers when the server responds again.
             other => return other,
         }
     }

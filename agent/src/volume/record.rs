@@ -27,7 +27,8 @@ pub(super) struct Record {
     pub(super) ready: Option<Ready>,
 }
 
-/// The result of a volume's last successful set-up.
+/// Describes where and how a driver has provided a volume to a pod. It is saved after each
+/// successful set-up of the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ready {
     pub(super) path: PathBuf,
@@ -53,7 +54,8 @@ impl Ready {
 }
 
 impl Record {
-    /// Reads the records of all volumes of a pod.
+    /// Reads the JSON files in `pod_dir` that tell which driver has set up each of the pod's
+    /// volumes.
     pub(super) fn read_all(pod_dir: &Path) -> io::Result<Vec<Self>> {
         let entries = match std::fs::read_dir(records_dir(pod_dir)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -119,7 +121,7 @@ pub(super) fn kubelet_pod_dir(pod_dir: &Path) -> PathBuf {
 }
 
 pub(super) fn pod_uid_of(pod_dir: &Path) -> &str {
-    // The fallback must not be empty, because a path with an empty UID would refer to the directory
-    // of all pods.
+    // If the directory has no valid name, return `unknown` and not an empty string. A path with an
+    // empty UID would refer to the directory of all pods.
     pod_dir.file_name().and_then(|name| name.to_str()).unwrap_or("unknown")
 }

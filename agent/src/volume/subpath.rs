@@ -23,8 +23,9 @@ use nix::sys::stat::{Mode, mkdirat};
 use super::mount_points::is_mount_point;
 use super::mounts::{ensure_dir, in_host_namespace, unmount};
 
-/// The mode bit that marks a file as a mere mount point. It is the sticky bit, which the regular
-/// files of a projected volume never have.
+/// To mount a file inside a projected volume, the agent creates an empty file there as the mount
+/// point. This mode bit distinguishes such a file from the volume's real files. It is the sticky
+/// bit, which the real files never have.
 pub(super) const MOUNT_POINT_MODE_BIT: u32 = 0o1000;
 
 /// Bind-mounts `root`/`sub` at `target`. If `create` is true and `sub` does not exist, it is

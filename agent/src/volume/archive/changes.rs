@@ -63,11 +63,12 @@ impl ChangedFiles {
         }
     }
 
-    /// Records a file or directory as modified if it has changed since packing started. Call this
-    /// after the file was read.
+    /// Records a file or directory as modified if it has changed since the writing of the tar
+    /// archive began. Call this after the file was read.
     ///
-    /// A change before the file was read counts too. The file may be only partly written, or an
-    /// entry may have moved from this directory to a directory that is already packed.
+    /// Such a change counts even if it happened before the file was read, because the archive may
+    /// still be inconsistent. For example, the file may be only partly written. Or a file may have
+    /// moved from this directory to a directory that is already in the archive.
     pub(super) fn record_if_modified(
         &mut self,
         file: &File,

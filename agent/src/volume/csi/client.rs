@@ -36,8 +36,9 @@ pub(super) struct DriverClient {
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) features: Vec<i32>,
-    /// The node's real directory layout, if the driver sees these directories at the standard paths
-    /// instead. Paths in requests must then be translated.
+    /// The node's real directory layout. It is set only if the kubelet's directory is not at its
+    /// standard path on the host, while the driver's pod sees it at the standard path. Host paths
+    /// must then be translated before they are sent to the driver.
     pub(super) redirected: Option<Layout>,
 }
 

@@ -75,8 +75,8 @@ impl VolumeDescription {
         })
     }
 
-    /// Builds the record that is stored on disk for the volume. The name of the attachment is left
-    /// empty.
+    /// Builds the content of the volume's file `vol_data.json`. The name of the VolumeAttachment is
+    /// left empty. The caller fills it in once it knows that the driver needs a VolumeAttachment.
     pub(super) fn to_record(&self, name: &str, node: &str) -> Record {
         Record {
             name: name.to_owned(),

@@ -54,8 +54,9 @@ pub(super) struct VolumeExpander {
 enum VolumeExpansionStep {
     /// Expand the volume to this size, and report the result in the claim's status.
     Finish(Quantity),
-    /// Expand a `ReadWriteMany` volume to this size on this node. Another node has already updated
-    /// the claim's status.
+    /// Expand a `ReadWriteMany` volume to this size on this node, without changing the claim's
+    /// status. Each node must expand such a volume itself, and another node has already done so and
+    /// reported the new size.
     CatchUp(Quantity),
 }
 
@@ -231,8 +232,9 @@ fn plan_volume_expansion(
             Some(VolumeExpansionStep::Finish(allocated.unwrap_or(disk).clone()))
         }
         Some(_) => None,
-        // Older resizers and Longhorn's resizer write no phase to `allocatedResourceStatuses`, so
-        // the conditions and sizes decide.
+        // Older resizers and Longhorn's resizer write no phase to `allocatedResourceStatuses`. In
+        // that case, expand the volume if the claim's conditions show that the resizer has
+        // finished, and the disk is larger than the claim's status says.
         None if is_handed_over && quantity_in_bytes(disk) > quantity_in_bytes(reported) => {
             Some(VolumeExpansionStep::Finish(disk.clone()))
         }

@@ -55,8 +55,8 @@ impl Record {
     }
 }
 
-/// A path at which a CSI driver mounts a volume. As long as the path's record file exists, the
-/// driver may have mounted the volume there.
+/// A path at which a CSI driver mounts a volume, and the file `vol_data.json` that describes this
+/// mount. As long as that file exists, the driver may have mounted the volume at the path.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct DriverMountPoint {
     pub(super) path: PathBuf,
@@ -64,19 +64,20 @@ pub(super) struct DriverMountPoint {
 }
 
 impl DriverMountPoint {
-    /// Returns the mount point within the pod's directory at which a volume with a file system is
-    /// published.
+    /// Returns the path within the pod's directory at which the CSI driver mounts a volume for that
+    /// pod. This applies to volumes with a file system, not to block devices.
     pub(super) fn in_pod(place: &VolumeLocation) -> Self {
         Self { path: place.dir.join("mount"), record_file: place.dir.join(RECORD_FILE) }
     }
 
-    /// Returns whether the record file exists. Returns true if that cannot be checked.
+    /// Returns whether the file `vol_data.json` of this mount point exists. Returns true if that
+    /// cannot be checked.
     pub(super) fn has_vol_data_file(&self) -> bool {
         self.record_file.try_exists().unwrap_or(true)
     }
 
-    /// Creates the directory `dir` if it is given, and writes the record file so that it survives a
-    /// crash.
+    /// Writes `record` to this mount point's file `vol_data.json`, so that it survives a crash.
+    /// Also creates the directory `dir`, if it is given.
     pub(super) async fn write_vol_data_file(
         &self,
         record: &Record,
@@ -96,12 +97,13 @@ impl DriverMountPoint {
             .with_context(|| format!("cannot write {}", self.record_file.display()))
     }
 
-    /// Removes the record file, and the directories that are then empty.
+    /// Removes this mount point's file `vol_data.json`, and the directories that are then empty.
     pub(super) fn remove_vol_data_file(&self) -> Result<()> {
         let removed =
             ignore_error_kind(ErrorKind::NotFound, std::fs::remove_file(&self.record_file));
         removed.with_context(|| format!("cannot remove {}", self.record_file.display()))?;
-        // Keep the staging directory of block devices, because other volumes use it too.
+        // Do not remove `volumeDevices/staging`. It is the common parent directory of all block
+        // volumes that are set up on this node.
         let volume_dir = self.path.parent().filter(|dir| !dir.ends_with("volumeDevices/staging"));
         for dir in self.record_file.parent().into_iter().chain(volume_dir) {
             let _ = std::fs::remove_dir(dir);
@@ -154,11 +156,12 @@ impl DriverMountPoint {
         .await
     }
 
-    /// Runs `work` for the path in the host's mount namespace. `work` must send no request to the
-    /// volume's server.
+    /// Calls `work` with this mount point's path, in the host's mount namespace. `work` must send
+    /// no request to the volume's server.
     ///
-    /// This function does not wait for other calls with the same path. Such a call may hang in the
-    /// mount, and it continues to hang even after a lazy unmount.
+    /// Unlike `run_with_hang_timeout`, this function does not wait for earlier operations on the
+    /// same path. If the volume's server is down, such an operation may never finish, even after a
+    /// lazy unmount.
     async fn run_in_host_namespace(&self, work: fn(&Path) -> io::Result<bool>) -> Result<bool> {
         let path = self.path.clone();
         let done = run_blocking(move || mounts::in_host_namespace(|| work(&path))).await;
@@ -166,7 +169,8 @@ impl DriverMountPoint {
     }
 }
 
-/// One CSI volume of one pod, with its record and the two paths at which the driver mounts it.
+/// One CSI volume of one pod: the content of its file `vol_data.json`, and the two paths at which
+/// the driver mounts it.
 #[derive(Debug, Clone)]
 pub(super) struct CsiVolume {
     pub(super) record: Record,
@@ -196,9 +200,9 @@ impl CsiVolume {
     }
 }
 
-/// Rescues the files that a pod wrote to the node's disk because its CSI claim was not mounted.
-/// Moves them to `kept` in the kubelet's directory. Call this before the pod's directory is removed
-/// without the driver.
+/// Saves the files that a pod wrote to the node's disk because its CSI claim was not mounted. Moves
+/// them to the subdirectory `kept` of the kubelet's directory. Call this before removing a pod's
+/// directory whose volumes the CSI driver has not torn down.
 pub(crate) async fn keep_files_of_unmounted_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
     for place in list_volume_locations(layout) {
         let target = DriverMountPoint::in_pod(&place);

@@ -70,8 +70,9 @@ const DRIVER_WAIT: Duration = Duration::from_secs(1);
 const ATTACH_WAIT: Duration = Duration::from_secs(60);
 /// If a driver's operation takes longer than this, the pod gets a warning Event.
 const SLOW_OPERATION_THRESHOLD: Duration = Duration::from_secs(10);
-/// The interval at which a volume is published again if its CSIDriver sets `requiresRepublish`.
-/// This is often enough, because a token is valid for at least two more minutes when it is sent.
+/// If a CSIDriver sets `requiresRepublish`, the agent calls `NodePublishVolume` for each volume
+/// again at this interval. These calls give the driver fresh service account tokens. The interval
+/// is short enough, because each token is valid for at least two more minutes when it is sent.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The volume driver for all `csi` volumes. It also handles the registration of CSI plug-ins.
@@ -187,7 +188,8 @@ impl Csi {
                 .then(|| skiff_clock::later(skiff_clock::now(), REPUBLISH_INTERVAL)),
         };
 
-        // Stage, publish, and expand before the containers start.
+        // Before the containers start, let the driver mount the volume for the node (stage) and for
+        // the pod (publish). Then expand the volume if its claim needs that.
         let expander = self.create_expander(request, &client, &volume, description);
         let mut progress = self.warn_if_slow(request, &record, lock.lock_owned()).await;
         let csi = self.clone();
@@ -216,16 +218,17 @@ impl Csi {
                 target.path.display(),
                 request.place.name
             );
-            // Log the message too, because the Event expires while the pod continues to write to
-            // the node's disk.
+            // Write the warning to the log as well as to an Event. Events expire, but the pod keeps
+            // writing to the node's disk for as long as it runs.
             warn!(pod = request.pod.metadata.name, "{message}");
             self.recorder.pod(request.pod, None, Severity::Warning, "VolumeNotMounted", message);
         }
     }
 
     async fn unpublish_and_unstage(&self, place: &VolumeLocation) -> Result<()> {
-        // A set-up that the pod has abandoned may still be running, and may still write a record.
-        // So wait for the volume's lock even if there is no record yet.
+        // Take the volume's lock even if the volume has no `vol_data.json` yet. An earlier
+        // operation that mounts the volume for this pod may still be running, and may still write
+        // that file.
         let known_lock = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
         let lock = match (known_lock, Record::read(place)?) {
             (None, Some(record)) => self.add_volume_user(place, record).1,
@@ -299,8 +302,9 @@ impl Csi {
             name
         };
         let unique_name = record.unique_name();
-        // Check in each iteration whether an attachment is still needed. The CSIDriver object may
-        // be created meanwhile, and may set `attachRequired: false`.
+        // Wait until the volume is attached to this node. Check in each iteration whether the
+        // driver still requires that. The CSIDriver object may be created meanwhile, and may set
+        // `attachRequired: false`.
         while !record_needed_attachment().is_empty() {
             if self.state.borrow().attached.contains(&unique_name) {
                 return Ok(name.clone());
@@ -317,8 +321,9 @@ impl Csi {
         Ok(String::new())
     }
 
-    /// Creates the expander for a claim's volume. Returns `None` if the volume has no claim, if the
-    /// driver cannot expand volumes, or if an expander is already running.
+    /// Creates the helper that grows the volume on this node when its claim requests more space.
+    /// Returns `None` if the volume has no claim, if the driver cannot expand volumes, or if such a
+    /// helper is already running.
     fn create_expander(
         &self,
         request: &SetUpRequest<'_>,

@@ -1,9 +1,10 @@
 //! Registers CSI drivers, and reports the drivers and their volumes in the Node and the CSINode.
 //!
-//! A volume is staged only after a single version of the Node lists it in both `volumesInUse` and
-//! `volumesAttached`. The attach controller removes a volume from `volumesAttached` only while the
-//! volume is missing from `volumesInUse`. So the controller never detaches a volume that the agent
-//! is about to stage.
+//! The attach controller must not detach a volume that the agent is about to mount. Two lists in
+//! the Node's status prevent that. The agent adds the volume to `volumesInUse`. The controller
+//! lists attached volumes in `volumesAttached`, and never removes a volume from there while it is
+//! in `volumesInUse`. So the agent mounts (stages) a volume only after it has seen the volume in
+//! both lists in the same version of the Node.
 //!
 //! The watches start only when the node has its first CSI driver or CSI volume.
 
@@ -32,8 +33,8 @@ use crate::plugins::{Plugin, PluginHandler};
 
 /// The annotation of a Node that maps each CSI driver to the driver's ID for this node, as JSON.
 const NODE_IDS_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
-/// After the agent has started, drivers have this much time to register again. Then the entries of
-/// the missing drivers are removed from the CSINode.
+/// After the agent has started, CSI drivers have this much time to register with it again. Drivers
+/// that have not registered by then are removed from the CSINode object.
 const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -149,8 +150,8 @@ impl Csi {
         with_api_timeout(Api::<Node>::all(self.api.clone()).get(&self.node)).await
     }
 
-    /// Writes the Node's `volumesInUse`. Then records which of these volumes are also attached,
-    /// because only such volumes may be staged.
+    /// Writes the Node's `volumesInUse`. Then records which of these volumes are also attached to
+    /// the node, because only such volumes may be mounted.
     async fn report_volumes(&self) -> Result<()> {
         let mut desired = BTreeSet::new();
         self.state.send_modify(|state| {

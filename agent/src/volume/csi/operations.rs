@@ -52,15 +52,16 @@ pub(super) async fn set_up_volume(
         let call_error = error.downcast_ref::<CallError>();
         if let Some(call_error) = call_error.filter(|call_error| !call_error.has_unknown_outcome())
         {
-            // The driver may have forgotten that the volume is staged, or may never have staged it.
-            // So stage the volume again in the next attempt, unless its staging mount can be
-            // trusted.
+            // The driver may have forgotten that it has mounted the volume for the node (staged
+            // it), or may never have done so. So make the next attempt stage the volume again. This
+            // is unnecessary only if the staging created a real mount, and the error is not
+            // `FailedPrecondition`.
             progress
                 .staged
                 .retain(|_, mounted| *mounted && call_error.code() != Code::FailedPrecondition);
         }
-        // If the driver has certainly done nothing, remove the record. The pod can then be deleted
-        // without a call to the driver.
+        // If the driver has certainly done nothing, remove the pod's mount point and its file
+        // `vol_data.json`. The pod can then be deleted without a call to the driver.
         if is_first_attempt
             && !call_error.is_some_and(CallError::has_unknown_outcome)
             && !staging.has_vol_data_file()
@@ -108,13 +109,13 @@ pub(super) async fn tear_down_volume(
         }
         staging.remove_vol_data_file()?;
     }
-    // Remove the target's record last, because this record keeps the volume in the Node's
-    // `volumesInUse`.
+    // Remove the pod's file `vol_data.json` last. As long as that file exists, the volume stays in
+    // the Node's `volumesInUse`.
     target.remove_vol_data_file()
 }
 
-/// Removes a mount point and its record. Fails if the mount point is still mounted or contains
-/// data.
+/// Removes a mount point, and the file `vol_data.json` that describes it. Fails if the mount point
+/// is still mounted or contains data.
 pub(super) async fn remove_mount_point_and_vol_data(point: &DriverMountPoint) -> Result<()> {
     ensure_mount_point_removed(point).await?;
     point.remove_vol_data_file()
@@ -126,8 +127,9 @@ async fn ensure_staged(
     progress: &mut KnownVolumeState,
     request: StageVolumeRequest,
 ) -> Result<()> {
-    // Skip the staging only if it is still intact. If the staging mount was lost, publishing would
-    // give the pod an empty directory on the node's disk.
+    // A CSI driver mounts a volume once for the node (staging), and gives pods access to that
+    // mount. Skip the staging if it was already done and is still intact. If the mount was lost,
+    // the pod would get an empty directory on the node's disk.
     if let Some(&was_mounted) = progress.staged.get(&staging.path)
         && (!was_mounted || staging.is_mounted().await.unwrap_or(false))
         && staging.exists().await.is_ok()

@@ -25,8 +25,9 @@ pub(super) struct CsiState {
     /// Whether the agent has run long enough for all drivers to register again.
     pub(super) is_grace_period_over: bool,
     pub(super) specs: Cache<CSIDriverSpec>,
-    /// The volumes of all pods, by the volume's directory. An entry exists from the first set-up
-    /// attempt until the teardown has finished.
+    /// One entry for each use of a CSI volume by a pod. The key is the volume's directory for that
+    /// pod. An entry exists from the first attempt to set the volume up until its teardown has
+    /// finished.
     pub(super) users: BTreeMap<PathBuf, VolumeUser>,
     /// The unique names of the volumes that the Node lists as both in use and attached.
     pub(super) attached: BTreeSet<String>,
@@ -105,8 +106,8 @@ impl Csi {
         let _ = self.state.subscribe().wait_for(condition).await;
     }
 
-    /// Returns whether this pod is the volume's last user, which means that no other pod may have
-    /// published the volume from the same staging path.
+    /// Returns whether no other pod on this node may still have the CSI volume mounted. If so, the
+    /// driver can also remove its node-wide mount of the volume.
     pub(super) fn is_last_pod_using_volume(&self, volume: &CsiVolume) -> bool {
         !self.state.borrow().users.values().any(|VolumeUser { volume: other, .. }| {
             other.staging == volume.staging

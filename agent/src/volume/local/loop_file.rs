@@ -72,7 +72,8 @@ impl LoopFile {
             // it, and `mount` reuses that device.
             if self.find_loop_device()?.is_none() {
                 self.check_file_system(&self.file)?;
-                // Reserve the space again, because `fstrim` may have released it.
+                // Reserve the disk space of the volume's `.img` file again, because `fstrim` may
+                // have released its unused blocks.
                 if let Err(error) = self.reserve_disk_space(self.size()?.unwrap_or_default()) {
                     tracing::warn!(%error, "cannot reserve the disk space of a volume");
                 }
@@ -125,7 +126,8 @@ impl LoopFile {
         self.reserve_disk_space(bytes)
     }
 
-    /// Grows the file system to the length of its file, if the file was extended.
+    /// A volume with a size limit is a file system inside an `.img` file. If [`Self::extend_file`]
+    /// has made that file longer, this method grows the file system to the new length.
     ///
     /// Without `CAP_SYS_RESOURCE`, the kernel refuses to grow a mounted file system, so it must be
     /// unmounted first. If `is_used` is true, that is not possible, and the function fails with
@@ -158,8 +160,9 @@ impl LoopFile {
     }
 
     fn grow_while_unmounted(&self) -> io::Result<()> {
-        // Pass the loop device to the tools if there is one. They refuse a device that is still
-        // mounted in any namespace, but they do not make this check for a file.
+        // Pass the loop device to `e2fsck` and `resize2fs` if there is one. These tools refuse a
+        // device that is still mounted in any namespace, but they do not make this check for a
+        // file.
         let device = self.find_loop_device()?;
         let target = device.as_ref().unwrap_or(&self.file);
         let size = self.size()?;
@@ -170,8 +173,8 @@ impl LoopFile {
         grown.map_err(|error| {
             if device.is_some() { resource_busy_error(error.to_string()) } else { error }
         })?;
-        // Restore the file's length, because `resize2fs` cuts off a remainder that is too short to
-        // use.
+        // Restore the length of the volume's `.img` file. `resize2fs` shortens the file if its last
+        // part is too small for the file system to use.
         self.reserve_disk_space(size.unwrap_or_default())
     }
 
@@ -247,8 +250,8 @@ impl LoopFile {
     }
 
     /// Runs a command and returns its output and exit status. The command's process holds a lock on
-    /// the file. So if the agent is killed and the process keeps running, it finishes before the
-    /// next command starts.
+    /// the volume's `.img` file. If the agent is killed and the command keeps running, the next
+    /// command on this volume waits for that lock.
     fn run_tool_with_file_lock(&self, command: &str, paths: &[&Path]) -> io::Result<Output> {
         let lock = File::open(&self.file)?;
         flock(&lock, FlockOperation::LockExclusive)?;

@@ -56,8 +56,8 @@ enum ExpectedVolumeStorage {
     LoopFile,
 }
 
-/// New content for a volume, which is written beside the volume until it is committed. Dropping
-/// this value without a commit deletes the new content, which blocks.
+/// New content for a volume, which is written beside the volume until `commit` is called. Dropping
+/// this value without a commit deletes the new content. That deletion blocks the thread.
 pub(crate) struct StagedContent {
     volume: StoredVolume,
     path: PathBuf,
@@ -66,8 +66,11 @@ pub(crate) struct StagedContent {
 }
 
 impl StoredVolume {
-    /// Returns the stored volume for a PersistentVolume. If the object shows that the volume
-    /// existed but its files are lost, the volume is neither created again nor treated as empty.
+    /// Returns the handle for a PersistentVolume's files on this node's disk.
+    ///
+    /// The handle remembers whether the PersistentVolume says that the files were created. If they
+    /// were created and are now missing, its methods report an error instead of starting with an
+    /// empty volume.
     pub(crate) fn from_object(volume: &PersistentVolume, volumes_dir: &Path) -> io::Result<Self> {
         let expected = match (was_created(volume), size_limit(volume)) {
             (false, _) => ExpectedVolumeStorage::Nothing,
@@ -82,8 +85,9 @@ impl StoredVolume {
         })
     }
 
-    /// Returns the stored volume with this name. Fails with `InvalidInput` unless `name` is a plain
-    /// file name without a reserved suffix.
+    /// Returns the handle for the files of the volume `name` in `volumes_dir`. Fails with
+    /// `InvalidInput` unless `name` is a plain file name that does not end in `.img`, `.new` or
+    /// `.grow`.
     pub(crate) fn from_name(name: &str, volumes_dir: &Path) -> io::Result<Self> {
         let is_reserved = [".img", ".new", ".grow"].iter().any(|suffix| name.ends_with(suffix));
         if is_reserved || Path::new(name).file_name().is_none_or(|plain| plain != name) {
@@ -113,15 +117,17 @@ impl StoredVolume {
         })
     }
 
-    /// Returns the volume's directory like [`Self::find_and_mount`], but fails if the volume's
-    /// files are lost. Returns `None` if the volume was never used.
+    /// Returns the directory with the volume's files, and mounts the volume's file system first if
+    /// necessary. Returns `None` if the volume was never used. Fails if the volume had files on
+    /// this node, but they are gone.
     pub(crate) fn content_dir(&self) -> io::Result<Option<PathBuf>> {
         self.with_volume_lock(|| self.check_volume_files_not_lost())?;
         self.find_and_mount()
     }
 
-    /// Returns the volume's directory like [`Self::content_dir`], but creates the volume if it was
-    /// never used. Also finishes a pending expansion.
+    /// Returns the directory with the volume's files, and creates the volume first if it was never
+    /// used. Fails if the volume had files on this node, but they are gone. If the volume's size
+    /// limit was raised, this also grows its file system to the new size.
     pub(crate) fn open_or_create(&self, limit: Option<u64>) -> io::Result<PathBuf> {
         self.with_volume_lock(|| {
             self.create_volume_if_never_used(limit)?;
@@ -152,8 +158,10 @@ impl StoredVolume {
     }
 
     /// Creates an empty directory beside the volume, which the caller fills with new content. Fails
-    /// with `ResourceBusy` while other new content is being written. If the volume has a size
-    /// limit, the new limit is at least as large.
+    /// with `ResourceBusy` while other new content is being written.
+    ///
+    /// The directory's size limit is `limit` or the volume's current size limit, whichever is
+    /// larger.
     pub(crate) fn stage_new_content(&self, limit: Option<u64>) -> io::Result<StagedContent> {
         let lock = PathLock::try_acquire(&self.path_with_suffix(".new"))?;
         let limit = limit.max(self.loop_file().size()?);
@@ -301,8 +309,9 @@ impl StoredVolume {
         self.path.clone()
     }
 
-    /// Fails if the volume's directory is a symbolic link whose target is or contains a mount
-    /// point, because a rename cannot replace such a target.
+    /// A user may have replaced the volume's directory with a symbolic link. This check fails if
+    /// something is mounted at the link's target or inside it, because a rename cannot replace such
+    /// a directory.
     fn check_link_target_replaceable(&self) -> io::Result<()> {
         let target = self.resolved_path();
         if target == self.path || mount_points::mounts_below(&target)?.is_empty() {
@@ -379,8 +388,8 @@ impl StoredVolume {
 }
 
 impl StagedContent {
-    /// Returns the directory into which to write the new content. The volume will get this
-    /// directory's owner and mode.
+    /// Returns the temporary directory into which the caller writes the volume's new files. The
+    /// volume will get this directory's owner and mode.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -438,7 +447,8 @@ pub(crate) fn list_volume_names(volumes_dir: &Path) -> io::Result<BTreeSet<Strin
     for entry in entries {
         let file = entry?.file_name().to_string_lossy().into_owned();
         let name = file.strip_suffix(".img").unwrap_or(&file);
-        // A symbolic link to another disk counts as a volume only if its target exists.
+        // A user may have replaced a volume's directory with a symbolic link to another disk. Skip
+        // such a link if its target is missing, because the volume's files are not available then.
         let exists = volumes_dir.join(&file).exists();
         if exists && !name.starts_with('.') && StoredVolume::from_name(name, volumes_dir).is_ok() {
             names.insert(name.to_owned());

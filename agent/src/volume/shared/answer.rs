@@ -1,5 +1,6 @@
-//! Checks the mount source that a volume's home node has reported, before this node mounts it. The
-//! home node is not trusted, because it may have been stolen.
+//! Checks the location of a shared volume before this node mounts it. The location is reported by
+//! the node that stores the volume's files (its *home node*). That node is not trusted, because it
+//! may have been stolen.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,11 +43,14 @@ pub(super) fn volumes_with_checked_nfs_sources(
     volumes
 }
 
-/// Fails unless `path` is the directory of the volume `name` in the data directory of its home
-/// node. This function blocks.
+/// Checks that `path` really is the directory of the shared volume `name`, which the node `home`
+/// stores. This function blocks.
 ///
-/// Three data directories are considered: this node's data directory, the directory two levels
-/// above `path`, and the directories beside this node's data directory, as in a lab.
+/// The volume must be in one of these data directories:
+/// - This node's own data directory.
+/// - The directory two levels above `path`, if it belongs to the node `home`.
+/// - A directory beside this node's data directory, if it belongs to the node `home`. This happens
+///   in a lab.
 pub(super) fn check_volume_directory(
     data_dir: &Path,
     home: &str,
@@ -68,8 +72,9 @@ pub(super) fn check_volume_directory(
     Err(io::Error::other(wrong_source_message(home, name, &path.to_string_lossy())))
 }
 
-/// Bind-mounts a volume's directory that was checked before. Fails if a part of its path has become
-/// a symbolic link since the check. This function blocks.
+/// Bind-mounts `path` at `target`. `check_volume_directory` must have confirmed that `path` is the
+/// volume's directory. Fails if a part of the path has become a symbolic link since then. This
+/// function blocks.
 pub(super) fn bind_checked_directory(path: &Path, target: &Path) -> io::Result<()> {
     let handle = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     let source = PathBuf::from(format!("/proc/thread-self/fd/{}", handle.as_raw_fd()));

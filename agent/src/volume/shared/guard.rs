@@ -33,8 +33,9 @@ use super::state::State;
 
 pub(super) const TABLE_NAME: &str = "skiff-shared";
 
-/// Returns the nftables commands that replace the table of `node`, whose address is `node_address`.
-/// The list is empty if the node needs no table.
+/// Returns the nftables commands that rebuild the firewall table `skiff-shared` from `state`. This
+/// table keeps pods from connecting to the NFS servers. `node` and `node_address` identify this
+/// node. The list is empty if the node needs no such table.
 pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAddr) -> Vec<Value> {
     let family = Family::of(node_address);
     let is_same_family = |address: &IpAddr| Family::of(*address) == family;

@@ -1,10 +1,14 @@
-//! Keeps pods from mounting the exports of shared volumes through an inline `nfs` volume.
+//! Prevents pods from reaching other pods' shared volumes through an `nfs` volume in the pod's
+//! spec.
 //!
-//! The node mounts an `nfs` volume from its own address, and the exports trust that address. So in
-//! a namespace with a Pod Security level, a pod may not specify a node's NFS server together with a
-//! path in or above the volumes directory. This applies to all nodes, because a mount of `/` also
-//! shows exports that are added later. In a namespace without a level, a pod can become root on its
-//! node anyway.
+//! The node mounts a pod's `nfs` volume from the node's own address, and the NFS servers of shared
+//! volumes trust that address. So a pod could name a node's NFS server and read any shared volume
+//! there. The agent therefore rejects a volume that names such a server together with a path in or
+//! above the volumes directory. This applies to all nodes, because a mount of `/` also shows
+//! exports that are added later.
+//!
+//! The check runs only in namespaces that enforce a Pod Security level. In other namespaces it
+//! would be useless, because a pod can become root on its node anyway.
 //!
 //! After mounting, the mount is checked again in the kernel's mount table. A host name may resolve
 //! differently the second time, and a path may be a symbolic link.
@@ -74,8 +78,9 @@ impl Driver for InlineNfsDriver {
         {
             return Err(refusal.into());
         }
-        // A mount that existed before the namespace got its Pod Security level is not removed,
-        // because a running pod uses it.
+        // Note whether the volume is already mounted. If the check below rejects the volume, only a
+        // new mount is removed. An existing mount dates from before the namespace restricted its
+        // pods, and a running pod still uses it.
         let is_new = !mounts::is_mounted(&request.place.dir).await.unwrap_or_default();
         let mounted = NfsDriver.set_up(request).await?;
         let mut kernel_mounts = mounts::run_with_hang_timeout(
@@ -84,8 +89,9 @@ impl Driver for InlineNfsDriver {
             nfs_mounts_below,
         )
         .await?;
-        // For NFS 3, the mount table does not show the real path. But such a mount only reaches
-        // exports that exist now, so it is harmless if no shared volume can be exported.
+        // For an NFS 3 mount, the kernel does not show the real path on the server, so the path
+        // cannot be checked. But such a mount reaches only the directories that the server exports
+        // now. So allow it if this node knows of no server or export of shared volumes.
         let state = super::keeper::load_state(request.data_dir);
         if state.servers.is_empty() && state.retired.is_empty() && state.exports.is_empty() {
             kernel_mounts.retain(|mount| mount.path.is_some());
@@ -113,8 +119,9 @@ struct ForbiddenExports {
 }
 
 impl ForbiddenExports {
-    /// Collects the servers and paths that are forbidden for this pod. Returns `None` if the pod
-    /// may mount everything that its node may mount.
+    /// Collects the addresses of the nodes' NFS servers, and the directories in which the nodes
+    /// store volumes. The pod must not mount these through an `nfs` volume. Returns `None` if the
+    /// pod may mount everything that its node may mount.
     async fn read_for_pod(
         client: &Client,
         pod: &Pod,

@@ -1,13 +1,17 @@
-//! Applies the controllers' assignments of shared volumes to this machine, and restores the last
-//! assignment after a restart.
+//! Keeps this machine's NFS server and firewall in line with the controllers' instructions about
+//! shared volumes.
+//!
+//! The controllers send each node an *assignment*. It says which shared volumes the node must
+//! serve, and how to reach those that its pods use. To serve a volume, the node adds an *export*,
+//! which is a directory that its NFS server offers to certain clients. The agent stores the
+//! resulting state on disk, and restores it after a restart.
 //!
 //! The order of the steps makes sure that a crash leaves no unwanted access. An export is removed
 //! before the stored state forgets it. An export is added only after the firewall table is loaded
 //! and the state is on disk.
 //!
-//! The agent's HTTP server has verified the sender of an assignment before the assignment arrives
-//! here. Another machine gets an export only if it runs one of the volume's pods and has loaded its
-//! firewall table.
+//! The agent's HTTP server has already verified the sender of each assignment. Another machine may
+//! mount a volume only if it runs one of the volume's pods and has loaded its own firewall table.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,14 +38,16 @@ use crate::volume::mounts::{ensure_dir, in_host_namespace};
 use crate::volume::{persistent, run_blocking};
 
 const STATE_FILE: &str = "state.json";
-/// The delay before the next attempt if the firewall table or the exports could not be restored.
+/// The delay before the agent tries again to restore the NFS exports of its shared volumes, and the
+/// firewall rules that protect them.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// An assignment that must be applied, and the channel on which its result is returned.
+/// A request from the controllers that says which shared volumes this node must serve and use, and
+/// the channel on which the result is returned.
 pub(super) type AssignmentJob = (Assignment, oneshot::Sender<anyhow::Result<Report>>);
 
-/// The task that keeps this node's NFS exports and firewall table in line with the latest
-/// assignment.
+/// The task that keeps this node's NFS exports and firewall table in line with the controllers'
+/// latest instructions about shared volumes.
 pub(super) struct SharedVolumeManager {
     data_dir: PathBuf,
     node: String,
@@ -159,8 +165,9 @@ impl SharedVolumeManager {
         Ok(report.collect())
     }
 
-    /// Decides how each client node can access a volume that is stored on this node. Clients that
-    /// must still wait for their export are left out.
+    /// For a volume that is stored on this node, decides how each node whose pods use the volume
+    /// can reach it: as a directory, over NFS, or not at all. A node is left out if the NFS server
+    /// does not offer the volume to it yet.
     fn plan_volume_access_for_each_node(
         &self,
         name: &str,
@@ -195,8 +202,8 @@ impl SharedVolumeManager {
         clients.filter_map(|(node, client)| Some((node.clone(), access(node, *client)?))).collect()
     }
 
-    /// Removes the exports that are missing from the state `next`. Then writes `next` to disk and
-    /// makes it the current state.
+    /// Makes `next` the current state of the shared volumes. First tells the NFS server to stop
+    /// offering the volumes that `next` no longer exports, and then writes `next` to disk.
     async fn switch_to_state(&mut self, next: State) -> anyhow::Result<()> {
         if next == self.state {
             return Ok(());
@@ -283,9 +290,10 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     Ok(nas::unmount_all(data_dir).await?)
 }
 
-/// Forgets each former address of a server unless a mount of a shared volume still uses it. The
-/// address may now belong to another NFS server, and connections to that server must not be
-/// redirected to the home node.
+/// When a node that serves shared volumes changes its address, the firewall redirects NFS
+/// connections from the old address to the new address. This function forgets each old address that
+/// no mount of a shared volume uses any more. The old address may now belong to another NFS server,
+/// whose connections must not be redirected.
 async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     if !state.former.is_empty() {
         let mounts =
@@ -307,7 +315,8 @@ async fn remove_outdated_nfs_exports(observed: &State, desired: &State) -> io::R
 }
 
 /// Reads the stored state of the shared volumes. A missing or damaged file counts as an empty
-/// state, and the next assignment replaces it.
+/// state. The file is written again when the controllers next tell this node about its shared
+/// volumes.
 pub(super) fn load_state(data_dir: &Path) -> State {
     let file = data_dir.join(SHARED_STATE_DIR).join(STATE_FILE);
     let Ok(json) = std::fs::read(&file) else { return State::default() };
@@ -317,11 +326,13 @@ pub(super) fn load_state(data_dir: &Path) -> State {
     })
 }
 
-/// Creates or mounts the volume. Returns an export for the volume that has no clients yet.
+/// Creates or mounts a shared volume on this node. Returns the settings with which the NFS server
+/// can offer the volume's directory. The list of allowed clients is still empty.
 async fn open_volume(data_dir: &Path, held: &Held) -> io::Result<Export> {
     let stored = StoredVolume::from_object(&held.volume, &persistent::volumes_dir(data_dir))?;
-    // Do not create a volume that is waiting to be restored. If it has a size limit, the empty
-    // volume and the restored content would each reserve the full size.
+    // Do not create an empty volume if its files are about to be restored from a backup. A volume
+    // with a size limit reserves that much disk space in advance. The empty volume and the restored
+    // copy together would then need twice the space.
     if matches!(Transfer::of(&held.volume), Some(Transfer::Restore)) && !stored.path().exists() {
         return Err(io::Error::other(blocked(&held.volume).unwrap_or_default()));
     }

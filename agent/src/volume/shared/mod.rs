@@ -55,23 +55,27 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Restores the firewall table that keeps pods from the NFS servers. This must happen before
-    /// the pod network starts. Returns the handle, and the task that restores the exports and
-    /// applies assignments.
+    /// Starts the management of shared volumes. First restores the firewall rules that block pods
+    /// from connecting to the NFS servers, so call this before the pod network starts.
+    ///
+    /// Returns a `Shared` handle, and a task that the caller must run. The task restores the NFS
+    /// exports, and then applies the controllers' instructions about shared volumes.
     pub(crate) async fn start(
         data_dir: &Path,
         node: &str,
         address: IpAddr,
     ) -> anyhow::Result<(Self, impl Future<Output = ()> + Send + use<>)> {
         let keeper = SharedVolumeManager::open(data_dir, node, address).await?;
-        // A capacity of one is enough, because the controllers send one assignment at a time. If
-        // the queue is full, the sender waits.
+        // This queue carries the controllers' instructions about shared volumes. A capacity of one
+        // is enough, because the controllers send one request at a time. If the queue is full, the
+        // sender waits.
         let (jobs_tx, jobs_rx) = mpsc::channel(1);
         Ok((Self { jobs_tx, used_rx: keeper.subscribe() }, keeper.run(jobs_rx)))
     }
 
-    /// Applies an assignment, and returns the report for the controllers. The assignment is applied
-    /// completely even if this future is dropped.
+    /// Applies the controllers' instructions about which shared volumes this node serves and uses.
+    /// Returns the result to report to the controllers. The instructions are applied completely
+    /// even if this future is dropped.
     pub(crate) async fn apply_shared_volume_assignment(
         &self,
         desired: Assignment,
@@ -126,8 +130,8 @@ impl Driver for Shared {
                 let is_limited = size_limit(volume).is_some();
                 let bind = move |target: &Path| {
                     answer::check_volume_directory(&data_dir, &node, &name, &source)?;
-                    // The home node's response may be from before a reboot. The path may then be a
-                    // mount point without its file system.
+                    // The node that stores the volume may have reported this path before a reboot.
+                    // The volume's file system may then no longer be mounted at the path.
                     if is_limited && !is_mount_point(&source)? {
                         return Err(io::Error::other(
                             "the volume's file system is not mounted; see the node's log",

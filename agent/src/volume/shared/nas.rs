@@ -1,9 +1,9 @@
-//! Creates and deletes the directories of volumes on a NAS. For that, the agent temporarily mounts
-//! the parent directory.
+//! Creates and deletes the directories of volumes on a NAS (a network storage server). For that,
+//! the agent temporarily mounts the parent directory.
 //!
 //! Only masters send these requests, and only for a NAS that a StorageClass specifies. A directory
-//! is deleted only if it has the name of its volume, and if the agent's HTTP server has confirmed
-//! the deletion with the node's master.
+//! is deleted only if it has the name of its volume. Before that, the agent's HTTP server reads the
+//! PersistentVolume from the API, and checks that the volume may be deleted.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -91,7 +91,8 @@ fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
 /// Creates a directory that every user may write to, because the user of the pod is not known yet.
 fn create_world_writable_dir(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
-        // Reject an existing symbolic link, because it would lead to a directory of this machine.
+        // Reject an existing symbolic link. It would be resolved on this machine, so the next step
+        // could make one of this machine's own directories writable for every user.
         Err(error) if error.kind() != ErrorKind::AlreadyExists || dir.is_symlink() => Err(error),
         _ => fs::set_permissions(dir, Permissions::from_mode(0o777)),
     }

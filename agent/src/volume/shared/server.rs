@@ -1,8 +1,11 @@
-//! Controls the host's NFS server: starts the server, and adds and removes Skiff's exports.
+//! Controls the host's NFS server: starts the server, and adds and removes Skiff's exports. An
+//! export is a directory that the server offers to certain clients.
 //!
-//! The exports are written to a file, which the server's service reads before it responds to
-//! clients. So clients get no error after a reboot. A running server is told about each change
-//! separately, because `exportfs -r` would drop the exports that the user has added with a command.
+//! Skiff registers each export in two ways:
+//! - It writes the export to a file, which the server reads when it starts. So clients get no error
+//!   after a reboot.
+//! - It tells the running server about each single change. Reloading the whole file with
+//!   `exportfs -r` would drop the exports that the user has added with a command.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -163,7 +166,9 @@ pub(super) async fn revoke_nfs_exports(
 /// files of NFS 3.
 async fn close_files_open_in_nfs_server(path: String) {
     let close = move || {
-        // Skip a plain directory, because the request would then apply to the node's whole disk.
+        // `unlock_filesystem` makes the NFS server close all its files in one file system. Use it
+        // only if the volume is a file system of its own. For a plain directory, it would affect
+        // the node's whole disk.
         if !is_mount_point(Path::new(&path))? {
             return Ok(());
         }
@@ -172,7 +177,8 @@ async fn close_files_open_in_nfs_server(path: String) {
             format!("{}\n", escape_export_path(&path)),
         )
     };
-    // Some kernels crash on this request while the server is stopped.
+    // Check first that the NFS server is running. Some kernels crash if `unlock_filesystem` is
+    // written while that server is stopped.
     if is_running().await
         && let Err(error) = run_blocking(move || in_host_namespace(close)).await
     {

@@ -1,10 +1,13 @@
 //! The state of shared volumes that this node stores on disk, and the pure functions that compute
 //! its next version.
 //!
-//! In a cluster of several machines, even the pods on a volume's home node use NFS, over the
-//! loopback interface. There are two reasons. An NFS client's `flock` becomes a byte-range lock on
-//! the server, and a direct `flock` on the server ignores such a lock. And after a reboot, only NFS
-//! clients wait until the other clients have reclaimed their locks.
+//! In a cluster of several machines, all pods reach a shared volume over NFS. Even pods on the node
+//! that stores the volume do so, through the loopback interface. Otherwise file locks would not
+//! work, for two reasons:
+//! - The NFS server turns a client's `flock` into a byte-range lock. A process that calls `flock`
+//!   directly on the server's disk does not notice that kind of lock.
+//! - After a reboot of the server, NFS clients wait until all clients have taken their old locks
+//!   again. A process that uses the disk directly does not wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +15,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::{Deserialize, Serialize};
 use skiff_api::shared_volume::{Assignment, Client, Held, Used};
 
-/// The address of both the NFS server and its client when a pod runs on the volume's home node.
+/// The address of both the NFS server and its client when a pod uses a shared volume that is stored
+/// on the pod's own node.
 pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Everything that this node must remember about shared volumes across restarts.
@@ -21,15 +25,16 @@ pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 pub(super) struct State {
     /// The addresses of the nodes that store shared volumes, by node name.
     pub(super) servers: BTreeMap<String, IpAddr>,
-    /// Maps each former address of a server to the server's node name. Existing mounts may still
-    /// use these addresses.
+    /// The earlier IP addresses of nodes that serve shared volumes, each with the node's name.
+    /// Existing NFS mounts may still use these addresses.
     pub(super) former: BTreeMap<IpAddr, String>,
-    /// The names of the servers that pods on this node have used. The field `used` cannot replace
-    /// this set, because it is empty while the controllers start.
+    /// The names of the nodes whose shared volumes the pods on this node have used at some time.
+    /// The field `used`, which lists the volumes in use now, cannot replace this set, because it is
+    /// empty while the controllers start.
     reached: BTreeSet<String>,
-    /// The addresses of servers that this node has used, but that were missing from a later
-    /// assignment. The firewall still blocks them for pods, because a server still exports to this
-    /// node if it has left the cluster or if its agent is down.
+    /// The addresses of NFS servers that this node has used, but that the controllers no longer
+    /// list. The firewall still blocks pods from connecting to these addresses. Such a server may
+    /// still trust this node, for example if it has left the cluster or if its agent is down.
     pub(super) retired: BTreeSet<IpAddr>,
     pub(super) used: BTreeMap<String, Used>,
     pub(super) exports: BTreeMap<String, Export>,
@@ -53,8 +58,8 @@ impl Export {
         self.clients.values().copied().chain([LOOPBACK]).collect()
     }
 
-    /// Returns this export with the clients that may mount the volume now. If the volume has an
-    /// `owner` node, only that node is allowed.
+    /// Returns a copy of these NFS settings, with the list of nodes that may mount the volume now.
+    /// If `owner` is given, only that node is allowed.
     pub(super) fn with_allowed_clients(&self, held: &Held, owner: Option<&String>) -> Self {
         let admitted = held.clients.iter().filter_map(|(node, client)| match client {
             _ if owner.is_some_and(|owner| owner != node) => None,
@@ -67,10 +72,12 @@ impl Export {
 }
 
 impl State {
-    /// Computes the next state for an assignment. Volumes that are new in the assignment get no
-    /// export yet, because the caller must open them first.
+    /// Computes the next state from `desired`, the controllers' instructions about shared volumes.
+    /// Volumes that are new on this node get no NFS export yet, because the caller must first
+    /// create or mount their directories.
     pub(super) fn plan_next_state(&self, desired: &Assignment) -> Self {
-        // Remember the old addresses of the used servers whose address has changed.
+        // If an NFS server that this node's pods have used gets a new address, remember its old
+        // address.
         let mut former = self.former.clone();
         let reached_servers =
             self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
@@ -79,7 +86,8 @@ impl State {
             desired.servers.contains_key(node.as_str())
                 && !desired.servers.values().any(|current| current == ip)
         });
-        // Retire the addresses of the used servers that are no longer in the assignment.
+        // If the controllers no longer list an NFS server that this node's pods have used, add its
+        // address to `retired`. The firewall keeps blocking these addresses for pods.
         let mut reached = self.reached.clone();
         reached.extend(desired.used.values().map(|used| used.home.clone()));
         let removed_servers = self.servers.iter().filter(|(node, _)| {
@@ -88,7 +96,9 @@ impl State {
         let mut retired = self.retired.clone();
         retired.extend(removed_servers.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
-        // Keep the owners and exports only of the volumes that are still assigned to this node.
+        // For each volume that this node must still serve, choose the only node that may use it (if
+        // it is `ReadWriteOnce`), and update the clients of its NFS export. All other volumes are
+        // dropped.
         let owner_entry = |(name, held): (&String, &Held)| {
             Some((name.clone(), self.choose_read_write_once_node(name, held)?))
         };
@@ -128,10 +138,11 @@ impl State {
         current_owner.or(held.clients.keys().next()).cloned()
     }
 
-    /// Returns whether `node` must start to export the volume.
+    /// Returns whether `node` must start to offer the volume over NFS.
     ///
-    /// If pods use the volume as a plain directory, it is exported only when another machine needs
-    /// it. In this way, the file locks of these pods remain effective for as long as possible.
+    /// Pods on `node` may already use the volume's directory directly, without NFS. NFS clients
+    /// would not notice the file locks of those pods. So such a volume is offered over NFS only
+    /// when another machine needs it.
     pub(super) fn must_start_serving_over_nfs(&self, node: &str, name: &str, held: &Held) -> bool {
         let has_remote_client =
             held.clients.values().any(|client| matches!(client, Client::Guarded(_)));

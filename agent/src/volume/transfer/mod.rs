@@ -64,8 +64,8 @@ pub(crate) struct VolumeTransfers {
     changed: Notify,
 }
 
-/// The permission to replace a volume's content. It consists of the volume's lock, and the
-/// PersistentVolume that was marked for the transfer.
+/// Shows that the agent may replace a volume's content. The agent gets this value by taking the
+/// volume's lock, and then checking that the PersistentVolume announces the requested transfer.
 struct TransferPermit {
     volume: PersistentVolume,
     transfer: Transfer,
@@ -87,8 +87,8 @@ impl VolumeTransfers {
         }
     }
 
-    /// Keeps the file on disk up to date that maps this node's volumes to their claims. Never
-    /// returns.
+    /// Keeps a file on disk up to date. The file maps this node's volumes to their claims. This
+    /// function never returns.
     pub(crate) async fn keep_saving_claim_names(&self) {
         claims::keep_saving_claim_names(&self.client, &self.space.data_dir, &self.changed).await;
     }
@@ -101,8 +101,8 @@ impl VolumeTransfers {
     /// Returns the names of the volumes on this node's disk, including volumes that have no
     /// PersistentVolume.
     pub(crate) async fn list_volumes_on_disk(&self) -> io::Result<BTreeSet<String>> {
-        // The controller that records created volumes requests this list after each creation. So
-        // this is a good moment to record the claims of new volumes.
+        // Wake the task that saves the claim name of each volume on disk. A controller calls this
+        // method after each creation of a volume, so there may be a new volume now.
         self.changed.notify_one();
         let dir = self.volumes_dir.clone();
         run_blocking(move || in_host_namespace(|| local::list_volume_names(&dir))).await
@@ -116,8 +116,9 @@ impl VolumeTransfers {
                 let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
                 run_blocking(move || stored.content_dir()).await?
             }
-            // The volume is not assigned to this node. The files here may be a spare copy, or may
-            // have no PersistentVolume.
+            // The API does not say that this node stores the volume. The node's disk may still have
+            // files for it: an old copy from before a move, or a volume that has no
+            // PersistentVolume.
             Err(_) => {
                 let stored = self.stored_volume(name)?;
                 run_blocking(move || stored.find_and_mount()).await?
@@ -156,13 +157,15 @@ impl VolumeTransfers {
         let root = run_blocking(move || open_volume_dir(&opened)).await?;
         let this = self.clone();
         let identity_before = device_and_inode(root.as_ref())?;
-        // After packing, confirm that the volume still exists. If the whole volume was removed
-        // meanwhile, the missing files must not look like files that a pod has deleted.
+        // After the archive is written, check that the volume was not removed or replaced in the
+        // meantime. Otherwise the archive would lack files, and the receiver would think that a pod
+        // had deleted them.
         let confirm = move || {
             let current =
                 Handle::current().block_on(this.read_volume_of_this_node(&volume.name_any()))?;
-            // If the volume had no directory before, accept a new one, because the first pod may
-            // have created it meanwhile.
+            // The volume's directory must be the same directory as before. Skip that comparison if
+            // there was no directory before, because the volume's first pod may have created it
+            // meanwhile.
             let is_same = is_released(&current) == is_released(&volume)
                 && (identity_before.is_none()
                     || device_and_inode(open_volume_dir(&stored)?.as_ref())? == identity_before);
@@ -221,9 +224,10 @@ impl VolumeTransfers {
         let source = copy_source_for(&permit.volume, &self.read_node(&self.node).await?);
         let source = source
             .with_context(|| format!("volume {name} is not being moved or cloned to this node"))?;
-        // Do not repeat a clone that was already made. A clone is either complete or absent. After
-        // a restore of the cluster, pods may even have written to the clone, or it may have moved
-        // to another node.
+        // If the clone already has files here, or has moved to another node, report success without
+        // copying. Existing files are never a partial copy, because a clone appears in one step.
+        // Copying again could destroy data: if the request is repeated after a restore of the
+        // cluster, pods may already have written to the clone.
         let stored = self.stored_volume(name)?;
         let is_already_cloned =
             move || Ok(has_files(&stored)? || stored.moved_to_node()?.is_some());
@@ -290,8 +294,9 @@ impl VolumeTransfers {
         );
         let remove = move || {
             let _lock = lock;
-            // Check only the set-up markers, not the mounts. Pods of this node may already have
-            // mounted a shared volume from its new home node.
+            // Refuse only if a pod is set up to use this node's copy of the volume. Do not check
+            // whether a pod has mounted the volume at all: pods of this node may already use a
+            // shared volume from the node to which it has moved.
             if stored.is_set_up_for_pod() {
                 return Err(io::Error::other(VOLUME_IN_USE_ERROR));
             }
@@ -300,9 +305,9 @@ impl VolumeTransfers {
         Ok(run_blocking(remove).await?)
     }
 
-    /// Unpacks an archive beside the volume. Then replaces the volume's content, if the volume is
-    /// still marked for this transfer. For a move or a clone, `original` is the volume that is
-    /// copied.
+    /// Unpacks an archive beside the volume. Then replaces the volume's content, unless the
+    /// PersistentVolume shows that another command has cancelled or taken over the transfer. For a
+    /// move or a clone, `original` is the volume that is copied.
     async fn replace_content_from_archive(
         self: &Arc<Self>,
         TransferPermit { volume, transfer, lock }: TransferPermit,
@@ -312,8 +317,10 @@ impl VolumeTransfers {
     ) -> anyhow::Result<Report> {
         let this = self.clone();
         let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
-        // Content that comes from a backup or from a volume with a size limit must fit, so it may
-        // get a larger file system. If a restore fails, the master repeats it.
+        // Decide whether the new file system may be larger than the volume's size limit. That is
+        // allowed for content from a backup or from a volume with a size limit, because copying
+        // such content must not fail for lack of space. Each further attempt gets more space. For a
+        // restore, the master starts those attempts.
         let is_backup =
             matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
         let must_fit =
@@ -351,8 +358,9 @@ impl VolumeTransfers {
             // bytes only for other volumes.
             let mut count_bytes =
                 |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked_bytes(bytes) };
-            // An archive without members is suspicious. `tar` writes such an archive for a mistyped
-            // path, and a disk image looks the same.
+            // Unpack the archive, and note whether it contains anything. An empty archive is
+            // probably a mistake. `tar` writes one if the user mistypes a path, and a disk image
+            // that is sent instead of an archive also reads as empty.
             let has_members = match archive::unpack(archive, &root, &mut count_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
@@ -369,8 +377,9 @@ impl VolumeTransfers {
                 unpacked => unpacked?,
             };
             this.extra_space.forget_enlargements(&name);
-            // An older version of the agent sends a lost volume like an unused volume, as an
-            // archive that does not even contain `./`.
+            // If the source volume once had a directory, an archive without any entry, not even
+            // `./`, means that its files are lost. An older agent sends such an archive instead of
+            // an error.
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
             ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
@@ -423,8 +432,8 @@ impl VolumeTransfers {
         Ok(TransferPermit { volume, transfer, lock })
     }
 
-    /// Reads the PersistentVolume and its transfer. Fails unless the volume is marked for the
-    /// `requested` transfer.
+    /// Reads the PersistentVolume, and the transfer (such as a move, clone or import) that its
+    /// annotation announces. Fails unless that is the `requested` transfer.
     async fn read_marked_volume(
         &self,
         name: &str,
@@ -498,8 +507,8 @@ fn is_released(volume: &PersistentVolume) -> bool {
     matches!(phase, Some("Released" | "Failed"))
 }
 
-/// Gives the directory of the new content the owner and mode of the volume's current directory.
-/// This matters if the archive has no entry `./` that sets them.
+/// Copies the owner and mode of the volume's current directory to `root`, into which the volume's
+/// new files will be unpacked. This matters if the archive has no entry `./` that sets them.
 fn inherit_owner_and_mode(stored: &StoredVolume, root: &File) -> io::Result<()> {
     // Ignore errors, because an import must also be able to replace a file system that is lost or
     // cannot be mounted.

@@ -1,8 +1,9 @@
-//! Keeps the new content of a volume from filling a disk so far that the node would evict pods.
+//! Limits the disk space that a transfer of a volume's files may use. Without a limit, the transfer
+//! could fill the disk, and the node would then evict pods.
 //!
-//! Masters retry clones and restores. If such a transfer did not fit, the retries are rejected
-//! without writing anything. They are accepted again when the disk has more free space, when the
-//! PersistentVolume has changed, or when [`OVERFLOW_RETRY_DELAY`] has passed.
+//! Masters retry clones and restores. If such a transfer has failed for lack of disk space, the
+//! retries are rejected without writing anything. They are accepted again when the disk has more
+//! free space, when the PersistentVolume has changed, or when [`OVERFLOW_RETRY_DELAY`] has passed.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -21,17 +22,19 @@ use skiff_files::room::{self, Room};
 use crate::config::thresholds::{Signal, Thresholds};
 use crate::runtime::Runtime;
 
-/// The time to wait for the container runtime to report its data directory. After that, a transfer
-/// continues without checking the runtime's disk.
+/// The time to wait for the container runtime to report its data directory. After that, the agent
+/// copies a volume's files without checking the free space on the runtime's disk.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time after which content that did not fit is tried again, even without more free bytes. The
-/// cause may have been a lack of inodes.
+/// If copying a volume's files has failed because the disk was too full, a retry is allowed after
+/// this time even if no more bytes are free. The cause may have been a lack of inodes.
 const OVERFLOW_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// The number of inodes that a transfer must leave free in addition to the eviction threshold.
+/// The number of inodes that must stay free while a volume's files are copied to a disk, in
+/// addition to the disk's eviction threshold.
 const SPARE_INODES: u64 = 1024;
 
-/// Knows the node's disks and their eviction thresholds, and remembers the transfers that did not
-/// fit.
+/// Decides how much disk space a volume's files may use when they are copied to this node. It knows
+/// the eviction thresholds of the node's disks, and remembers the copies that have failed for lack
+/// of space.
 pub(crate) struct DiskSpace {
     pub(super) data_dir: PathBuf,
     thresholds: Thresholds,
@@ -39,8 +42,9 @@ pub(crate) struct DiskSpace {
     overflows: Mutex<HashMap<String, Overflow>>,
 }
 
-/// A transfer that did not fit: the `resourceVersion` of the PersistentVolume, the number of bytes
-/// that were available, and the time of the failure.
+/// Describes a copy of a volume that has failed for lack of disk space. It contains the
+/// `resourceVersion` of the PersistentVolume, the number of bytes that were available, and the time
+/// of the failure.
 type Overflow = (Option<String>, u64, Instant);
 
 /// The eviction thresholds of the disk that contains `dir`. The node evicts pods if fewer bytes or
@@ -54,10 +58,10 @@ pub(crate) struct DiskThresholds {
 /// The disk space that one transfer may use.
 pub(super) struct DiskBudget {
     pub(super) room: Room,
-    /// The number of bytes that were available when the transfer started.
+    /// The number of bytes on the disk that the volume's new files could use when copying began.
     pub(super) available_bytes: u64,
     unpacked_bytes: u64,
-    /// The eviction thresholds that apply to the disk to which the transfer writes.
+    /// The eviction thresholds of the disk to which the volume's new files are written.
     thresholds: Vec<DiskThresholds>,
 }
 
@@ -91,8 +95,8 @@ impl DiskSpace {
         disks
     }
 
-    /// Fails if the volume's content recently did not fit and nothing has changed since then.
-    /// `available_bytes` must have grown noticeably to count as a change.
+    /// Fails if a recent copy of this volume has failed for lack of disk space, and nothing has
+    /// changed since then. `available_bytes` must have grown noticeably to count as a change.
     pub(super) fn check_retry_allowed(
         &self,
         volume: &PersistentVolume,
@@ -168,11 +172,12 @@ impl DiskBudget {
         self.room.take(bytes)
     }
 
-    /// Returns how many bytes were really available for content that did not fit and was discarded.
+    /// Returns how many bytes the disk could really offer to a copy that has failed for lack of
+    /// space. Call this after the copied files were deleted.
     ///
-    /// This can be less than at the start, because other processes may have written to the disk. It
-    /// is at least the number of unpacked bytes, because some file systems free the discarded
-    /// blocks late.
+    /// The result can be less than at the start of the copy, because other processes may have
+    /// written to the disk. It is at least the number of unpacked bytes, because some file systems
+    /// free deleted blocks late.
     pub(super) fn bytes_available_to_failed_copy(&self) -> u64 {
         self.room.left().unwrap_or(0).max(self.unpacked_bytes).min(self.available_bytes)
     }

@@ -27,12 +27,15 @@ pub(crate) type ArchiveStream = BoxStream<'static, io::Result<Bytes>>;
 /// A shared counter of the bytes that a transfer has received so far.
 pub(crate) type ReceivedBytes = Arc<AtomicU64>;
 
-/// Streams the archive of `root`, followed by a [`Report`]. If `root` is `None`, the archive is
+/// Returns a stream with a tar archive of the directory `root`. If `root` is `None`, the archive is
 /// empty. The archive gets its end marker only if `confirm` succeeds.
 ///
-/// If files have changed during packing, their list is sent between the archive and the report,
-/// padded to the same size as the report. A client that does not expect this list treats it as a
-/// part of the archive. That is harmless, because `tar` stops reading at the end marker.
+/// Up to two blocks of `TRAILER_BYTES` follow the archive:
+/// 1. A list of the files that changed while they were read. It is left out if no file has changed.
+/// 2. A [`Report`] that tells whether the archive was written successfully.
+///
+/// A client that does not expect the list treats it as a part of the archive. That is harmless,
+/// because `tar` stops reading at the end marker.
 pub(super) fn pack_into_stream(
     root: Option<File>,
     confirm: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
