@@ -185,7 +185,9 @@ impl Shutdown {
             let wanted = wanted.as_secs();
             warn!(
                 granted,
-                wanted, "logind allows a shorter delay than the grace periods; pods get less time"
+                wanted,
+                "at a shutdown of this machine, logind allows a shorter delay than the \
+                 grace periods that are configured for stopping pods; pods get less time"
             );
         }
         Ok(self.periods.shortened_to(granted.saturating_sub(EXTRA_DELAY)))

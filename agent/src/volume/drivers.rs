@@ -314,8 +314,8 @@ fn plan_volume_set_up_record(
             Ok(known.clone())
         }
         Some(_) => {
-            Err("the claim is now bound to a different volume than at the previous set-up; delete \
-                 the pod"
+            Err("the claim is now bound to a different volume than at the previous set-up of \
+                 this pod's volumes; delete the pod"
                 .into())
         }
     }

@@ -176,7 +176,7 @@ pub(super) fn open_path_inside_root(root: &Path, sub: &Path, create: bool) -> io
                 let real = real_root.join(&path).canonicalize().unwrap_or_default();
                 let Ok(inside) = real.strip_prefix(&real_root) else {
                     return Err(io::Error::other(format!(
-                        "{} leads out of the volume",
+                        "{} leads out of the volume through a symbolic link, which is not allowed",
                         sub.display()
                     )));
                 };

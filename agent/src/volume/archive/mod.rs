@@ -37,7 +37,9 @@ pub(super) fn copy_tree(
         let mut packer = TarArchiveWriter::new(&mut send);
         packer.add_tree(from)?;
         match packer.finish()?.summary(500) {
-            Some(files) => Err(io::Error::other(format!("files changed during the copy: {files}"))),
+            Some(files) => Err(io::Error::other(format!(
+                "cannot copy the directory, because files changed during the copy: {files}"
+            ))),
             None => Ok(()),
         }
     };

@@ -184,8 +184,8 @@ async fn ensure_mount_point_removed(point: &DriverMountPoint) -> Result<()> {
     ensure_unmounted(point).await?;
     ensure!(
         point.remove_if_empty().await?,
-        "{} is not mounted but contains data, which may never have reached the volume; move the \
-         data away on the node",
+        "{} is not mounted but contains data, which may never have reached the volume, because \
+         it was written to the node's own disk; move the data away on the node",
         point.path.display()
     );
     Ok(())

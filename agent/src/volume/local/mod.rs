@@ -246,10 +246,10 @@ impl StoredVolume {
         let forget_command = format!("`skiffctl annotate pv {name} {CREATED}-`");
         if let Some(node) = self.moved_to_node()? {
             return Err(io::Error::other(format!(
-                "the files of volume {name} were moved to node {node}; stop the volume's pods \
-                 and run `skiffctl volume move pv/{name} --to {node} \
-                 --adopt`, or discard the files with `skiffctl volume import pv/{name} EXPORT`, \
-                 which also accepts the tar archive of an empty directory"
+                "the files of volume {name} were moved to node {node}; to use the files on that \
+                 node, stop the volume's pods and run `skiffctl volume move pv/{name} --to \
+                 {node} --adopt`, or discard the files with `skiffctl volume import pv/{name} \
+                 EXPORT`, which also accepts the tar archive of an empty directory"
             )));
         }
         if self.expected == ExpectedVolumeStorage::Nothing || self.path.try_exists()? {
@@ -319,7 +319,8 @@ impl StoredVolume {
         }
         Err(resource_busy_error(format!(
             "cannot replace the volume's files, because {} links to {}, where a disk is \
-             mounted; link it to a directory on that disk instead",
+             mounted, and a mount point cannot be replaced; link it to a directory on that disk \
+             instead",
             self.path.display(),
             target.display()
         )))
@@ -431,7 +432,8 @@ impl Drop for StagedContent {
             warn!(
                 path = %self.path.display(),
                 %error,
-                "cannot remove the unfinished or replaced content of a volume"
+                "cannot remove the unfinished or replaced content of a volume, so those \
+                 temporary files remain on the disk"
             );
         }
     }

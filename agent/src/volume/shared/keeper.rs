@@ -263,9 +263,10 @@ impl SharedVolumeManager {
             TableNotices::subscribe(guard::TABLE_NAME).context("cannot watch nftables")?;
         let commands =
             if table.is_empty() { guard::plan_table_removal(self.address) } else { table.clone() };
-        nft::apply(commands)
-            .await
-            .context("cannot load the firewall rules that keep pods from the NFS servers")?;
+        nft::apply(commands).await.context(
+            "cannot load the firewall rules that keep pods from the NFS servers (these \
+             rules block the pods' direct connections to shared volumes)",
+        )?;
         self.firewall = (!table.is_empty()).then_some((table, notices));
         Ok(())
     }

@@ -42,7 +42,8 @@ pub(crate) async fn ensure_nas_directory(
     let work = move |point: &Path| {
         if !is_mount_point(point)? {
             return Err(io::Error::other(
-                "an earlier request has just finished and unmounted the NAS",
+                "the NAS is no longer mounted, because an earlier request has just finished and \
+                 unmounted the NAS",
             ));
         }
         let done =

@@ -261,7 +261,11 @@ impl VolumeTransfers {
     ) -> anyhow::Result<Report> {
         let permit = self.acquire_permit(name, transfer).await?;
         let is_import = matches!(permit.transfer, Transfer::Import { .. } | Transfer::Restore);
-        ensure!(is_import, "volume {name} is not marked for an import");
+        ensure!(
+            is_import,
+            "volume {name} is not marked for an import: its PersistentVolume announces another \
+             kind of transfer"
+        );
         self.read_volume_of_this_node(name).await?;
         if !overwrite && self.has_files(name).await? {
             return Ok(Report::Kept);
@@ -290,7 +294,8 @@ impl VolumeTransfers {
         let node = self.read_node(&self.node).await?;
         ensure!(
             is_unneeded_copy_of_volume(&volume, &node),
-            "cannot delete the data of volume {name} on this node, because it is not a spare copy"
+            "cannot delete the data of volume {name} on this node, because it is not a spare \
+             copy (a copy that a move has left behind, and that is no longer needed)"
         );
         let remove = move || {
             let _lock = lock;
