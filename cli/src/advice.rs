@@ -8,13 +8,13 @@ use skiff_advice::{DATA_DIR, LAB_DIR, LEARN_DIR, as_root, program, quote};
 use crate::published;
 
 /// Returns the command that runs `skiff` as root from the user's shell, such as `sudo skiff`.
-pub(crate) fn skiff_as_root() -> String {
+pub(crate) fn command_to_run_skiff_as_root() -> String {
     as_root(&program("skiff"))
 }
 
 /// Returns advice on how to start the cluster of a data directory. The text begins with "with", so
 /// that it can follow the words "start it".
-pub(crate) fn how_to_start(dir: &Path) -> String {
+pub(crate) fn how_to_start_cluster(dir: &Path) -> String {
     if let Some(command) = lesson_command(dir, "start") {
         return format!("with `{command}`");
     }
@@ -25,15 +25,20 @@ pub(crate) fn how_to_start(dir: &Path) -> String {
             format!("with `docker restart {name}` on the container's host")
         }
         _ if dir == LAB_DIR.default_path() || dir.join("lab.json").exists() => {
-            format!("with `{} lab up{}`", skiff_as_root(), LAB_DIR.with(dir))
+            format!("with `{} lab up{}`", command_to_run_skiff_as_root(), LAB_DIR.with(dir))
         }
-        _ => format!("with `{} up{}`", skiff_as_root(), DATA_DIR.with(dir)),
+        _ => format!("with `{} up{}`", command_to_run_skiff_as_root(), DATA_DIR.with(dir)),
     }
 }
 
 /// Returns the command that adds the credentials for a master or a lab to a user's kubeconfig.
 pub(crate) fn give_access_command(dir: &Path, user: &str) -> String {
-    format!("{} kubeconfig --user {}{}", skiff_as_root(), quote(user), DATA_DIR.with(dir))
+    format!(
+        "{} kubeconfig --user {}{}",
+        command_to_run_skiff_as_root(),
+        quote(user),
+        DATA_DIR.with(dir)
+    )
 }
 
 /// Returns the command `skiff learn VERB` for the lesson whose lab is in `dir`. Returns `None` if
@@ -41,7 +46,9 @@ pub(crate) fn give_access_command(dir: &Path, user: &str) -> String {
 pub(crate) fn lesson_command(dir: &Path, verb: &str) -> Option<String> {
     let learn = dir.parent().filter(|_| dir.ends_with("lab"))?;
     let is_lesson = learn == LEARN_DIR.default_path() || learn.join("skiff-learn.json").exists();
-    is_lesson.then(|| format!("{} learn {verb}{}", skiff_as_root(), LEARN_DIR.with(learn)))
+    is_lesson.then(|| {
+        format!("{} learn {verb}{}", command_to_run_skiff_as_root(), LEARN_DIR.with(learn))
+    })
 }
 
 /// Returns the error message for a `KUBECONFIG` variable whose only file does not exist.
@@ -61,10 +68,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let lab = dir.join("lab");
-        assert!(how_to_start(&lab).ends_with(&format!(" up --data-dir {}`", quote(&lab))));
+        assert!(how_to_start_cluster(&lab).ends_with(&format!(" up --data-dir {}`", quote(&lab))));
         std::fs::create_dir(&lab).unwrap();
         std::fs::write(lab.join("lab.json"), "").unwrap();
-        assert!(how_to_start(&lab).ends_with(&format!(" lab up --dir {}`", quote(&lab))));
+        assert!(how_to_start_cluster(&lab).ends_with(&format!(" lab up --dir {}`", quote(&lab))));
         assert_eq!(lesson_command(&lab, "shell"), None);
         std::fs::write(dir.join("skiff-learn.json"), "").unwrap();
         let shell = lesson_command(&lab, "shell").unwrap();

@@ -18,7 +18,8 @@ pub(crate) fn completion_script(mut program: Command, shell: Shell) -> Vec<u8> {
 /// for each of its commands, such as `skiff-lab-up.1`.
 pub(crate) fn man_pages(program: Command) -> io::Result<Vec<(String, Vec<u8>)>> {
     let source = format!("Skiff {}", env!("CARGO_PKG_VERSION"));
-    let mut program = crate::help::annotate(program).disable_help_subcommand(true);
+    let mut program =
+        crate::help::add_help_headings_and_examples(program).disable_help_subcommand(true);
     program.build();
     let mut pages = Vec::new();
     let mut commands = vec![program];

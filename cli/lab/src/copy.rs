@@ -16,7 +16,11 @@ const MAX_SINGLE_FILE_SYNCS: usize = 300;
 
 /// Copies `files` into a directory with `cp -a`, which preserves the owners, links and attributes
 /// in volumes. The `cp` process inherits `lock`, so the lock is held until `cp` exits.
-pub(crate) fn copy_trees(files: &[&PathBuf], into: &Path, lock: &File) -> io::Result<()> {
+pub(crate) fn copy_files_recursively(
+    files: &[&PathBuf],
+    into: &Path,
+    lock: &File,
+) -> io::Result<()> {
     if files.is_empty() {
         return Ok(());
     }

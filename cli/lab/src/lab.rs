@@ -406,7 +406,7 @@ impl Lab {
 
     /// Suspends a machine's process if `frozen` is true, and resumes the process otherwise.
     pub fn set_frozen(&self, machine: &Machine, frozen: bool) -> Result<(), LabError> {
-        let signal = if frozen { process::suspend } else { process::resume };
+        let signal = if frozen { process::suspend_process } else { process::resume_process };
         with_io_context(
             format!("suspend or resume the process of {}", machine.name),
             signal(&self.pid_file(machine)),

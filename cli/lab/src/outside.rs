@@ -47,10 +47,10 @@ impl Lab {
             self.plan
                 .machines
                 .iter()
-                .try_for_each(|machine| self.set_outside_route(machine, false))?;
+                .try_for_each(|machine| self.set_default_route_and_dns_redirect(machine, false))?;
             return with_io_context(
                 "turn off the lab's outside access",
-                remove_tree(&self.outside_file()),
+                remove_tree(&self.internet_access_marker_path()),
             );
         }
         let what = "connect the lab to outside networks";
@@ -66,16 +66,19 @@ impl Lab {
                 format!("the program {ROUTER_PROGRAM} is missing; install its package"),
             );
         }
-        with_io_context(what, skiff_files::ensure(&self.outside_file(), b"", Access::Public))
+        with_io_context(
+            what,
+            skiff_files::ensure(&self.internet_access_marker_path(), b"", Access::Public),
+        )
     }
 
     /// If outside access is enabled, starts the router and makes it the default gateway of
     /// `machines`.
     pub(crate) fn ensure_outside(&self, machines: &[Machine]) -> Result<(), LabError> {
-        if !self.outside_file().exists() {
+        if !self.internet_access_marker_path().exists() {
             return Ok(());
         }
-        let pid_file = self.outside_file().with_extension("pid");
+        let pid_file = self.internet_access_marker_path().with_extension("pid");
         let is_serving = process::running(&pid_file).is_some()
             && self.attach_router_to_bridge().unwrap_or(false);
         if !is_serving {
@@ -86,7 +89,9 @@ impl Lab {
             );
             with_io_context(what, self.start_router(&pid_file))?;
         }
-        machines.iter().try_for_each(|machine| self.set_outside_route(machine, true))
+        machines
+            .iter()
+            .try_for_each(|machine| self.set_default_route_and_dns_redirect(machine, true))
     }
 
     fn start_router(&self, pid_file: &Path) -> io::Result<()> {
@@ -118,7 +123,7 @@ impl Lab {
     fn attach_router_to_bridge(&self) -> io::Result<bool> {
         // `slirp4netns` derives its MAC addresses from its IP addresses in this way.
         let mac = |[a, b, c, d]: [u8; 4]| [0x52, 0x55, a, b, c, d];
-        switch::attach_router(
+        switch::attach_router_to_lab_bridge(
             &self.plan,
             ROUTER_PORT,
             [ROUTER_IP, NAME_SERVER_IP].map(|ip| mac(ip.octets())),
@@ -127,7 +132,11 @@ impl Lab {
 
     /// Adds or removes a machine's default route, together with the nftables rules that redirect
     /// its DNS queries.
-    fn set_outside_route(&self, machine: &Machine, is_wanted: bool) -> Result<(), LabError> {
+    fn set_default_route_and_dns_redirect(
+        &self,
+        machine: &Machine,
+        is_wanted: bool,
+    ) -> Result<(), LabError> {
         if !netns::path(&machine.namespace).exists() {
             return Ok(());
         }
@@ -154,7 +163,7 @@ impl Lab {
         )
     }
 
-    fn outside_file(&self) -> PathBuf {
+    fn internet_access_marker_path(&self) -> PathBuf {
         self.plan.dir.join(ROUTER_NAME)
     }
 }

@@ -70,7 +70,7 @@ pub fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
 }
 
 /// Suspends the process, and waits until none of its threads is in the middle of a write.
-pub(crate) fn suspend(pid_file: &Path) -> io::Result<()> {
+pub(crate) fn suspend_process(pid_file: &Path) -> io::Result<()> {
     send_signal(pid_file, Signal::SIGSTOP)?;
     let is_active = |thread: fs::DirEntry| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
@@ -91,7 +91,7 @@ pub(crate) fn suspend(pid_file: &Path) -> io::Result<()> {
 }
 
 /// Resumes a suspended process.
-pub(crate) fn resume(pid_file: &Path) -> io::Result<()> {
+pub(crate) fn resume_process(pid_file: &Path) -> io::Result<()> {
     send_signal(pid_file, Signal::SIGCONT)
 }
 

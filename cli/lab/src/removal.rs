@@ -53,8 +53,8 @@ impl Lab {
             format!("disconnect {}", machine.name),
             switch::remove_machine(&self.plan, machine),
         )?;
-        remove_path_with(&self.plan.data_dir(machine), data_dir::purge)?;
-        remove_path_with(&self.log(machine), remove_tree)?;
+        remove_with_error_context(&self.plan.data_dir(machine), data_dir::purge)?;
+        remove_with_error_context(&self.log(machine), remove_tree)?;
         self.plan.machines.retain(|other| other != machine);
         if machine.role == Role::Hollow {
             self.plan.hollow = 0;
@@ -90,26 +90,29 @@ impl Lab {
         let dir = &self.plan.dir;
         let mut results = Vec::new();
         for machine in &self.plan.machines {
-            results.push(remove_path_with(&self.plan.data_dir(machine), data_dir::purge));
-            results.push(remove_path_with(&self.log(machine), remove_tree));
+            results.push(remove_with_error_context(&self.plan.data_dir(machine), data_dir::purge));
+            results.push(remove_with_error_context(&self.log(machine), remove_tree));
         }
         for entry in fs::read_dir(dir.join(SAVED_STATES_DIR)).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().ends_with(STATE_DIR_SUFFIX) {
-                results.push(remove_path_with(&entry.path(), remove_tree));
+                results.push(remove_with_error_context(&entry.path(), remove_tree));
             }
         }
-        results.push(remove_path_with(&dir.join(SAVED_STATES_DIR), data_dir::remove_if_empty));
+        results.push(remove_with_error_context(
+            &dir.join(SAVED_STATES_DIR),
+            data_dir::remove_if_empty,
+        ));
         results.extend(
             LAB_WIDE_FILES
                 .iter()
                 .chain(&SETTINGS_FILES)
-                .map(|file| remove_path_with(&dir.join(file), remove_tree)),
+                .map(|file| remove_with_error_context(&dir.join(file), remove_tree)),
         );
         // Remove `lab.json` last, because this file tells a later attempt that there is still a lab
         // to remove.
         if results.iter().all(Result::is_ok) {
-            results.push(remove_path_with(&dir.join("lab.json"), remove_tree));
-            results.push(remove_path_with(dir, data_dir::remove_if_empty));
+            results.push(remove_with_error_context(&dir.join("lab.json"), remove_tree));
+            results.push(remove_with_error_context(dir, data_dir::remove_if_empty));
         }
         failure_messages(results)
     }
@@ -185,7 +188,7 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Removes `path` with the function `remove`, and adds the path to an error.
-pub(crate) fn remove_path_with(
+pub(crate) fn remove_with_error_context(
     path: &Path,
     remove: fn(&Path) -> io::Result<()>,
 ) -> Result<(), LabError> {

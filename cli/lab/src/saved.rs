@@ -17,13 +17,13 @@ use std::time::SystemTime;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use skiff_files::{Access, data_dir, remove_tree};
 
-use crate::copy::{copy_trees, copy_volume_image, move_entries_into, sync_tree};
+use crate::copy::{copy_files_recursively, copy_volume_image, move_entries_into, sync_tree};
 use crate::lab::{
     Lab, LabError, RESET_MARKER_FILE, SAVED_STATES_DIR, SETTINGS_FILES, STATE_DIR_SUFFIX,
     refuse_with_reason, with_io_context,
 };
 use crate::plan::Plan;
-use crate::removal::remove_path_with;
+use crate::removal::remove_with_error_context;
 
 /// The parts of a data directory that are not saved, because they describe running pods and the
 /// kernel's state.
@@ -86,12 +86,12 @@ impl<'a> States<'a> {
     pub fn delete(&self, name: &str) -> Result<(), LabError> {
         let state = self.existing_state_dir(name)?;
         let staging = self.state_dir(STAGING_NAME);
-        remove_path_with(&staging, remove_tree)?;
+        remove_with_error_context(&staging, remove_tree)?;
         with_io_context(
             format!("delete {}", state.display()),
             skiff_files::rename(&state, &staging),
         )?;
-        remove_path_with(&staging, remove_tree)
+        remove_with_error_context(&staging, remove_tree)
     }
 
     /// Kills all machines, removes their containers, and replaces their data with the data of a
@@ -117,13 +117,13 @@ impl<'a> States<'a> {
             .collect::<Result<(), _>>()?;
         for machine in &self.lab.plan.machines {
             match plan.machines.contains(machine) {
-                true => remove_path_with(&plan.data_dir(machine), data_dir::purge)?,
+                true => remove_with_error_context(&plan.data_dir(machine), data_dir::purge)?,
                 false => lab.remove_machine(machine)?,
             }
         }
         SETTINGS_FILES
             .iter()
-            .try_for_each(|file| remove_path_with(&plan.dir.join(file), remove_tree))?;
+            .try_for_each(|file| remove_with_error_context(&plan.dir.join(file), remove_tree))?;
         lab.plan = plan;
         lab.save()?;
         let put_back = || {
@@ -137,7 +137,7 @@ impl<'a> States<'a> {
 
     /// Removes the marker of an unfinished reset, so that the lab may start again.
     pub fn finish_reset(&self) -> Result<(), LabError> {
-        remove_path_with(&self.lab.plan.dir.join(RESET_MARKER_FILE), remove_tree)
+        remove_with_error_context(&self.lab.plan.dir.join(RESET_MARKER_FILE), remove_tree)
     }
 
     fn state_dir(&self, name: &str) -> PathBuf {
@@ -185,7 +185,7 @@ impl<'a> States<'a> {
         let staging = self.state_dir(STAGING_NAME);
         let copy = || {
             remove_tree(&staging)?;
-            let files = files_of_state(source, plan)?;
+            let files = list_files_to_save_or_restore(source, plan)?;
             for files in files.chunk_by(|file, other| file.parent() == other.parent()) {
                 let within = files[0].parent().and_then(|dir| dir.strip_prefix(source).ok());
                 self.stage_files_of_dir(files, source, within.unwrap_or(Path::new("")))?;
@@ -221,7 +221,7 @@ impl<'a> States<'a> {
                 is_restoring,
             )?;
         }
-        copy_trees(&others, &into, self.lock)
+        copy_files_recursively(&others, &into, self.lock)
     }
 }
 
@@ -252,7 +252,7 @@ pub fn need_whole(lab: &Lab) -> Result<(), LabError> {
 }
 
 /// Lists the files and directories below `root` that belong in a saved state.
-fn files_of_state(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
+fn list_files_to_save_or_restore(root: &Path, plan: &Plan) -> io::Result<Vec<PathBuf>> {
     let settings = SETTINGS_FILES.iter().chain(&["lab.json"]).map(|file| root.join(file));
     let mut files = Vec::from_iter(settings.filter(|file| file.exists()));
     for data in plan.machines.iter().map(|machine| root.join(&machine.name)) {

@@ -130,7 +130,7 @@ pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<
 /// The router receives only the frames that are addressed to `macs`. A bridge normally floods the
 /// frames for an unreachable machine to all ports, and the router would then respond in that
 /// machine's place.
-pub(crate) fn attach_router(
+pub(crate) fn attach_router_to_lab_bridge(
     plan: &Plan,
     name: &'static str,
     macs: [[u8; 6]; 2],

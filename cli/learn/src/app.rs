@@ -26,7 +26,7 @@ const SHUTDOWN_DELAY: Duration = Duration::from_millis(500);
 
 /// Serve HTTP in a lesson's pod
 #[derive(Debug, clap::Args)]
-pub(crate) struct App {
+pub(crate) struct LessonWebServerArgs {
     /// The first word of each response
     #[arg(long, env = "NAME", default_value = "hello")]
     name: String,
@@ -45,13 +45,13 @@ pub(crate) struct App {
 }
 
 struct AppServer {
-    app: App,
+    app: LessonWebServerArgs,
     started: Instant,
     is_broken: AtomicBool,
     counter_lock: Mutex<()>,
 }
 
-impl App {
+impl LessonWebServerArgs {
     pub(crate) async fn serve(self) -> anyhow::Result<ExitCode> {
         let mut term = signal(SignalKind::terminate())?;
         let listener = TcpListener::bind(self.listen).await;

@@ -87,9 +87,9 @@ pub(crate) enum Command {
         lessons: Vec<String>,
     },
     #[command(hide = true)]
-    App(crate::app::App),
+    App(crate::app::LessonWebServerArgs),
     #[command(hide = true)]
-    Fetch(crate::fetch::Fetch),
+    Fetch(crate::fetch::HttpFetchArgs),
     #[command(external_subcommand)]
     Other(Vec<String>),
 }

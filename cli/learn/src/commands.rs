@@ -74,7 +74,7 @@ impl<I: Images> LearnSession<I> {
             Command::Task { lesson } => show::print_task(&self.load_lesson(lesson)?, &self.runner),
             Command::Hint => self.show_next_hint()?,
             Command::Check { wait } => {
-                return self.check_work(Duration::from_secs(wait.into())).await;
+                return self.check_learners_solution(Duration::from_secs(wait.into())).await;
             }
             Command::Solution { apply: true, .. } => return self.apply_solution().await,
             Command::Solution { lesson, .. } => {
@@ -104,8 +104,10 @@ impl<I: Images> LearnSession<I> {
                 .next_unfinished_lesson()?
                 .context("all lessons are finished; to repeat a lesson, give its name")?,
         };
-        self.claim_and_lock_dir()?;
-        if self.require_running_lab().is_ok() && self.progress.running_attempt()?.id == lesson.id {
+        self.init_and_lock_learn_dir()?;
+        if self.require_running_lab().is_ok()
+            && self.progress.require_running_lesson()?.id == lesson.id
+        {
             say!(
                 "The lesson is running already. `skiff learn reset` begins it again, and erases its volumes.\n"
             );
@@ -131,27 +133,27 @@ impl<I: Images> LearnSession<I> {
         lesson.require_programs(&crate::image::search_path())?;
         eprintln!("Setting up {}…", lesson.name());
         self.progress.running = Some(Attempt { id: lesson.id.clone(), ..Attempt::default() });
-        self.save_progress()?;
+        self.write_progress_file()?;
         let images = async {
             if lesson.settings.node_count() == 0 { Ok(()) } else { self.images.ensure().await }
         };
         let (lab, images) = tokio::join!(self.runner.replace_lab(lesson), images);
         lab.and(images)?;
         self.runner.set_up(lesson).await?;
-        self.progress.running_attempt()?.boot = Some(progress::current_boot_id());
-        self.save_progress()
+        self.progress.require_running_lesson()?.boot = Some(progress::current_boot_id());
+        self.write_progress_file()
     }
 
     fn show_next_hint(&mut self) -> anyhow::Result<()> {
         self.lock_and_reload_progress()?;
         let lesson = self.load_lesson(None)?;
-        let attempt = self.progress.running_attempt()?;
+        let attempt = self.progress.require_running_lesson()?;
         attempt.hints = lesson.hints.len().min(attempt.hints.saturating_add(1));
         show::print_hints(&lesson, attempt.hints, &self.runner);
-        self.save_progress()
+        self.write_progress_file()
     }
 
-    async fn check_work(&mut self, timeout: Duration) -> anyhow::Result<ExitCode> {
+    async fn check_learners_solution(&mut self, timeout: Duration) -> anyhow::Result<ExitCode> {
         self.lock_and_reload_progress()?;
         self.require_running_lab()?;
         let lesson = self.load_lesson(None)?;
@@ -166,8 +168,8 @@ impl<I: Images> LearnSession<I> {
             );
             return Ok(ExitCode::FAILURE);
         }
-        self.progress.record_passed_check();
-        self.save_progress()?;
+        self.progress.mark_running_lesson_finished();
+        self.write_progress_file()?;
         show::print_solved_summary(
             &lesson,
             self.next_unfinished_lesson().unwrap_or_default().as_ref(),
@@ -184,8 +186,8 @@ impl<I: Images> LearnSession<I> {
         if self.runner.run_check(&lesson, Duration::ZERO).await?.status.success() {
             say!("\nThe task is solved already, so nothing is applied.\n");
         } else {
-            self.progress.running_attempt()?.is_solution_applied = true;
-            self.save_progress()?;
+            self.progress.require_running_lesson()?.is_solution_applied = true;
+            self.write_progress_file()?;
             let outcome = self
                 .runner
                 .run_script(&lesson, SOLUTION_SCRIPT)
@@ -199,7 +201,7 @@ impl<I: Images> LearnSession<I> {
                 )?
             );
         }
-        self.check_work(CHECK_TIMEOUT_AFTER_SOLUTION).await
+        self.check_learners_solution(CHECK_TIMEOUT_AFTER_SOLUTION).await
     }
 
     async fn stop_lesson(&mut self, purge: bool) -> anyhow::Result<()> {
@@ -211,7 +213,7 @@ impl<I: Images> LearnSession<I> {
         }
         self.runner.remove_lab().await?;
         self.progress.running = None;
-        self.save_progress()?;
+        self.write_progress_file()?;
         if !purge {
             say!("The lab is removed. Your progress and files stay in {}.", dir.display());
             return Ok(());
@@ -228,7 +230,7 @@ impl<I: Images> LearnSession<I> {
     async fn test_lessons(&mut self, names: &[String]) -> anyhow::Result<()> {
         let lessons = names.iter().map(|name| find_lesson_to_run(name));
         let lessons = lessons.collect::<anyhow::Result<Vec<_>>>()?;
-        self.claim_and_lock_dir()?;
+        self.init_and_lock_learn_dir()?;
         ensure!(
             self.require_running_lab().is_err(),
             "a lesson is running; end it with `skiff learn stop`, which erases its volumes, or \
@@ -247,7 +249,7 @@ impl<I: Images> LearnSession<I> {
         }
         self.runner.remove_lab().await?;
         self.progress.running = None;
-        self.save_progress()?;
+        self.write_progress_file()?;
         ensure!(failed.is_empty(), "these lessons fail their test: {}", failed.join(", "));
         Ok(())
     }
@@ -284,7 +286,7 @@ impl<I: Images> LearnSession<I> {
         if let Some(wanted) = wanted {
             return catalog::find_lesson(&wanted);
         }
-        let id = self.progress.running_attempt()?.id.clone();
+        let id = self.progress.require_running_lesson()?.id.clone();
         // A teacher's folder may be gone, for example because it was on a memory stick. In that
         // case, use the runner's copy of the folder.
         if id.starts_with('/') && !Path::new(&id).exists() && self.runner.lesson_copy_dir().exists()
@@ -314,7 +316,7 @@ impl<I: Images> LearnSession<I> {
     }
 
     fn require_running_lab(&mut self) -> anyhow::Result<()> {
-        let boot = self.progress.running_attempt()?.boot.as_ref();
+        let boot = self.progress.require_running_lesson()?.boot.as_ref();
         let boot = boot.context(
             "the lesson's set-up did not finish; `skiff learn reset` repeats the set-up, and \
              erases the lab's volumes",
@@ -329,7 +331,7 @@ impl<I: Images> LearnSession<I> {
         Ok(())
     }
 
-    fn claim_and_lock_dir(&mut self) -> anyhow::Result<()> {
+    fn init_and_lock_learn_dir(&mut self) -> anyhow::Result<()> {
         require_root()?;
         progress::claim_dir(&self.runner.dir)?;
         self.lock_and_reload_progress()
@@ -344,7 +346,7 @@ impl<I: Images> LearnSession<I> {
         Ok(())
     }
 
-    fn save_progress(&self) -> anyhow::Result<()> {
+    fn write_progress_file(&self) -> anyhow::Result<()> {
         self.progress.save(&self.runner.dir)
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// Request a URL, and exit with code 1 if any request fails
 #[derive(Debug, clap::Args)]
-pub(crate) struct Fetch {
+pub(crate) struct HttpFetchArgs {
     /// The host to request, with a port and a path if needed
     #[arg(value_parser = parse_http_url)]
     url: Uri,
@@ -30,7 +30,7 @@ pub(crate) struct Fetch {
     timeout: u32,
 }
 
-impl Fetch {
+impl HttpFetchArgs {
     pub(crate) async fn run(self) -> ExitCode {
         let limit = Duration::from_secs(self.timeout.into());
         let mut answers = BTreeMap::<String, u32>::new();

@@ -132,7 +132,7 @@ impl Lesson {
 
     /// Returns the handouts, which are the files in the lesson's folder `files/`. The learner gets
     /// a copy of them to edit.
-    pub(crate) fn handouts(&self) -> impl Iterator<Item = (&Path, &Vec<u8>)> {
+    pub(crate) fn files_for_learner(&self) -> impl Iterator<Item = (&Path, &Vec<u8>)> {
         self.files
             .iter()
             .filter_map(|(path, content)| Some((path.strip_prefix("files").ok()?, content)))

@@ -17,7 +17,7 @@ macro_rules! say {
     ($($text:tt)+) => {{
         use std::io::Write as _;
         let text = format!($($text)+);
-        let text = $crate::show::complete_learn_commands(&text, skiff_advice::complete);
+        let text = $crate::show::rewrite_skiff_learn_commands_in_text(&text, skiff_advice::complete);
         let _ = writeln!(std::io::stdout(), "{text}");
     }};
 }

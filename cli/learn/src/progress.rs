@@ -58,14 +58,14 @@ impl Progress {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    pub(crate) fn running_attempt(&mut self) -> anyhow::Result<&mut Attempt> {
+    pub(crate) fn require_running_lesson(&mut self) -> anyhow::Result<&mut Attempt> {
         self.running
             .as_mut()
             .context("no lesson is running; `skiff learn start` begins the next lesson")
     }
 
     /// Records that the check of the running lesson has passed.
-    pub(crate) fn record_passed_check(&mut self) {
+    pub(crate) fn mark_running_lesson_finished(&mut self) {
         let Some(attempt) = &self.running else { return };
         let outcome = if attempt.is_solution_applied { Outcome::Shown } else { Outcome::Solved };
         let best = self.finished.entry(attempt.id.clone()).or_insert(outcome);
@@ -130,7 +130,7 @@ mod tests {
             [(true, Outcome::Shown), (false, Outcome::Solved), (true, Outcome::Solved)]
         {
             progress.running = Some(Attempt { is_solution_applied, ..Attempt::default() });
-            progress.record_passed_check();
+            progress.mark_running_lesson_finished();
             assert_eq!(progress.finished[""], best);
         }
     }

@@ -78,11 +78,11 @@ impl LessonRunner {
     /// Returns the directory with the files that the learner edits in a lesson. If another lesson
     /// of the same name already has the directory `NAME`, this lesson gets `NAME-2`, and so on. A
     /// teacher's lesson is identified by its path, so a moved folder counts as another lesson.
-    pub(crate) fn handouts_dir(&self, lesson: &Lesson) -> PathBuf {
+    pub(crate) fn learner_files_dir(&self, lesson: &Lesson) -> PathBuf {
         let work = self.dir.join(if self.is_test { "run/work" } else { "work" });
         let mut files = work.join(lesson.name());
         let mut number = 1;
-        while fs::read_to_string(handouts_owner_file(&files)).is_ok_and(|id| id != lesson.id) {
+        while fs::read_to_string(lesson_id_file_path(&files)).is_ok_and(|id| id != lesson.id) {
             number += 1;
             files = work.join(format!("{}-{number}", lesson.name()));
         }
@@ -170,7 +170,7 @@ impl LessonRunner {
         shell.args(["-ec", r#". ../lib.sh; . "./$0""#, name]).current_dir(self.lesson_copy_dir());
         shell
             .env("KUBECONFIG", self.dir.join("run/kubeconfig"))
-            .env("FILES", self.handouts_dir(lesson));
+            .env("FILES", self.learner_files_dir(lesson));
         run_to_completion(shell).await.context(name.to_owned())
     }
 
@@ -196,10 +196,10 @@ impl LessonRunner {
         for (path, content) in &lesson.files {
             ensure_file(&self.lesson_copy_dir().join(path), content)?;
         }
-        let files = self.handouts_dir(lesson);
-        ensure_file(&handouts_owner_file(&files), lesson.id.as_bytes())?;
+        let files = self.learner_files_dir(lesson);
+        ensure_file(&lesson_id_file_path(&files), lesson.id.as_bytes())?;
         fs::create_dir_all(&files)?;
-        for (path, content) in lesson.handouts() {
+        for (path, content) in lesson.files_for_learner() {
             let path = files.join(path);
             if !path.exists() {
                 ensure_file(&path, content)?;
@@ -249,7 +249,7 @@ impl LessonRunner {
 /// Returns the path of the file that records which lesson owns the handouts directory `files`. The
 /// file is outside that directory, so that the learner does not delete it together with the
 /// handouts.
-fn handouts_owner_file(files: &Path) -> PathBuf {
+fn lesson_id_file_path(files: &Path) -> PathBuf {
     files.with_file_name(".lessons").join(files.file_name().unwrap_or_default())
 }
 
@@ -334,8 +334,11 @@ mod tests {
             let files = LessonFiles::from([("files/a".into(), id.into())]);
             let lesson = Lesson { id: id.into(), files, ..Lesson::default() };
             runner.write_lesson_files(&lesson).unwrap();
-            assert_eq!(runner.handouts_dir(&lesson), runner.dir.join("work").join(folder));
-            assert_eq!(fs::read_to_string(runner.handouts_dir(&lesson).join("a")).unwrap(), id);
+            assert_eq!(runner.learner_files_dir(&lesson), runner.dir.join("work").join(folder));
+            assert_eq!(
+                fs::read_to_string(runner.learner_files_dir(&lesson).join("a")).unwrap(),
+                id
+            );
         }
     }
 

@@ -111,7 +111,7 @@ pub(crate) fn print_solution(lesson: &Lesson, runner: &LessonRunner) {
         _ => script,
     };
     if script.contains("$FILES") || script.contains("${FILES}") {
-        say!("FILES={}", quote(runner.handouts_dir(lesson)));
+        say!("FILES={}", quote(runner.learner_files_dir(lesson)));
     }
     say!("{}", without_shebang.trim());
 }
@@ -155,7 +155,7 @@ pub(crate) fn report_unknown_command(words: &str) -> ExitCode {
 fn print_markdown(text: &str, lesson: &Lesson, runner: &LessonRunner) {
     let mut is_code = false;
     for line in
-        text.trim_matches('\n').replace("$FILES", &quote(runner.handouts_dir(lesson))).lines()
+        text.trim_matches('\n').replace("$FILES", &quote(runner.learner_files_dir(lesson))).lines()
     {
         if line.trim_start().starts_with("```") {
             is_code = !is_code;
@@ -174,7 +174,10 @@ fn bold_on_terminal(text: &str) -> String {
 
 /// Applies `complete` to each `skiff learn` command in backticks in a text. Other commands in a
 /// lesson are left unchanged, because they may be meant to run in a pod.
-pub(crate) fn complete_learn_commands(text: &str, complete: impl Fn(&str) -> String) -> String {
+pub(crate) fn rewrite_skiff_learn_commands_in_text(
+    text: &str,
+    complete: impl Fn(&str) -> String,
+) -> String {
     let mut completed = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("`skiff learn")
@@ -195,6 +198,6 @@ mod tests {
     fn only_the_commands_of_learn_are_completed() {
         let text = "`apt-get update`, `skiff learn check`, `mv a b`, `skiff learn";
         let expected = "`apt-get update`, `SKIFF LEARN CHECK`, `mv a b`, `skiff learn";
-        assert_eq!(complete_learn_commands(text, str::to_uppercase), expected);
+        assert_eq!(rewrite_skiff_learn_commands_in_text(text, str::to_uppercase), expected);
     }
 }

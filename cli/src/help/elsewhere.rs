@@ -8,7 +8,7 @@ use std::ffi::OsString;
 
 use skiff_advice::quote;
 
-use super::entry::Entry;
+use super::entry::ExtraCommandHelp;
 
 /// The environment variables that select the cluster, lab or lesson on which a command acts.
 const CLUSTER_VARIABLES: [&str; 4] =
@@ -16,7 +16,7 @@ const CLUSTER_VARIABLES: [&str; 4] =
 
 /// Returns a `sudo` prefix that passes on those `variables` that select a cluster. Plain `sudo`
 /// would drop them, and `skiff` would then act on another cluster. The prefix ends with a space.
-pub(super) fn sudo_with_cluster_variables(
+pub(super) fn sudo_prefix_preserving_env_vars(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> String {
     let kept = variables.filter(|(name, _)| CLUSTER_VARIABLES.iter().any(|known| name == *known));
@@ -55,7 +55,9 @@ fn leading_command_names<'a>(program: &str, words: &'a [String]) -> Vec<&'a str>
     for word in words {
         if !is_flag_value && !word.starts_with('-') && word != "help" {
             names.push(word.as_str());
-            if Entry::for_command(&format!("{program} {}", names.join(" "))).is_none() {
+            if ExtraCommandHelp::for_command_path(&format!("{program} {}", names.join(" ")))
+                .is_none()
+            {
                 names.pop();
                 break;
             }

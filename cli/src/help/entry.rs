@@ -22,7 +22,7 @@ pub(crate) type HeadingWithNames = (&'static str, Vec<&'static str>);
 
 /// The parts of a command's help that come from the help files and not from clap.
 #[derive(Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct ExtraCommandHelp {
     pub(crate) groups: Vec<HeadingWithNames>,
     pub(crate) headings: Vec<HeadingWithNames>,
     pub(crate) short: Option<Vec<&'static str>>,
@@ -30,9 +30,9 @@ pub(crate) struct Entry {
     pub(crate) notes: Vec<&'static str>,
 }
 
-impl Entry {
+impl ExtraCommandHelp {
     /// Returns the entry for a command such as `skiff lab up`. Every visible command has an entry.
-    pub(crate) fn for_command(path: &str) -> Option<Self> {
+    pub(crate) fn for_command_path(path: &str) -> Option<Self> {
         let mut entry: Option<Self> = None;
         let mut applies = false;
         for line in HELP_FILES_TEXT.lines() {

@@ -16,8 +16,8 @@ use std::ffi::OsString;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command, Error};
 
-use entry::Entry;
-use page::PageLength;
+use entry::ExtraCommandHelp;
+use page::HelpPageLength;
 
 /// Returns the whole help of a flag as one paragraph.
 ///
@@ -45,21 +45,21 @@ pub(crate) fn parse_command_line(
     program().try_get_matches_from(words).or_else(|error| match error.kind() {
         ErrorKind::DisplayHelp => {
             let is_short = words.iter().take_while(|word| *word != "--").any(|word| word == "-h");
-            let length = if is_short { PageLength::Short } else { PageLength::Long };
-            page_as_clap_error(
+            let length = if is_short { HelpPageLength::Short } else { HelpPageLength::Long };
+            help_page_as_clap_error(
                 page::render(find_requested_command(program(), words), length),
                 Some("--help"),
             )
         }
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => page_as_clap_error(
-            page::render(find_requested_command(program(), words), PageLength::Short),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => help_page_as_clap_error(
+            page::render(find_requested_command(program(), words), HelpPageLength::Short),
             None,
         ),
         ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument => {
             let sudo = if is_root() {
                 String::new()
             } else {
-                elsewhere::sudo_with_cluster_variables(std::env::vars_os())
+                elsewhere::sudo_prefix_preserving_env_vars(std::env::vars_os())
             };
             let advice = elsewhere::suggest_other_program(program().get_name(), words, &sudo);
             Err(advice.map_or(error, |text| Error::raw(ErrorKind::InvalidSubcommand, text + "\n")))
@@ -69,13 +69,13 @@ pub(crate) fn parse_command_line(
 }
 
 /// Adds headings and examples to all commands of a program, for man pages.
-pub(crate) fn annotate(program: Command) -> Command {
+pub(crate) fn add_help_headings_and_examples(program: Command) -> Command {
     let name = program.get_name().to_owned();
     annotate_recursively(program, &name)
 }
 
 fn annotate_recursively(command: Command, path: &str) -> Command {
-    let entry = Entry::for_command(path).unwrap_or_default();
+    let entry = ExtraCommandHelp::for_command_path(path).unwrap_or_default();
     let examples = entry.examples.iter().map(|example| format!("  {example}"));
     let mut lines = Vec::from_iter(entry.examples.first().map(|_| "Examples:".to_owned()));
     lines.extend(examples.chain(entry.notes.iter().map(|note| format!("\n{note}"))));
@@ -109,7 +109,7 @@ fn find_requested_command(program: Command, words: &[OsString]) -> Command {
 /// Wraps a help page in a clap error, so that clap chooses the colours, the stream and the exit
 /// code. If `flag` requests help, clap prints to standard output and exits with 0. If `flag` is
 /// `None`, clap prints to standard error and exits with 2.
-fn page_as_clap_error(page: String, flag: Option<&str>) -> Result<ArgMatches, Error> {
+fn help_page_as_clap_error(page: String, flag: Option<&str>) -> Result<ArgMatches, Error> {
     let command = Command::new("help").no_binary_name(true).arg_required_else_help(true);
     command.override_help(page).try_get_matches_from(flag)
 }

@@ -4,7 +4,7 @@
 use clap::builder::styling::Style;
 use clap::{Arg, Command};
 
-use super::entry::Entry;
+use super::entry::ExtraCommandHelp;
 
 /// The width of a help page in columns. Only the list of flags in `--help` may be wider, if the
 /// terminal allows it.
@@ -16,21 +16,23 @@ const LITERAL: Style = Style::new().bold();
 
 /// Selects the short page of `-h`, which fits a screen, or the complete page of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum PageLength {
+pub(super) enum HelpPageLength {
     Short,
     Long,
 }
 
 /// Renders the help page of a command. `Command::build` must have been called on the top-level
 /// command before.
-pub(super) fn render(mut command: Command, length: PageLength) -> String {
+pub(super) fn render(mut command: Command, length: HelpPageLength) -> String {
     let path = command.get_bin_name().unwrap_or(command.get_name()).to_owned();
-    let entry = Entry::for_command(&path).unwrap_or_default();
+    let entry = ExtraCommandHelp::for_command_path(&path).unwrap_or_default();
     let last_line = match (length, command.has_subcommands()) {
-        (PageLength::Short, true) => format!("`{path} --help` describes all commands and flags."),
-        (PageLength::Short, false) => format!("`{path} --help` describes all flags."),
-        (PageLength::Long, true) => format!("`{path} help COMMAND` describes one command."),
-        (PageLength::Long, false) => String::new(),
+        (HelpPageLength::Short, true) => {
+            format!("`{path} --help` describes all commands and flags.")
+        }
+        (HelpPageLength::Short, false) => format!("`{path} --help` describes all flags."),
+        (HelpPageLength::Long, true) => format!("`{path} help COMMAND` describes one command."),
+        (HelpPageLength::Long, false) => String::new(),
     };
     let notes = entry.notes.iter().copied().chain([last_line.as_str()]);
     let parts = [
@@ -58,7 +60,7 @@ fn render_usage_section(command: &mut Command) -> String {
 /// Groups the visible subcommands by heading. Subcommands that belong to no group come last.
 fn grouped_subcommands<'a>(
     command: &'a Command,
-    entry: &Entry,
+    entry: &ExtraCommandHelp,
 ) -> Vec<(&'static str, Vec<&'a Command>)> {
     let mut ungrouped =
         Vec::from_iter(command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()));
@@ -74,9 +76,13 @@ fn grouped_subcommands<'a>(
     groups
 }
 
-fn render_subcommands(command: &Command, entry: &Entry, length: PageLength) -> String {
+fn render_subcommands(
+    command: &Command,
+    entry: &ExtraCommandHelp,
+    length: HelpPageLength,
+) -> String {
     let groups = grouped_subcommands(command, entry);
-    let count = if length == PageLength::Short { groups.len().min(1) } else { groups.len() };
+    let count = if length == HelpPageLength::Short { groups.len().min(1) } else { groups.len() };
     let (described, only_listed) = groups.split_at(count);
 
     let members = described.iter().flat_map(|(_, members)| members);
@@ -108,12 +114,12 @@ fn render_subcommands(command: &Command, entry: &Entry, length: PageLength) -> S
     join_paragraphs(parts)
 }
 
-fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
+fn render_flags(command: Command, entry: &ExtraCommandHelp, length: HelpPageLength) -> String {
     let command = match length {
-        PageLength::Short => {
-            command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_page(flag, entry))
+        HelpPageLength::Short => {
+            command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_help(flag, entry))
         }
-        PageLength::Long => {
+        HelpPageLength::Long => {
             // Keep the order of clap's list, in which a command's own flags come before the global
             // flags.
             let mut position = 0;
@@ -137,7 +143,7 @@ fn render_flags(command: Command, entry: &Entry, length: PageLength) -> String {
 
 /// Prepares a flag for the page of `-h`. Hides the flag if `-h` does not show it, and always hides
 /// the flag's environment variable.
-fn prepare_flag_for_short_page(flag: Arg, entry: &Entry) -> Arg {
+fn prepare_flag_for_short_help(flag: Arg, entry: &ExtraCommandHelp) -> Arg {
     let flag = flag.hide_env(true);
     let Some(long) = flag.get_long() else { return flag };
     match entry.short.as_ref().map(|short| short.iter().position(|name| *name == long)) {
@@ -149,7 +155,7 @@ fn prepare_flag_for_short_page(flag: Arg, entry: &Entry) -> Arg {
     }
 }
 
-fn render_examples(entry: &Entry) -> String {
+fn render_examples(entry: &ExtraCommandHelp) -> String {
     if entry.examples.is_empty() {
         return String::new();
     }

@@ -29,7 +29,7 @@ fn all_visible_commands() -> Vec<(String, Command)> {
     commands
 }
 
-fn render_without_styles(command: &Command, length: PageLength) -> String {
+fn render_without_styles(command: &Command, length: HelpPageLength) -> String {
     clap::builder::StyledStr::from(page::render(command.clone(), length)).to_string()
 }
 
@@ -69,7 +69,7 @@ fn first_skiff_call_in(example: &str) -> Vec<OsString> {
 #[test]
 fn every_short_page_fits_a_screen() {
     for (path, command) in all_visible_commands() {
-        let page = render_without_styles(&command, PageLength::Short);
+        let page = render_without_styles(&command, HelpPageLength::Short);
         let limit = if MOST_USED_COMMANDS.contains(&path.as_str()) { 23 } else { 30 };
         assert!(page.lines().count() <= limit, "choose flags with `short`:\n{page}");
         assert!(page.lines().all(|line| line.chars().count() <= page::WIDTH), "too wide:\n{page}");
@@ -86,16 +86,16 @@ fn only_the_long_page_explains_the_conditions_of_a_flag() {
     let mut command = Command::new("example").arg(flag);
     command.build();
 
-    let long_page = render_without_styles(&command, PageLength::Long);
+    let long_page = render_without_styles(&command, HelpPageLength::Long);
     assert!(long_page.contains("Skip the checks. This needs root."), "{long_page}");
-    let short_page = render_without_styles(&command, PageLength::Short);
+    let short_page = render_without_styles(&command, HelpPageLength::Short);
     assert!(short_page.contains("Skip the checks\n"), "{short_page}");
 }
 
 #[test]
 fn a_long_page_has_every_command_and_flag() {
     for (_, command) in all_visible_commands() {
-        let page = render_without_styles(&command, PageLength::Long);
+        let page = render_without_styles(&command, HelpPageLength::Long);
         let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
         let flags = flags.filter_map(|flag| Some(format!(" --{}", flag.get_long()?)));
         let below = command.get_subcommands().filter(|below| !below.is_hide_set());
@@ -108,7 +108,7 @@ fn a_long_page_has_every_command_and_flag() {
 #[test]
 fn long_lists_are_grouped() {
     for (path, command) in all_visible_commands() {
-        let entry = Entry::for_command(&path).unwrap_or_default();
+        let entry = ExtraCommandHelp::for_command_path(&path).unwrap_or_default();
         let below = command.get_subcommands().filter(|below| !below.is_hide_set());
         let mut visible = Vec::from_iter(below.map(Command::get_name));
         let mut grouped = Vec::from_iter(entry.groups.iter().flat_map(|(_, names)| names.clone()));
@@ -137,7 +137,8 @@ fn entries_name_only_what_exists() {
         };
         for path in paths {
             let (_, command) = commands.iter().find(|(known, _)| known == path).expect(path);
-            for long in Entry::for_command(path).unwrap().short.unwrap_or_default() {
+            for long in ExtraCommandHelp::for_command_path(path).unwrap().short.unwrap_or_default()
+            {
                 let exists = command.get_arguments().any(|flag| flag.get_long() == Some(long));
                 assert!(exists, "`{path}` has no --{long}");
             }
@@ -150,7 +151,7 @@ fn every_command_has_examples_that_parse() {
     let [mut server, mut client] = built_programs();
     // The help page of `skiffctl` has no room for examples. Each of its verbs has examples instead.
     for (path, _) in all_visible_commands().into_iter().filter(|(path, _)| path != "skiffctl") {
-        let examples = Entry::for_command(&path).unwrap_or_default().examples;
+        let examples = ExtraCommandHelp::for_command_path(&path).unwrap_or_default().examples;
         assert!((1..=4).contains(&examples.len()), "`{path}` needs one to four examples");
         for example in examples {
             let call = first_skiff_call_in(example);
@@ -170,24 +171,24 @@ fn every_command_has_examples_that_parse() {
 #[test]
 fn every_form_of_help_request_shows_the_right_page() {
     let cases = [
-        ("skiff", 2, "skiff <COMMAND>", PageLength::Short),
-        ("skiffctl", 2, "skiffctl [OPTIONS]", PageLength::Short),
-        ("skiff lab", 2, "skiff lab [OPTIONS]", PageLength::Short),
-        ("skiff help", 0, "skiff <COMMAND>", PageLength::Long),
-        ("skiff help lab up", 0, "skiff lab up", PageLength::Long),
-        ("skiff learn help start", 0, "skiff learn start", PageLength::Long),
-        ("skiff learn -h", 0, "skiff learn [OPTIONS]", PageLength::Short),
-        ("skiff -h up", 0, "skiff <COMMAND>", PageLength::Short),
-        ("skiff lab --dir down up --nodes 2 -h", 0, "skiff lab up", PageLength::Short),
-        ("skiff agent --help", 0, "skiff agent", PageLength::Long),
-        ("skiffctl help get", 0, "skiffctl get", PageLength::Long),
+        ("skiff", 2, "skiff <COMMAND>", HelpPageLength::Short),
+        ("skiffctl", 2, "skiffctl [OPTIONS]", HelpPageLength::Short),
+        ("skiff lab", 2, "skiff lab [OPTIONS]", HelpPageLength::Short),
+        ("skiff help", 0, "skiff <COMMAND>", HelpPageLength::Long),
+        ("skiff help lab up", 0, "skiff lab up", HelpPageLength::Long),
+        ("skiff learn help start", 0, "skiff learn start", HelpPageLength::Long),
+        ("skiff learn -h", 0, "skiff learn [OPTIONS]", HelpPageLength::Short),
+        ("skiff -h up", 0, "skiff <COMMAND>", HelpPageLength::Short),
+        ("skiff lab --dir down up --nodes 2 -h", 0, "skiff lab up", HelpPageLength::Short),
+        ("skiff agent --help", 0, "skiff agent", HelpPageLength::Long),
+        ("skiffctl help get", 0, "skiffctl get", HelpPageLength::Long),
         (
             "skiffctl -n get create deploy web -h",
             0,
             "skiffctl create deployment",
-            PageLength::Short,
+            HelpPageLength::Short,
         ),
-        ("skiffctl exec web --help -- df -h", 0, "skiffctl exec", PageLength::Long),
+        ("skiffctl exec web --help -- df -h", 0, "skiffctl exec", HelpPageLength::Long),
     ];
     for (line, expected, usage, length) in cases {
         let (code, page) = exit_code_and_output(line);
@@ -195,7 +196,7 @@ fn every_form_of_help_request_shows_the_right_page() {
         assert!(page.contains(&format!("Usage: {usage}")), "{line}:\n{page}");
         assert_eq!(
             page.contains("--help` describes"),
-            length == PageLength::Short,
+            length == HelpPageLength::Short,
             "{line}:\n{page}"
         );
     }
@@ -227,5 +228,8 @@ fn a_command_of_the_other_program_is_pointed_out() {
 fn sudo_keeps_the_variables_that_choose_a_cluster() {
     let variables = [("SKIFF_LAB_DIR", "/my lab"), ("SKIFF_TOKEN", "secret"), ("HOME", "/")];
     let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
-    assert_eq!(elsewhere::sudo_with_cluster_variables(variables), "sudo SKIFF_LAB_DIR='/my lab' ");
+    assert_eq!(
+        elsewhere::sudo_prefix_preserving_env_vars(variables),
+        "sudo SKIFF_LAB_DIR='/my lab' "
+    );
 }

@@ -51,7 +51,7 @@ pub(super) fn ignore_status_code(code: u16, result: kube::Result<()>) -> kube::R
 
 /// Returns the hash of the cluster's CA certificate. A join token contains this hash, so that a
 /// joining node can authenticate the master.
-pub(super) fn ca_pin(dir: &Path) -> anyhow::Result<String> {
+pub(super) fn ca_certificate_hash(dir: &Path) -> anyhow::Result<String> {
     Ok(pki::pin(&ca_certificate(&read_admin_credentials(dir)?)?))
 }
 
@@ -115,7 +115,7 @@ pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
             bail!(
                 "{shown} contains no cluster; start one {}, or give the directory of an \
                  existing cluster with --data-dir",
-                advice::how_to_start(dir)
+                advice::how_to_start_cluster(dir)
             )
         }
         _ => Ok(keys),

@@ -25,11 +25,13 @@ pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches
         // `skiff check` examines this machine, so the directory of a lab is of no use to it.
         Command::Check(args) => (&mut args.master.data_dir, machine_data_dir),
         // These commands can destroy data, so they never search for another cluster.
-        Command::Down(args) => (&mut args.data_dir, || announce_if_ambiguous(DATA_DIR.into())),
+        Command::Down(args) => {
+            (&mut args.data_dir, || print_cluster_dir_if_ambiguous(DATA_DIR.into()))
+        }
         Command::Restore(args)
             if !skiff.subcommand().is_some_and(|(_, flags)| restore::uses_service(flags)) =>
         {
-            (&mut args.data_dir, || announce_if_ambiguous(DATA_DIR.into()))
+            (&mut args.data_dir, || print_cluster_dir_if_ambiguous(DATA_DIR.into()))
         }
         _ => return,
     };
@@ -46,30 +48,30 @@ pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
 /// Chooses the directory of a master or a lab. Prints the choice, unless this machine's master is
 /// the only candidate.
 pub(super) fn find_cluster_dir() -> PathBuf {
-    let Some(first) = candidate_dirs().next() else { return node_data_dir() };
-    if master_data_dir().is_none() && other_candidate_dir(&first).is_none() {
+    let Some(first) = cluster_dirs_by_preference().next() else { return node_data_dir() };
+    if master_data_dir().is_none() && find_other_cluster_dir(&first).is_none() {
         eprintln!(
             "# Using the cluster in {}; use --data-dir to choose another cluster.",
             first.display()
         );
     }
-    announce_if_ambiguous(first)
+    print_cluster_dir_if_ambiguous(first)
 }
 
 /// Returns the data directory of this machine's master, or of its node if it has no master.
 pub(super) fn machine_data_dir() -> PathBuf {
-    announce_if_ambiguous(master_data_dir().unwrap_or_else(node_data_dir))
+    print_cluster_dir_if_ambiguous(master_data_dir().unwrap_or_else(node_data_dir))
 }
 
 /// Like [`find_cluster_dir`], but prefers the cluster that the shell's environment variables
 /// select.
 pub(super) fn find_cluster_dir_preferring_env() -> PathBuf {
-    dir_from_environment().map_or_else(find_cluster_dir, announce_if_ambiguous)
+    dir_from_environment().map_or_else(find_cluster_dir, print_cluster_dir_if_ambiguous)
 }
 
 /// Returns `chosen`. Also prints that directory if the user may have meant another cluster.
-fn announce_if_ambiguous(chosen: PathBuf) -> PathBuf {
-    if let Some(other) = other_candidate_dir(&chosen) {
+fn print_cluster_dir_if_ambiguous(chosen: PathBuf) -> PathBuf {
+    if let Some(other) = find_other_cluster_dir(&chosen) {
         // The line starts with `#`, so that it is a YAML comment if a script captures both output
         // streams of `skiff kubeconfig`.
         eprintln!(
@@ -81,11 +83,13 @@ fn announce_if_ambiguous(chosen: PathBuf) -> PathBuf {
     chosen
 }
 
-fn other_candidate_dir(chosen: &Path) -> Option<PathBuf> {
-    candidate_dirs().chain(install::node_dir()).find(|dir| !skiff_files::is_same_place(dir, chosen))
+fn find_other_cluster_dir(chosen: &Path) -> Option<PathBuf> {
+    cluster_dirs_by_preference()
+        .chain(install::node_dir())
+        .find(|dir| !skiff_files::is_same_place(dir, chosen))
 }
 
-fn candidate_dirs() -> impl Iterator<Item = PathBuf> {
+fn cluster_dirs_by_preference() -> impl Iterator<Item = PathBuf> {
     let lab = Some(PathBuf::from(LAB_DIR)).filter(|dir| dir.join("lab.json").exists());
     [master_data_dir(), dir_from_environment(), lab].into_iter().flatten()
 }

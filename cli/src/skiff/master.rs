@@ -64,7 +64,8 @@ impl ControlPlane {
         options: MasterOptions,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Option<Self>> {
-        let settings = start_settings_from_flags(data_dir, &identity, args, &options).await?;
+        let settings =
+            build_startup_settings_from_flags(data_dir, &identity, args, &options).await?;
         let MasterIdentity { name, address, runs_node } = identity;
         // Watch for a change of address before the store is opened, because a master with a wrong
         // address may never reach a quorum.
@@ -79,7 +80,7 @@ impl ControlPlane {
             // Check for overlaps before the API is served, because a leader of an earlier release
             // would make this master a voter immediately.
             overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
-                .map_err(|error| with_non_voter_context(&store, error))?;
+                .map_err(|error| note_in_error_if_not_yet_voter(&store, error))?;
         } else {
             overlaps::log_overlaps(Ranges::of(&info), &settings.used);
         }
@@ -179,7 +180,7 @@ impl ControlPlane {
 
     /// Returns a function that issues the serving certificates for the node that runs in this
     /// master's process.
-    pub(crate) fn node_issuer(&self) -> skiff_agent::server::Issuer {
+    pub(crate) fn node_certificate_issuer(&self) -> skiff_agent::server::Issuer {
         let pki = self.api.pki().clone();
         let name = self.name.clone();
         Box::new(move |addresses| {
@@ -197,10 +198,10 @@ impl ControlPlane {
 
     /// If this master has joined the cluster but is not a voter yet, adds that fact to an error. A
     /// `Refused` error is returned unchanged.
-    pub(crate) fn add_membership_context(&self, error: anyhow::Error) -> anyhow::Error {
+    pub(crate) fn explain_error_of_joining_master(&self, error: anyhow::Error) -> anyhow::Error {
         match error.is::<Refused>() {
             true => error,
-            false => with_non_voter_context(&self.store, error),
+            false => note_in_error_if_not_yet_voter(&self.store, error),
         }
     }
 
@@ -227,7 +228,7 @@ impl ControlPlane {
 }
 
 /// Converts the master's flags into the settings with which the store and the API server start.
-async fn start_settings_from_flags(
+async fn build_startup_settings_from_flags(
     data_dir: &Path,
     identity: &MasterIdentity,
     args: &ServerArgs,
@@ -252,7 +253,7 @@ async fn start_settings_from_flags(
     settings.forces = args.force_new_group;
     settings.moved = args.peer.clone();
     settings.etcd = etcd_url::read_etcd_settings(&cluster.store)?;
-    settings.ranges = cluster.ranges.wanted();
+    settings.ranges = cluster.ranges.requested_address_ranges();
     settings.memory_bytes = options.limits.memory_bytes;
     settings.election_timeout = options.election_timeout;
     if !options.is_api_only {
@@ -281,7 +282,7 @@ fn has_vote(store: &Store) -> bool {
         || store.members().iter().any(|member| member.id == store.stats().member && member.voter)
 }
 
-fn with_non_voter_context(store: &Store, error: anyhow::Error) -> anyhow::Error {
+fn note_in_error_if_not_yet_voter(store: &Store, error: anyhow::Error) -> anyhow::Error {
     let id = store.stats().member;
     if has_vote(store) {
         return error;

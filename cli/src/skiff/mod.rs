@@ -46,7 +46,7 @@ use commands::{
     agent, backup, check, down, install, key, kubeconfig, lab, learn, member, mesh, repair,
     restore, restore_volume, server, status, token, up, user,
 };
-use supervise::AfterStop;
+use supervise::ExitOrRestart;
 
 /// Exit code of a command that failed.
 const EXIT_FAILED: u8 = 1;
@@ -175,7 +175,8 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let containers = || args::container::read_container_options(matches);
     match cli.command {
         Command::Up(args) => {
-            let mut master = args::master::server_args_for_up(matches, args.common, args.cluster);
+            let mut master =
+                args::master::server_args_from_up_command(matches, args.common, args.cluster);
             let options = MasterOptions::read(matches, &mut master.common);
             let common = master.common.clone();
             let is_quiet = should_hide_log(matches);
@@ -240,7 +241,7 @@ fn should_hide_log(skiff: &ArgMatches) -> bool {
 fn run_daemon(
     common: &args::CommonArgs,
     is_quiet: bool,
-    command: impl Future<Output = anyhow::Result<AfterStop>>,
+    command: impl Future<Output = anyhow::Result<ExitOrRestart>>,
 ) -> anyhow::Result<()> {
     match (is_quiet, common.log_format.as_str()) {
         (true, _) => log_to_stderr("warn", LogFormat::Problems),
@@ -251,15 +252,15 @@ fn run_daemon(
         tracing::debug!(%error, "this process is not protected from the OOM killer, because that needs \
              CAP_SYS_RESOURCE");
     }
-    if let Err(error) = open_files::raise_limit() {
+    if let Err(error) = open_files::raise_open_files_limit() {
         tracing::warn!(
             %error,
             "cannot raise the limit of open files; a busy node may run out of file descriptors"
         );
     }
     match block_on(command) {
-        Ok(AfterStop::Exit) => Ok(()),
-        Ok(AfterStop::StartAgain) => restart_process(None),
+        Ok(ExitOrRestart::Exit) => Ok(()),
+        Ok(ExitOrRestart::StartAgain) => restart_process(None),
         Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart_process(None),
         Err(error) if error.is::<supervise::AddressChanged>() => restart_process(None),
         Err(error) if error.is::<node::cluster_identity::NodeMoved>() => restart_process(None),

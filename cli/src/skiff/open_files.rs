@@ -16,7 +16,7 @@ const DESIRED_SOFT_LIMIT: u64 = 1 << 20;
 
 /// Raises the soft limit of open files. Call this before any component starts, because some
 /// components read the limit.
-pub(super) fn raise_limit() -> rustix::io::Result<()> {
+pub(super) fn raise_open_files_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     // `None` stands for no limit.
     let Some(soft) = limit.current else { return Ok(()) };

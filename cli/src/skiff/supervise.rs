@@ -28,7 +28,7 @@ const EXIT_INTERRUPTED: i32 = 1;
 
 /// The action that the process takes after a daemon has stopped cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterStop {
+pub(super) enum ExitOrRestart {
     /// Exit, because a signal has asked the daemon to stop.
     Exit,
     /// Restart, because the machine has a new IP address, and too many components use the old
@@ -36,11 +36,11 @@ pub(super) enum AfterStop {
     StartAgain,
 }
 
-impl AfterStop {
+impl ExitOrRestart {
     /// Combines this action with the result of stopping the daemon. Before an exit, an unclean stop
     /// is an error. Before a restart it is only logged, because a start must also work after a
     /// power cut.
-    pub(super) fn with_stop_result(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
+    pub(super) fn handle_shutdown_error(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
         match (self, stopped) {
             (Self::Exit, Err(error)) => Err(error),
             (Self::StartAgain, Err(error)) => {
@@ -206,7 +206,7 @@ impl Supervisor {
         given: Option<Ips>,
         current: Ips,
         pick: impl Fn() -> anyhow::Result<IpAddr>,
-    ) -> anyhow::Result<AfterStop> {
+    ) -> anyhow::Result<ExitOrRestart> {
         let first = current.primary();
         let moved = async |ip: Option<IpAddr>| {
             let is_given = |ip: &IpAddr| {
@@ -227,10 +227,10 @@ impl Supervisor {
             }
         };
         let Some(address) = self.wait_until(either).await? else {
-            return Ok(AfterStop::Exit);
+            return Ok(ExitOrRestart::Exit);
         };
         warn!(%current, %address, "this machine has another address, restarting with it");
-        Ok(AfterStop::StartAgain)
+        Ok(ExitOrRestart::StartAgain)
     }
 
     /// Stops all tasks and waits for them. A second stop signal cancels the wait, and a later

@@ -12,7 +12,7 @@ const FLAG: &str = "api-only";
 
 /// Defines the flag `--api-only`. It is not a field of `ServerArgs`, because other crates build
 /// that struct with a literal.
-pub(crate) fn flag() -> Arg {
+pub(crate) fn api_only_flag() -> Arg {
     Arg::new(FLAG)
         .long(FLAG)
         .env("SKIFF_API_ONLY")
@@ -26,12 +26,12 @@ pub(crate) fn flag() -> Arg {
         )
 }
 
-pub(crate) fn is_given(given: &ArgMatches) -> bool {
+pub(crate) fn has_api_only_flag(given: &ArgMatches) -> bool {
     given.try_get_one(FLAG).ok().flatten() == Some(&true)
 }
 
 /// Refuses flags and data directories with which `--api-only` would act on a real cluster.
-pub(crate) fn refuse_real_cluster(args: &ServerArgs) -> anyhow::Result<()> {
+pub(crate) fn require_separate_test_store(args: &ServerArgs) -> anyhow::Result<()> {
     let dir = &args.common.data_dir;
     ensure!(
         args.join.is_none() && args.cluster.store.store.is_none(),

@@ -193,7 +193,8 @@ fn config_to_arguments(
                 (format!("--{key}={on}"), true)
             }
             Content::Scalar(Scalar::Bool(on), _)
-                if is_switch(command, &key) || scalar_as_flag_value(&value).is_none() =>
+                if is_flag_without_value(command, &key)
+                    || scalar_as_flag_value(&value).is_none() =>
             {
                 (format!("--{key}"), *on)
             }
@@ -215,10 +216,10 @@ fn config_to_arguments(
 fn takes_bool(command: &Command, name: &str) -> bool {
     let flags = command.get_arguments().filter(|flag| flag.get_long() == Some(name));
     let mut values = flags.flat_map(clap::Arg::get_possible_values);
-    !is_switch(command, name) && values.any(|value| value.get_name() == "false")
+    !is_flag_without_value(command, name) && values.any(|value| value.get_name() == "false")
 }
 
-fn is_switch(command: &Command, name: &str) -> bool {
+fn is_flag_without_value(command: &Command, name: &str) -> bool {
     let mut flags = command.get_arguments();
     flags.any(|flag| flag.get_long() == Some(name) && !flag.get_action().takes_values())
 }

@@ -9,7 +9,7 @@ use super::Machines;
 /// The name of the flag `lab up --outside`.
 pub(crate) const OUTSIDE: &str = "outside";
 
-pub(crate) fn outside_flag() -> Arg {
+pub(crate) fn outside_network_access_flag() -> Arg {
     let flag = Arg::new(OUTSIDE).long(OUTSIDE).value_name("BOOL").env("SKIFF_OUTSIDE");
     flag.num_args(0..=1).default_missing_value("true").value_parser(clap::value_parser!(bool)).help(
         "Let machines and pods use the host's network access and DNS servers [default: \
@@ -43,7 +43,7 @@ pub(crate) fn master_nodes_flag() -> Arg {
 
 /// Additional subcommands of `skiff lab`, which act on an existing lab.
 #[derive(Debug, Subcommand)]
-pub(crate) enum MoreCommand {
+pub(crate) enum AdditionalLabCommand {
     /// Pause the scheduler, controllers or agents, to follow them step by step
     Pause {
         /// The components to pause [default: all]
@@ -92,7 +92,7 @@ pub(crate) enum MoreCommand {
     /// Save the lab's machines, objects and volumes; the lab is frozen while it is saved
     Save(SaveArgs),
     /// Return the lab to a saved state; all later changes are lost
-    Reset(State),
+    Reset(SavedStateNameArg),
     /// Resume the frozen machines after an interrupted save (started by `save`)
     #[command(hide = true)]
     Thaw,
@@ -124,7 +124,7 @@ pub(crate) struct OpenArgs {
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
     #[command(flatten)]
-    pub(crate) state: State,
+    pub(crate) state: SavedStateNameArg,
     /// List the saved states instead of saving the lab
     #[arg(long, conflicts_with_all = ["name", "delete"])]
     pub(crate) list: bool,
@@ -134,7 +134,7 @@ pub(crate) struct SaveArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct State {
+pub(crate) struct SavedStateNameArg {
     /// The name of the saved state
     #[arg(default_value = "default", value_parser = skiff_lab::saved::check_name)]
     pub(crate) name: String,
@@ -143,7 +143,7 @@ pub(crate) struct State {
 /// Returns the subcommands in `MoreCommand`. The man page lists them after the subcommands in
 /// `LabCommand`.
 pub(crate) fn additional_commands() -> Vec<Command> {
-    let lab = MoreCommand::augment_subcommands(Command::new("lab"));
+    let lab = AdditionalLabCommand::augment_subcommands(Command::new("lab"));
     let subcommands = lab.get_subcommands().zip(100..);
     subcommands.map(|(command, position)| command.clone().display_order(position)).collect()
 }

@@ -42,7 +42,7 @@ impl MasterOptions {
     /// `common.node_ip` if another flag implies its default.
     pub(crate) fn read(skiff: &ArgMatches, common: &mut CommonArgs) -> Self {
         let given = skiff.subcommand().map_or(skiff, |(_, given)| given);
-        let is_api_only = api_only::is_given(given);
+        let is_api_only = api_only::has_api_only_flag(given);
         let mut bind = read_bind_address(skiff, common);
         if is_api_only {
             let node_ip = common.node_ip.get_or_insert(IpAddr::from([127, 0, 0, 1]).into());
@@ -139,7 +139,7 @@ pub(crate) fn raft_group_flags() -> Vec<Arg> {
 
 /// Builds the arguments for the master that `skiff up` runs. `master_name` is `None`, because this
 /// master uses the name of its node.
-pub(crate) fn server_args_for_up(
+pub(crate) fn server_args_from_up_command(
     skiff: &ArgMatches,
     common: CommonArgs,
     cluster: ClusterArgs,

@@ -194,7 +194,7 @@ pub struct RangeArgs {
 }
 
 impl RangeArgs {
-    pub(crate) fn wanted(self) -> skiff_lifecycle::ranges::Wanted {
+    pub(crate) fn requested_address_ranges(self) -> skiff_lifecycle::ranges::Wanted {
         let Self { cluster_cidr, service_cidr } = self;
         skiff_lifecycle::ranges::Wanted { cluster_cidr, service_cidr }
     }
@@ -272,7 +272,7 @@ pub struct UpArgs {
 
 /// The arguments of `skiff server`.
 #[derive(Debug, Args)]
-#[command(arg = api_only::flag())]
+#[command(arg = api_only::api_only_flag())]
 pub struct ServerArgs {
     /// The flags that all daemons have in common.
     #[command(flatten)]
@@ -571,7 +571,7 @@ pub struct LabArgs {
 #[derive(Debug, Subcommand)]
 pub enum LabCommand {
     /// Start a cluster in which each machine is a network namespace
-    #[command(arg = without::flag(), arg = lab::outside_flag(), arg = lab::api_port_flag())]
+    #[command(arg = without::flag(), arg = lab::outside_network_access_flag(), arg = lab::api_port_flag())]
     #[command(arg = lab::master_nodes_flag())]
     Up {
         /// Number of masters

@@ -34,7 +34,10 @@ pub(crate) fn omitted_in_lab(lab: &Lab) -> anyhow::Result<Without> {
 
 /// Saves the value of `lab up --without` in the lab. If the value has changed, the masters are
 /// stopped, so that they start again with the new value.
-pub(crate) fn apply_to_lab(lab: &Lab, matches: &ArgMatches) -> anyhow::Result<()> {
+pub(crate) fn save_omitted_components_in_lab(
+    lab: &Lab,
+    matches: &ArgMatches,
+) -> anyhow::Result<()> {
     if let Some(given) = read_omitted_components(matches)
         && omitted_in_lab(lab).ok().as_ref() != Some(&given)
     {

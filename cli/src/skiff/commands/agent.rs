@@ -16,7 +16,7 @@ use crate::skiff::args::AgentArgs;
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};
-use crate::skiff::supervise::{AfterStop, Supervisor};
+use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
 /// The port that is used if a server URL has no port.
 const DEFAULT_PORT: u16 = 6443;
@@ -26,7 +26,7 @@ pub(crate) async fn run(
     args: AgentArgs,
     bind: Option<IpAddr>,
     options: ContainerOptions,
-) -> anyhow::Result<AfterStop> {
+) -> anyhow::Result<ExitOrRestart> {
     // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff agent")?;
     preflight::require_unused_data_dir(&args.common.data_dir)?;
@@ -149,14 +149,14 @@ pub(crate) async fn run(
                 tracing::info!(
                     "the cluster has gained a second IP family; restarting the agent to use it"
                 );
-                Ok(AfterStop::StartAgain)
+                Ok(ExitOrRestart::StartAgain)
             })
         }
-        Ok(None) => Ok(AfterStop::Exit),
+        Ok(None) => Ok(ExitOrRestart::Exit),
         Err(error) => Err(error),
     };
     let stopped = supervisor.stop().await;
-    outcome?.with_stop_result(stopped)
+    outcome?.handle_shutdown_error(stopped)
 }
 
 /// Logs one warning if this node's pods cannot reach the API server. The future never completes.

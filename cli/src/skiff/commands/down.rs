@@ -30,12 +30,12 @@ struct TeardownOutcome {
     containers: usize,
     /// Whether the node of this data directory had a pod network, and the run removed that network.
     network: bool,
-    data: DataOutcome,
+    data: ClusterDataAfterTeardown,
 }
 
 /// What happened to the cluster's data in a run of `skiff down`.
 #[derive(Debug, Clone, Copy)]
-enum DataOutcome {
+enum ClusterDataAfterTeardown {
     /// The directory contained no cluster data.
     Absent,
     Kept,
@@ -52,7 +52,7 @@ enum DataOutcome {
 pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&args.data_dir)?;
     let mut enabled = Vec::new();
-    for service in InstalledService::all_using_dir(&data_dir).filter(|_| args.purge) {
+    for service in InstalledService::all_services_with_data_dir(&data_dir).filter(|_| args.purge) {
         enabled.extend(service.enabled_unit().await?.map(|unit| (unit, service.command())));
     }
     let outcome = tear_down(args, false).await?;
@@ -63,7 +63,14 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
     for lab in running_lab_dirs() {
         let (kind, command) = match advice::lesson_command(&lab, "stop") {
             Some(stop) => ("lesson", stop),
-            None => ("lab", format!("{} lab down{}", advice::skiff_as_root(), LAB_DIR.with(&lab))),
+            None => (
+                "lab",
+                format!(
+                    "{} lab down{}",
+                    advice::command_to_run_skiff_as_root(),
+                    LAB_DIR.with(&lab)
+                ),
+            ),
         };
         eprintln!(
             "skiff: the {kind} in {} is separate and still runs; `{command}` removes it, with \
@@ -107,7 +114,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
             let removed = skiff_proxy::teardown(&data_dir).await;
             failures.extend(removed.err().map(|error| format!("{error:#}")));
             if !keep_images {
-                warn_of_saved_rules();
+                warn_of_saved_firewall_rules();
             }
         }
         Some(other) => eprintln!("skiff: {}", network_in_use_message(other, &data_dir)),
@@ -117,12 +124,12 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
     }
     let data = match args.purge {
         true => purge_data_dir(&data_dir)?,
-        false if preflight::is_data_dir(&data_dir) => DataOutcome::Kept,
-        false => DataOutcome::Absent,
+        false if preflight::is_data_dir(&data_dir) => ClusterDataAfterTeardown::Kept,
+        false => ClusterDataAfterTeardown::Absent,
     };
     // Write the services' settings only after the purge, because the disk may have been full
     // before.
-    for service in InstalledService::all_using_dir(&data_dir).filter(|_| args.purge) {
+    for service in InstalledService::all_services_with_data_dir(&data_dir).filter(|_| args.purge) {
         service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
     }
     Ok(TeardownOutcome { stopped, containers, network: had_node && other_user.is_none(), data })
@@ -130,7 +137,7 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
 
 /// Warns about saved firewall files that would restore Skiff's rules at the next boot. No agent
 /// would replace those rules, so they would keep claiming the ports of Services and pods.
-fn warn_of_saved_rules() {
+fn warn_of_saved_firewall_rules() {
     for file in skiff_pod_network::firewall::saved_copies() {
         let file = file.display();
         eprintln!("skiff: warning: {file} has a copy of Skiff's rules; save the firewall again");
@@ -153,7 +160,7 @@ async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> 
     let leaves_now = is_running && crate::published::container_name().is_none();
     let mut leave_result =
         if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };
-    for service in InstalledService::all_using_dir(data_dir) {
+    for service in InstalledService::all_services_with_data_dir(data_dir) {
         service.disable().await?;
     }
     stop_running_skiff(data_dir).await?;
@@ -188,17 +195,21 @@ fn teardown_summary(outcome: TeardownOutcome, dir: &Path) -> String {
         done.push(format!("removed {containers} container{plural}{network}"));
     }
     let data_note = match data {
-        DataOutcome::Absent if done.is_empty() => format!("nothing found in {dir}"),
-        DataOutcome::Absent => format!("{dir} contains no data"),
-        DataOutcome::Kept => {
+        ClusterDataAfterTeardown::Absent if done.is_empty() => format!("nothing found in {dir}"),
+        ClusterDataAfterTeardown::Absent => format!("{dir} contains no data"),
+        ClusterDataAfterTeardown::Kept => {
             let idle = if done.is_empty() { "nothing was running; " } else { "" };
             format!(
                 "{idle}the data stays in {dir}, and `skiff down --purge` erases it, with its \
                  volumes"
             )
         }
-        DataOutcome::Erased => format!("erased {dir}, with the cluster's data and volumes"),
-        DataOutcome::ErasedButStore => format!("erased {dir}, except the store and its keys"),
+        ClusterDataAfterTeardown::Erased => {
+            format!("erased {dir}, with the cluster's data and volumes")
+        }
+        ClusterDataAfterTeardown::ErasedButStore => {
+            format!("erased {dir}, except the store and its keys")
+        }
     };
     done.push(data_note);
     done.join("; ")
@@ -255,7 +266,7 @@ async fn stop_running_skiff(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Deletes Skiff's files from `dir`, but only if Skiff has run in that directory. This way, a
 /// mistyped path cannot delete a saved copy of the keys.
-fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
+fn purge_data_dir(dir: &Path) -> anyhow::Result<ClusterDataAfterTeardown> {
     let error_context = || format!("cannot purge {}", dir.display());
     let has_data = preflight::is_data_dir(dir);
     if has_data {
@@ -266,8 +277,8 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
             eprintln!("skiff: erasing the volumes of {}", claims.join(", "));
         }
         data_dir::purge(dir).with_context(error_context)?;
-        if report_kept_store(dir) {
-            return Ok(DataOutcome::ErasedButStore);
+        if warn_if_store_survived_purge(dir) {
+            return Ok(ClusterDataAfterTeardown::ErasedButStore);
         }
     } else if !data_dir::entries(dir).with_context(error_context)?.is_empty() {
         bail!(
@@ -286,7 +297,7 @@ fn purge_data_dir(dir: &Path) -> anyhow::Result<DataOutcome> {
              {remaining}"
         );
     }
-    Ok(if has_data { DataOutcome::Erased } else { DataOutcome::Absent })
+    Ok(if has_data { ClusterDataAfterTeardown::Erased } else { ClusterDataAfterTeardown::Absent })
 }
 
 /// Renames `admin.kubeconfig` before a purge if the file may have entries for other clusters. It
@@ -307,7 +318,7 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
 }
 
 /// Tells the user if the store in `dir` still exists after a purge. Returns true in that case.
-pub(crate) fn report_kept_store(dir: &Path) -> bool {
+pub(crate) fn warn_if_store_survived_purge(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
     if is_kept {
         eprintln!(
@@ -328,18 +339,36 @@ mod tests {
     #[test]
     fn the_summary_tells_the_outcomes_apart() {
         for (stopped, containers, network, data, expected) in [
-            (false, 0, false, DataOutcome::Absent, "nothing found in /d"),
-            (false, 0, false, DataOutcome::Kept, "nothing was running; the data stays in /d"),
-            (false, 0, false, DataOutcome::Erased, "erased /d, with"),
-            (false, 1, false, DataOutcome::Absent, "removed 1 container; /d contains no data"),
+            (false, 0, false, ClusterDataAfterTeardown::Absent, "nothing found in /d"),
+            (
+                false,
+                0,
+                false,
+                ClusterDataAfterTeardown::Kept,
+                "nothing was running; the data stays in /d",
+            ),
+            (false, 0, false, ClusterDataAfterTeardown::Erased, "erased /d, with"),
+            (
+                false,
+                1,
+                false,
+                ClusterDataAfterTeardown::Absent,
+                "removed 1 container; /d contains no data",
+            ),
             (
                 false,
                 0,
                 true,
-                DataOutcome::Kept,
+                ClusterDataAfterTeardown::Kept,
                 "removed 0 containers and the pod network; the data",
             ),
-            (true, 0, false, DataOutcome::ErasedButStore, "stopped Skiff; erased /d, except"),
+            (
+                true,
+                0,
+                false,
+                ClusterDataAfterTeardown::ErasedButStore,
+                "stopped Skiff; erased /d, except",
+            ),
         ] {
             let text = teardown_summary(
                 TeardownOutcome { stopped, containers, network, data },

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: MemberArgs) -> anyhow::Result<()> {
         ),
         MemberCommand::Add => {
             need_built_in_store(send_members_request(&client, "GET", "").await?)?;
-            let pin = access::ca_pin(dir)?;
+            let pin = access::ca_certificate_hash(dir)?;
             let ttl = join::DEFAULT_TTL;
             let new_token = join::create_token_for(&client, &pin, Purpose::Master, ttl).await?;
             eprintln!(
@@ -88,7 +88,7 @@ pub(crate) async fn fetch_raft_group(dir: &Path) -> anyhow::Result<Group> {
 }
 
 /// Removes the master `id` from the Raft group. The request goes to the master or lab in `dir`.
-pub(crate) async fn remove(dir: &Path, id: u64) -> anyhow::Result<()> {
+pub(crate) async fn remove_master_from_raft_group(dir: &Path, id: u64) -> anyhow::Result<()> {
     send_members_request(&access::admin_client(dir)?, "DELETE", &format!("/{id}")).await.map(drop)
 }
 

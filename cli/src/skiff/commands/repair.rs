@@ -26,7 +26,7 @@ const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 /// The repair commands. They are not variants of `MemberCommand`, because other crates match that
 /// enum exhaustively.
 #[derive(Debug, Subcommand)]
-enum Repair {
+enum MasterRepairCommand {
     /// Set this master's data aside, and copy the data of the other masters
     Rejoin {
         /// A master to join, as https://HOST:PORT [default: the masters that this one knows]
@@ -50,23 +50,26 @@ enum Repair {
 }
 
 pub(crate) fn repair_subcommands() -> Vec<Command> {
-    Repair::augment_subcommands(Command::new("member")).get_subcommands().cloned().collect()
+    MasterRepairCommand::augment_subcommands(Command::new("member"))
+        .get_subcommands()
+        .cloned()
+        .collect()
 }
 
 /// Returns whether the given subcommand of `skiff member` is a repair.
 pub(crate) fn is_repair_subcommand(member: &ArgMatches) -> bool {
-    member.subcommand_name().is_some_and(Repair::has_subcommand)
+    member.subcommand_name().is_some_and(MasterRepairCommand::has_subcommand)
 }
 
 pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
-    let dir = &data_dir_to_repair(member)?;
+    let dir = &find_master_data_dir_to_repair(member)?;
     repair::need_master(dir)?;
-    let installed = InstalledService::first_using_dir(dir)?;
+    let installed = InstalledService::find_service_by_data_dir(dir)?;
     let flag = |name| installed.and_then(|service| service.flag_value(name));
     let mut changes = Vec::new();
     let mut timeout = START_TIMEOUT;
-    let has_stopped = match Repair::from_arg_matches(member)? {
-        Repair::Rejoin { urls, token, node_ip } => {
+    let has_stopped = match MasterRepairCommand::from_arg_matches(member)? {
+        MasterRepairCommand::Rejoin { urls, token, node_ip } => {
             let mut rejoin = Rejoin::default();
             rejoin.urls = urls;
             rejoin.token = token;
@@ -81,10 +84,12 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
             rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
             changes.extend(InstalledService::REMOVE_JOIN_FLAGS);
             changes.extend(node_ip.map(|ips| ("node-ip", Some(ips.to_string()))));
-            apply_repair(dir, installed, async |master| rejoin.run(master).await).await?
+            apply_master_repair(dir, installed, async |master| rejoin.run(master).await).await?
         }
-        Repair::Recover => apply_repair(dir, installed, repair::recover).await?,
-        Repair::SetAddress { addresses } => {
+        MasterRepairCommand::Recover => {
+            apply_master_repair(dir, installed, repair::recover).await?
+        }
+        MasterRepairCommand::SetAddress { addresses } => {
             timeout = SHORT_START_TIMEOUT;
             changes.push(("peer", None));
             let this_master = addresses.iter().find(|(id, ..)| Some(*id) == repair::own_id(dir));
@@ -96,7 +101,7 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
             if let Some((_, _, Some(port))) = this_master {
                 changes.push(("api-port", Some(port.to_string())));
             }
-            apply_repair(dir, installed, async |master| {
+            apply_master_repair(dir, installed, async |master| {
                 repair::set_addresses(master, &addresses).await
             })
             .await?
@@ -115,7 +120,7 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
 /// If the directory belongs to a master of a lab, this function does not return. It runs the
 /// command again on that simulated machine, because the other masters are reachable only from
 /// there.
-pub(super) fn data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
+pub(super) fn find_master_data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> {
     let given =
         flags.get_one::<PathBuf>("data_dir").filter(|_| !cluster_dir::is_data_dir_default(flags));
     let dir = std::path::absolute(given.cloned().unwrap_or_else(cluster_dir::machine_data_dir))?;
@@ -140,18 +145,18 @@ pub(super) fn data_dir_to_repair(flags: &ArgMatches) -> anyhow::Result<PathBuf> 
 
 /// Runs a repair, and first stops the master if the repair requires that. Returns whether the
 /// master is stopped now. If the repair fails, a service that was stopped for it is started again.
-pub(super) async fn apply_repair(
+pub(super) async fn apply_master_repair(
     data_dir: &Path,
     installed: Option<InstalledService>,
     repair: impl AsyncFn(Master<'_>) -> anyhow::Result<Outcome>,
 ) -> anyhow::Result<bool> {
     if preflight::find_lock_holder(data_dir).is_some()
-        && report_if_done(repair(Master { data_dir, is_running: true }).await?)
+        && print_repair_messages_if_done(repair(Master { data_dir, is_running: true }).await?)
     {
         return Ok(false);
     }
     let stopped = match installed {
-        Some(service) => service.pause().await?.then_some(service),
+        Some(service) => service.stop_but_keep_enabled().await?.then_some(service),
         None => None,
     };
     let repaired = async {
@@ -168,12 +173,12 @@ pub(super) async fn apply_repair(
         // Ignore an error of the restart, because the repair's error is more useful to the user.
         let _ = service.resume().await;
     }
-    outcome.map(report_if_done)
+    outcome.map(print_repair_messages_if_done)
 }
 
 /// Prints the messages of a finished repair and returns true. Returns false if the repair is not
 /// finished.
-fn report_if_done(outcome: Outcome) -> bool {
+fn print_repair_messages_if_done(outcome: Outcome) -> bool {
     let Outcome::Done(lines) = outcome else { return false };
     lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));
     true

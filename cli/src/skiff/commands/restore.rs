@@ -46,11 +46,11 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     let flags = Flags::from_arg_matches(given)?;
     let starts_service = uses_service(given);
     let dir = &if starts_service {
-        repair::data_dir_to_repair(given)?
+        repair::find_master_data_dir_to_repair(given)?
     } else {
         std::path::absolute(&args.data_dir)?
     };
-    let installed = InstalledService::first_using_dir(dir)?;
+    let installed = InstalledService::find_service_by_data_dir(dir)?;
     let master = installed.filter(|service| service.is_master());
     ensure!(
         !flags.replace || flags.install || master.is_some() == installed.is_some(),
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         install::check_service_for_restore(command, dir)?;
     }
 
-    repair::apply_repair(dir, installed.filter(|_| starts_service), async |master| {
+    repair::apply_master_repair(dir, installed.filter(|_| starts_service), async |master| {
         restore.run(master).await
     })
     .await?;

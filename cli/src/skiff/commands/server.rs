@@ -11,13 +11,13 @@ use crate::skiff::args::{ServerArgs, api_only};
 use crate::skiff::master::{ControlPlane, MasterIdentity};
 use crate::skiff::node::ready;
 use crate::skiff::preflight::{self, overlaps};
-use crate::skiff::supervise::{AfterStop, Supervisor};
+use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
 /// Runs a master until it is stopped.
-pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<AfterStop> {
+pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<ExitOrRestart> {
     // Run all checks before anything on this machine is changed.
     if options.is_api_only {
-        api_only::refuse_real_cluster(&args)?;
+        api_only::require_separate_test_store(&args)?;
     }
     preflight::require_unused_data_dir(&args.common.data_dir)?;
     preflight::require_free_api_port(options.bind, args.cluster.api_port)?;
@@ -31,7 +31,7 @@ pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Res
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, options, &mut supervisor).await?;
-    let Some(control_plane) = control_plane else { return Ok(AfterStop::Exit) };
+    let Some(control_plane) = control_plane else { return Ok(ExitOrRestart::Exit) };
     let mut serving = control_plane.bootstrap_and_lead(&args.common, &mut supervisor).await;
     if matches!(serving, Ok(Some(()))) {
         serving = supervisor.wait_until(async { Ok(control_plane.api.obtain_vote().await?) }).await;
@@ -43,13 +43,16 @@ pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Res
                 SocketAddr::new(address, args.cluster.api_port),
                 data_dir.path.join("admin.kubeconfig").display()
             ));
-            supervisor.wait_until(pending::<anyhow::Result<()>>()).await.map(|_| AfterStop::Exit)
+            supervisor
+                .wait_until(pending::<anyhow::Result<()>>())
+                .await
+                .map(|_| ExitOrRestart::Exit)
         }
-        Ok(None) => Ok(AfterStop::Exit),
-        Err(error) => Err(control_plane.add_membership_context(error)),
+        Ok(None) => Ok(ExitOrRestart::Exit),
+        Err(error) => Err(control_plane.explain_error_of_joining_master(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
-    outcome?.with_stop_result(stopped)
+    outcome?.handle_shutdown_error(stopped)
 }
 
 /// Checks the IP ranges of a new cluster, and returns this master's addresses. The address of the
@@ -63,7 +66,12 @@ pub(crate) async fn check_addresses(
         overlaps::check_new_cluster_ranges(&args.common.data_dir, &args.cluster).await?;
     }
     let joins_by_ipv6 = args.join.as_ref().is_some_and(|url| url.contains('['));
-    let family = args.cluster.ranges.wanted().family().or(joins_by_ipv6.then_some(Family::V6));
+    let family = args
+        .cluster
+        .ranges
+        .requested_address_ranges()
+        .family()
+        .or(joins_by_ipv6.then_some(Family::V6));
     let family = family.unwrap_or(disk::family(&args.common.data_dir));
     let ips = match args.common.node_ip {
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),

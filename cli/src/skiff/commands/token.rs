@@ -20,7 +20,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     match args.command {
         TokenCommand::Create { secret, ttl, master } => {
             let purpose = if master { Purpose::Master } else { Purpose::Node };
-            let pin = access::ca_pin(dir)?;
+            let pin = access::ca_certificate_hash(dir)?;
             let token = match secret {
                 None => join::create_token_for(&client, &pin, purpose, ttl).await?,
                 Some((id, secret)) => {

@@ -17,7 +17,7 @@ use crate::skiff::master::{ControlPlane, MasterIdentity};
 use crate::skiff::node::cluster_identity::NodeCluster;
 use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
-use crate::skiff::supervise::{AfterStop, Supervisor};
+use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
 /// In a lab, a new master becomes a voter after this delay, even if its node is not ready yet. The
 /// node may wait for long, because the lab may be paused, or its user may assign the pod ranges.
@@ -30,7 +30,7 @@ pub(crate) async fn run(
     node: NodeArgs,
     master: MasterOptions,
     options: ContainerOptions,
-) -> anyhow::Result<AfterStop> {
+) -> anyhow::Result<ExitOrRestart> {
     // Report a slow start from a separate task, because the start-up checks block the current task.
     let slow_start = tokio::spawn(terminal::explain_slow_start());
     let outcome = run_master_and_node(args, node, master, options)
@@ -45,7 +45,7 @@ async fn run_master_and_node(
     node: NodeArgs,
     master: MasterOptions,
     options: ContainerOptions,
-) -> anyhow::Result<AfterStop> {
+) -> anyhow::Result<ExitOrRestart> {
     let started = Instant::now();
     // Run all checks before anything on this machine is changed.
     preflight::require_root("skiff up")?;
@@ -69,7 +69,7 @@ async fn run_master_and_node(
     let mut supervisor = Supervisor::new();
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
-    let Some(control_plane) = control_plane else { return Ok(AfterStop::Exit) };
+    let Some(control_plane) = control_plane else { return Ok(ExitOrRestart::Exit) };
     let node_cluster =
         disk::has_joined(&data_dir.path).then(|| NodeCluster::load(&data_dir.path)).transpose()?;
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
@@ -81,7 +81,9 @@ async fn run_master_and_node(
     }
     match serving {
         Ok(Some(())) => {}
-        ended => return ended.and(control_plane.stop(supervisor).await).map(|()| AfterStop::Exit),
+        ended => {
+            return ended.and(control_plane.stop(supervisor).await).map(|()| ExitOrRestart::Exit);
+        }
     }
     let user =
         UserInfo::new(&format!("system:node:{name}"), ["system:nodes", "system:authenticated"]);
@@ -105,7 +107,7 @@ async fn run_master_and_node(
         supervisor.watch_address(address, address::gained(address, family));
     }
     let node_started = skiff_clock::now();
-    let issuer = Some(control_plane.node_issuer());
+    let issuer = Some(control_plane.node_certificate_issuer());
     let machine = node::NodeMachine { lock, name: name.clone(), ips, bind, options, issuer };
     let mut proxied = node::start_agent_and_proxy(
         machine,
@@ -160,9 +162,9 @@ async fn run_master_and_node(
                 })
                 .await
         }
-        Ok(None) => Ok(AfterStop::Exit),
-        Err(error) => Err(control_plane.add_membership_context(error)),
+        Ok(None) => Ok(ExitOrRestart::Exit),
+        Err(error) => Err(control_plane.explain_error_of_joining_master(error)),
     };
     let stopped = control_plane.stop(supervisor).await;
-    outcome?.with_stop_result(stopped)
+    outcome?.handle_shutdown_error(stopped)
 }

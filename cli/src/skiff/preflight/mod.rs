@@ -57,7 +57,7 @@ pub(super) async fn check_node_and_lock_namespace(
     require_nft()?;
     // Check the kernel modules and Docker in parallel, because each check waits for another
     // process.
-    let kernel = tokio::spawn(super::commands::check::need_kernel_modules());
+    let kernel = tokio::spawn(super::commands::check::fail_if_kernel_modules_missing());
     require_docker(&args.docker_socket, data_dir)?;
     kernel.await??;
     if let Some(dir) = &args.static_pods

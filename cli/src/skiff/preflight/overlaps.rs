@@ -76,7 +76,7 @@ pub(crate) async fn check_new_cluster_ranges(
         return Ok(());
     }
     let used = ranges_used_by_machine().await?;
-    let ranges = Ranges::plan(cluster.ranges.wanted(), None, &used)?;
+    let ranges = Ranges::plan(cluster.ranges.requested_address_ranges(), None, &used)?;
     if let Some(overlap) =
         find_overlaps(ranges, &used).into_iter().find(Overlap::is_inside_cluster_range)
     {

@@ -80,7 +80,7 @@ pub(crate) async fn resolve_client_config(global: &GlobalArgs) -> anyhow::Result
                 bail!(
                     "no kubeconfig found; specify one with --kubeconfig (to print one, run \
                      `skiff kubeconfig` as root on a master), or start a cluster {}",
-                    advice::how_to_start(DATA_DIR.default_path())
+                    advice::how_to_start_cluster(DATA_DIR.default_path())
                 )
             }
         },

@@ -22,7 +22,7 @@ const SUBJECT: &str = "backups";
 
 /// Checks the backups of all masters. Their reports are requested through the master whose data
 /// directory is `dir`.
-pub(super) async fn findings(dir: &Path) -> Vec<Finding> {
+pub(super) async fn check_scheduled_backups(dir: &Path) -> Vec<Finding> {
     let fetch_reports = async {
         let client = access::admin_client(dir)?;
         let request = http::Request::get(master_reports::PATH).body(Vec::new())?;

@@ -16,7 +16,7 @@ use skiff_hostnet::local;
 use skiff_ip::{Cidrs, Ips};
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT, features};
 
-use super::machine::MachineFacts;
+use super::machine::ObservedMachineState;
 use super::running::ProcessFlags;
 use crate::skiff::args::CheckArgs;
 use crate::skiff::node::name;
@@ -28,12 +28,12 @@ const INSTALL_COMMANDS: [&str; 5] =
     ["apt-get install", "dnf install", "zypper install", "pacman -S", "apk add"];
 
 /// Collects the facts about this machine. `server` is the master that the machine joins, if any.
-pub(super) fn machine_facts(
+pub(super) fn inspect_this_machine(
     args: &CheckArgs,
     flags: &ProcessFlags,
     server: Option<SocketAddr>,
     cluster: Cidrs,
-) -> MachineFacts {
+) -> ObservedMachineState {
     let data_dir = args.master.data_dir.as_path();
     let address = match flags.get::<Ips>("node-ip") {
         Some(given) => Ok(given.primary()),
@@ -47,7 +47,7 @@ pub(super) fn machine_facts(
         [nearest_existing_dir(data_dir), Path::new("/proc/sys/net/ipv4/ip_forward")];
     let is_read_only = |path: &&Path| access(*path, AccessFlags::W_OK) == Err(Errno::EROFS);
     let host_name = || preflight::host_name().and_then(name::validate_host_name);
-    MachineFacts {
+    ObservedMachineState {
         is_root: nix::unistd::Uid::effective().is_root(),
         is_skiff_running: preflight::find_lock_holder(data_dir).is_some(),
         is_node: cluster_settings::remembered(data_dir).is_some()

@@ -24,7 +24,7 @@ const MIN_MEMORY_MIB: u64 = 400;
 const MIN_FREE_DISK_PERCENT: u64 = 10;
 
 #[derive(Debug)]
-pub(super) struct MachineFacts {
+pub(super) struct ObservedMachineState {
     pub(super) is_root: bool,
     /// Whether Skiff is running on this machine. If it is, Skiff itself occupies its ports.
     pub(super) is_skiff_running: bool,
@@ -70,7 +70,7 @@ pub(super) struct MachineFacts {
 }
 
 /// Checks the facts about a machine, and returns the findings.
-pub(super) fn findings(machine: &MachineFacts) -> Vec<Finding> {
+pub(super) fn check_machine_requirements(machine: &ObservedMachineState) -> Vec<Finding> {
     let mut findings = vec![check_kernel(machine), check_docker(machine)];
     findings.extend(check_cgroups(machine));
     findings.extend(check_security_modules(machine));
@@ -119,7 +119,7 @@ pub(super) fn findings(machine: &MachineFacts) -> Vec<Finding> {
     findings
 }
 
-fn check_kernel(machine: &MachineFacts) -> Finding {
+fn check_kernel(machine: &ObservedMachineState) -> Finding {
     let version = &machine.kernel;
     let numbers = version
         .split(|character: char| !character.is_ascii_digit())
@@ -180,7 +180,7 @@ pub(super) fn missing_modules_finding(version: &str, installer: &str, missing: &
     Finding { level, ..Finding::warning("kernel", message, fix) }
 }
 
-fn check_docker(machine: &MachineFacts) -> Finding {
+fn check_docker(machine: &ObservedMachineState) -> Finding {
     match &machine.docker {
         Ok((version, None)) => Finding::ok("docker", format!("version {version}")),
         Ok((_, Some(unfit))) => Finding::warning("docker", &unfit.message, &unfit.cure),
@@ -188,7 +188,7 @@ fn check_docker(machine: &MachineFacts) -> Finding {
     }
 }
 
-fn check_cgroups(machine: &MachineFacts) -> Vec<Finding> {
+fn check_cgroups(machine: &ObservedMachineState) -> Vec<Finding> {
     match &machine.missing_controllers {
         Ok(missing) if missing.is_empty() => {
             vec![Finding::ok("cgroups", "can limit CPU, memory and processes")]
@@ -205,7 +205,7 @@ fn check_cgroups(machine: &MachineFacts) -> Vec<Finding> {
     }
 }
 
-fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Finding> {
+fn check_security_modules(machine: &ObservedMachineState) -> impl Iterator<Item = Finding> {
     let apparmor = machine.lacks_apparmor_parser.then(|| {
         let package =
             if machine.installer.starts_with("zypper") { "apparmor-parser" } else { "apparmor" };
@@ -229,7 +229,7 @@ fn check_security_modules(machine: &MachineFacts) -> impl Iterator<Item = Findin
 
 /// Checks that the NFS tools are installed. A missing tool is only a warning, because other kinds
 /// of volumes work without NFS.
-fn check_nfs_tools(machine: &MachineFacts) -> Finding {
+fn check_nfs_tools(machine: &ObservedMachineState) -> Finding {
     let message = match (machine.has_nfs_client, machine.has_nfs_server) {
         (true, true) => return Finding::ok("nfs", "client and server are installed"),
         (true, false) => {
@@ -248,7 +248,7 @@ fn check_nfs_tools(machine: &MachineFacts) -> Finding {
     Finding::warning("nfs", message, format!("{} {packages}", machine.installer))
 }
 
-fn check_ports(machine: &MachineFacts) -> Vec<Finding> {
+fn check_ports(machine: &ObservedMachineState) -> Vec<Finding> {
     if machine.is_skiff_running {
         return vec![Finding::ok("ports", "in use by the Skiff that runs here")];
     }
@@ -268,7 +268,7 @@ fn check_ports(machine: &MachineFacts) -> Vec<Finding> {
 
 /// Reports if the port of the VXLAN tunnel is in use. This is only a warning, because direct routes
 /// need no tunnel, and several VXLAN interfaces can share a port.
-fn check_tunnel_port(machine: &MachineFacts) -> Option<Finding> {
+fn check_tunnel_port(machine: &ObservedMachineState) -> Option<Finding> {
     let message = format!("{TUNNEL_PORT}/udp is in use: pods in other networks may be unreachable");
     let fix = format!(
         "`ss -lnup 'sport = :{TUNNEL_PORT}'` or `ip link show type vxlan` shows what uses \
@@ -277,7 +277,7 @@ fn check_tunnel_port(machine: &MachineFacts) -> Option<Finding> {
     machine.is_tunnel_port_taken.then(|| Finding::warning("tunnel", message, fix))
 }
 
-fn check_address(machine: &MachineFacts) -> Finding {
+fn check_address(machine: &ObservedMachineState) -> Finding {
     match &machine.address {
         Ok(address) if machine.is_address_shared => Finding::warning(
             "address",
@@ -301,7 +301,7 @@ fn check_address(machine: &MachineFacts) -> Finding {
     }
 }
 
-fn check_memory_and_disk(machine: &MachineFacts) -> [Finding; 2] {
+fn check_memory_and_disk(machine: &ObservedMachineState) -> [Finding; 2] {
     let memory = match machine.memory_mib {
         mib if mib < MIN_MEMORY_MIB => Finding::warning(
             "memory",
@@ -331,8 +331,8 @@ fn check_memory_and_disk(machine: &MachineFacts) -> [Finding; 2] {
 mod tests {
     use super::*;
 
-    fn healthy_machine() -> MachineFacts {
-        MachineFacts {
+    fn healthy_machine() -> ObservedMachineState {
+        ObservedMachineState {
             is_root: true,
             is_skiff_running: false,
             kernel: "5.15.0-91-generic".into(),
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn each_problem_is_found_with_its_cure() {
-        type Change = fn(&mut MachineFacts);
+        type Change = fn(&mut ObservedMachineState);
         fn busy() -> Unfit {
             Unfit { message: "busy".into(), cure: "try again".into() }
         }
@@ -415,11 +415,15 @@ mod tests {
             (|m| m.memory_mib = 256, "memory", Level::Warning, "512 MB"),
             (|m| m.free_disk_percent = Some(3), "disk", Level::Warning, "docker system prune"),
         ];
-        assert!(findings(&healthy_machine()).iter().all(|finding| finding.level == Level::Ok));
+        assert!(
+            check_machine_requirements(&healthy_machine())
+                .iter()
+                .all(|finding| finding.level == Level::Ok)
+        );
         for &(change, subject, level, cure) in cases {
             let mut broken = healthy_machine();
             change(&mut broken);
-            let found = findings(&broken);
+            let found = check_machine_requirements(&broken);
             let problems: Vec<_> =
                 found.iter().filter(|finding| finding.level != Level::Ok).collect();
             let [problem] = problems.as_slice() else { panic!("{subject}: {problems:?}") };
@@ -433,6 +437,6 @@ mod tests {
         let mut used = healthy_machine();
         used.is_skiff_running = true;
         used.taken_ports = vec![("6443/tcp".into(), "the API server")];
-        assert!(findings(&used).iter().all(|finding| finding.level == Level::Ok));
+        assert!(check_machine_requirements(&used).iter().all(|finding| finding.level == Level::Ok));
     }
 }

@@ -1,6 +1,6 @@
 //! `skiff check`: finds out why a machine cannot join a cluster, or why a cluster misbehaves.
 //!
-//! [`gather`] collects facts about this machine, and [`machine_facts`] turns them into findings.
+//! [`gather`] collects facts about this machine, and [`inspect_this_machine`] turns them into findings.
 //! [`firewall`] does both for the firewall rules. If this machine is a master, [`cluster`] also
 //! checks the objects in the API. Each problem is reported together with a fix.
 
@@ -61,7 +61,7 @@ const NEW_TOKEN_FIX: &str = "copy the line that `skiff token create` prints on t
 const MAX_CLOCK_SKEW_SECONDS: i64 = 10;
 
 /// Fails if the kernel lacks a module that a node needs for pods or Services.
-pub(crate) async fn need_kernel_modules() -> anyhow::Result<()> {
+pub(crate) async fn fail_if_kernel_modules_missing() -> anyhow::Result<()> {
     if features::accepts_basic_rules().await {
         return Ok(());
     }
@@ -92,16 +92,16 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let family = masters.first().map_or(Family::V4, |master| Family::of(master.ip()));
     let (pods, overlaps) = check_ip_ranges(&args, family).await?;
     let flags = ProcessFlags::for_data_dir(&args.master.data_dir);
-    let machine = gather::machine_facts(&args, &flags, masters.first().copied(), pods);
+    let machine = gather::inspect_this_machine(&args, &flags, masters.first().copied(), pods);
     let (cluster, cluster_findings) =
         if is_master { check_local_cluster(&args).await } else { (None, Vec::new()) };
-    let mut findings = machine::findings(&machine);
+    let mut findings = machine::check_machine_requirements(&machine);
     let nodes = match cluster {
         Some(cluster) => cluster.nodes,
         None => list_nodes_as_agent(&args.master.data_dir, &masters).await.unwrap_or_default(),
     };
     let address = Ips::first_of(machine.address.as_ref().ok().copied());
-    let mut site = firewall_site(address, &flags, pods, &masters, &nodes);
+    let mut site = describe_machine_network(address, &flags, pods, &masters, &nodes);
     site.may_be_master |= is_master;
     findings.retain(|finding| {
         site.may_be_node || !NODE_ONLY_SUBJECTS.contains(&finding.subject.as_str())
@@ -111,7 +111,11 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     }
     findings.extend(overlaps);
     findings.extend(
-        probe_masters(&masters, flags.get("server").filter(|_| args.server.is_none())).await,
+        check_masters_are_reachable(
+            &masters,
+            flags.get("server").filter(|_| args.server.is_none()),
+        )
+        .await,
     );
     if let Some(urls) = &args.server
         && let Some(token) = &args.token
@@ -123,7 +127,7 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     }
     findings.extend(cluster_findings);
     if is_master {
-        findings.extend(backups::findings(&args.master.data_dir).await);
+        findings.extend(backups::check_scheduled_backups(&args.master.data_dir).await);
     }
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
@@ -150,7 +154,7 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
     loop {
         skiff_pod_network::firewall::left_alone().await;
         let masters = cluster_settings::remembered_masters(&dir);
-        let finding = firewall::check_firewalls(&firewall_site(
+        let finding = firewall::check_firewalls(&describe_machine_network(
             Some(ips),
             &ProcessFlags::for_current_process(),
             pods,
@@ -183,7 +187,10 @@ async fn list_nodes_as_agent(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<N
 
 /// Checks that the ports of the masters are reachable. `joined_urls` are the URLs through which a
 /// running agent has joined, which may differ from the addresses in `masters`.
-async fn probe_masters(masters: &[SocketAddr], joined_urls: Option<String>) -> Vec<Finding> {
+async fn check_masters_are_reachable(
+    masters: &[SocketAddr],
+    joined_urls: Option<String>,
+) -> Vec<Finding> {
     let joined_addresses = joined_urls.and_then(|urls| agent::server_addresses(&urls).ok());
     let pod_problem =
         reachability::pod_api_access_problem(&joined_addresses.unwrap_or_default(), masters).await;
@@ -220,13 +227,13 @@ async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Fin
     let dir = &args.master.data_dir;
     let fix = match super::install::master_dir().is_some_and(|installed| installed == *dir) {
         true => "start its master with `systemctl start skiff` (or skiff-server)".to_owned(),
-        false => format!("start its master {}", crate::advice::how_to_start(dir)),
+        false => format!("start its master {}", crate::advice::how_to_start_cluster(dir)),
     };
     (None, vec![Finding::error("cluster", why, fix)])
 }
 
 /// Collects this machine's addresses, ports and peers for the firewall check.
-fn firewall_site(
+fn describe_machine_network(
     address: Option<Ips>,
     flags: &ProcessFlags,
     pods: Cidrs,

@@ -139,7 +139,7 @@ impl InstalledFile {
 
 /// Writes the files that are missing or different below `dir`, and returns their paths. If `record`
 /// is true, the paths are also listed for [`remove_files`].
-pub(super) fn ensure_files(
+pub(super) fn ensure_skiff_files_installed(
     files: &[InstalledFile],
     dir: &Path,
     record: bool,
@@ -150,7 +150,7 @@ pub(super) fn ensure_files(
         return Ok(Vec::new());
     }
     if record {
-        write_record(files, dir)?;
+        write_list_of_installed_paths(files, dir)?;
     }
     for file in &changed {
         let path = dir.join(&file.path);
@@ -164,7 +164,7 @@ pub(super) fn ensure_files(
 }
 
 /// The files that were below a prefix before an installation, saved for a rollback.
-pub(super) struct FormerFiles {
+pub(super) struct FilesBeforeInstall {
     prefix: PathBuf,
     files: Vec<InstalledFile>,
     /// Open handles of the old binaries. An open file stays readable after it is replaced, so no
@@ -172,7 +172,7 @@ pub(super) struct FormerFiles {
     programs: Vec<fs::File>,
 }
 
-impl FormerFiles {
+impl FilesBeforeInstall {
     /// Remembers the existing files that the `planned` files will replace.
     pub(super) fn read(planned: &[InstalledFile], prefix: &Path) -> anyhow::Result<Self> {
         let mut former =
@@ -200,16 +200,16 @@ impl FormerFiles {
     pub(super) fn restore(&self) -> anyhow::Result<()> {
         match self.files.is_empty() {
             true => remove_files(&self.prefix).map(drop),
-            false => ensure_files(&self.files, &self.prefix, false).map(drop),
+            false => ensure_skiff_files_installed(&self.files, &self.prefix, false).map(drop),
         }
     }
 }
 
 /// Adds the paths of `files` to the record of installed paths, together with their parent
 /// directories that do not exist yet.
-fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
+fn write_list_of_installed_paths(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
     let record = dir.join(RECORD_FILE);
-    let mut paths = read_recorded_paths(dir)?;
+    let mut paths = read_list_of_installed_paths(dir)?;
     paths.insert(record.clone());
     paths.extend(files.iter().map(|file| dir.join(&file.path)));
     let missing: Vec<PathBuf> = (paths.iter())
@@ -225,21 +225,21 @@ fn write_record(files: &[InstalledFile], dir: &Path) -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {}", record.display()))
 }
 
-fn read_recorded_paths(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
+fn read_list_of_installed_paths(prefix: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
     let record = prefix.join(RECORD_FILE);
     let text = none_if_not_found(&record, fs::read_to_string(&record))?.unwrap_or_default();
     Ok(text.lines().map(PathBuf::from).collect())
 }
 
-/// Returns whether [`ensure_files`] has written a record of installed paths below `prefix`.
-pub(super) fn has_record(prefix: &Path) -> bool {
+/// Returns whether [`ensure_skiff_files_installed`] has written a record of installed paths below `prefix`.
+pub(super) fn has_list_of_installed_paths(prefix: &Path) -> bool {
     prefix.join(RECORD_FILE).exists()
 }
 
-/// Removes the files that [`ensure_files`] wrote below `prefix`. Then removes the directories that
+/// Removes the files that [`ensure_skiff_files_installed`] wrote below `prefix`. Then removes the directories that
 /// it created, if they are empty. Returns the number of removed files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
-    let paths = read_recorded_paths(prefix)?;
+    let paths = read_list_of_installed_paths(prefix)?;
     // Remove the record and the `skiff` binary last, so that an interrupted removal can be
     // repeated.
     let last = [prefix.join(RECORD_FILE), prefix.join("bin/skiff")];
@@ -265,7 +265,7 @@ pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
 
 /// Writes `text` to a file of a service. If `text` is `None`, removes the file, and also its
 /// directory if that is then empty.
-pub(super) fn write_or_remove(
+pub(super) fn write_or_remove_service_file(
     path: &Path,
     text: Option<&str>,
     access: Access,
@@ -315,7 +315,7 @@ mod tests {
         let before = list_tree(prefix);
 
         let files = plan_files(prefix, &program).unwrap();
-        let install = || ensure_files(&files, prefix, true).unwrap();
+        let install = || ensure_skiff_files_installed(&files, prefix, true).unwrap();
         assert_eq!(install().len(), files.len());
         assert_eq!(install().len(), 0, "nothing to change");
         let program = fs::metadata(prefix.join("bin/skiff")).unwrap();
@@ -336,8 +336,8 @@ mod tests {
         let files = plan_files(&prefix, &program).unwrap();
         let [first, upgrade] = ["old", "newer"].map(|version| {
             fs::write(&program, version).unwrap();
-            let former = FormerFiles::read(&files, &prefix).unwrap();
-            ensure_files(&files, &prefix, true).unwrap();
+            let former = FilesBeforeInstall::read(&files, &prefix).unwrap();
+            ensure_skiff_files_installed(&files, &prefix, true).unwrap();
             former
         });
         upgrade.restore().unwrap();
@@ -350,8 +350,8 @@ mod tests {
     fn an_interrupted_installation_can_be_removed() {
         let prefix = tempfile::tempdir().unwrap();
         let files = plan_files(prefix.path(), Path::new("/bin/sh")).unwrap();
-        write_record(&files, prefix.path()).unwrap();
-        ensure_files(&files[..3], prefix.path(), false).unwrap();
+        write_list_of_installed_paths(&files, prefix.path()).unwrap();
+        ensure_skiff_files_installed(&files[..3], prefix.path(), false).unwrap();
         remove_files(prefix.path()).unwrap();
         assert_eq!(list_tree(prefix.path()), Vec::<PathBuf>::new());
     }

@@ -25,7 +25,7 @@ impl InstalledService {
 
     /// Returns the installed services whose data directory is `dir`. The services of masters come
     /// first.
-    pub(crate) fn all_using_dir(dir: &Path) -> impl Iterator<Item = Self> {
+    pub(crate) fn all_services_with_data_dir(dir: &Path) -> impl Iterator<Item = Self> {
         let is_same = move |service_dir: &Path| {
             service_dir == dir || skiff_files::is_same_place(service_dir, dir)
         };
@@ -38,8 +38,8 @@ impl InstalledService {
 
     /// Returns the first installed service whose data directory is `dir`. Fails if that service's
     /// settings cannot be read.
-    pub(crate) fn first_using_dir(dir: &Path) -> anyhow::Result<Option<Self>> {
-        let Some(installed) = Self::all_using_dir(dir).next() else { return Ok(None) };
+    pub(crate) fn find_service_by_data_dir(dir: &Path) -> anyhow::Result<Option<Self>> {
+        let Some(installed) = Self::all_services_with_data_dir(dir).next() else { return Ok(None) };
         read_settings(installed.0)?;
         Ok(Some(installed))
     }
@@ -80,7 +80,11 @@ impl InstalledService {
             };
         }
         if text != before {
-            files::write_or_remove(&self.0.settings_path(), Some(&text), Access::Private)?;
+            files::write_or_remove_service_file(
+                &self.0.settings_path(),
+                Some(&text),
+                Access::Private,
+            )?;
         }
         for (name, _) in
             changes.iter().filter(|(name, new)| new.is_none() && self.flag_value(name).is_some())
@@ -93,7 +97,7 @@ impl InstalledService {
 
     /// Stops the service, but leaves it enabled for the next boot. Returns whether the service was
     /// active.
-    pub(crate) async fn pause(self) -> anyhow::Result<bool> {
+    pub(crate) async fn stop_but_keep_enabled(self) -> anyhow::Result<bool> {
         let was_active = systemd::read_unit_state(self.0).await?.active;
         systemd::pause(self.0).await?;
         Ok(was_active)

@@ -48,19 +48,19 @@ pub(crate) async fn install(args: InstallArgs) -> anyhow::Result<()> {
         let prefix = args.prefix.as_deref().unwrap_or(Path::new(PACKAGE_PREFIX));
         let staged = root.join(prefix.strip_prefix("/").unwrap_or(prefix));
         let files = files::plan_files(prefix, &program)?;
-        print_written_files(&files::ensure_files(&files, &staged, false)?);
+        print_written_files(&files::ensure_skiff_files_installed(&files, &staged, false)?);
         return Ok(());
     }
     let wanted = args.service.as_ref().map(Service::from);
     if let Some(command) = &args.service {
         check_service_requirements(command).await?;
     }
-    let prefix = choose_prefix(args.prefix, &program);
+    let prefix = choose_installation_prefix(args.prefix, &program);
     let mut replaced = None;
     if let Some(prefix) = &prefix {
         let files = files::plan_files(prefix, &program)?;
-        let former = files::FormerFiles::read(&files, prefix)?;
-        let changed = files::ensure_files(&files, prefix, true)?;
+        let former = files::FilesBeforeInstall::read(&files, prefix)?;
+        let changed = files::ensure_skiff_files_installed(&files, prefix, true)?;
         print_written_files(&changed);
         replaced = (!changed.is_empty()).then_some(former);
     }
@@ -159,7 +159,7 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
     }
     let installed =
         Vec::from_iter(Service::ALL.into_iter().filter(|service| service.settings_path().exists()));
-    if let Some(conflict) = wanted.conflict(&installed, has_cluster) {
+    if let Some(conflict) = wanted.conflict_with_installed_services(&installed, has_cluster) {
         bail!(conflict);
     }
     let custom_unit = Path::new("/etc/systemd/system").join(wanted.unit_name());
@@ -177,7 +177,7 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
     let wanted = Service::from(command);
     check_machine_allows_service(
         wanted,
-        is_install_up_with_join() || node_dir().is_some_and(|dir| disk::has_store(&dir)),
+        has_join_flag_for_up_service() || node_dir().is_some_and(|dir| disk::has_store(&dir)),
     )?;
     let node = match command {
         ServiceCommand::Up(args) => Some((&args.node, &args.common.data_dir)),
@@ -197,7 +197,9 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
         )?;
     }
     let (common, cluster) = match command {
-        ServiceCommand::Up(args) if !is_install_up_with_join() => (&args.common, &args.cluster),
+        ServiceCommand::Up(args) if !has_join_flag_for_up_service() => {
+            (&args.common, &args.cluster)
+        }
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
         // A joining machine learns the cluster's IP ranges only when it joins, so they cannot be
         // checked now.
@@ -212,7 +214,7 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
 }
 
 /// Returns whether the command line is `skiff install up --join`.
-fn is_install_up_with_join() -> bool {
+fn has_join_flag_for_up_service() -> bool {
     let matches = Cli::command().get_matches_from(std::env::args_os());
     let up = matches.subcommand().and_then(|(_, install)| install.subcommand_matches("up"));
     up.is_some_and(|up| up.contains_id("join"))
@@ -251,7 +253,7 @@ fn settings_from_command_line(
 
 /// Writes the flags to the service's settings file. Returns whether the service must restart to use
 /// them.
-fn ensure_settings(
+fn ensure_service_settings_file(
     service: Service,
     given: &[settings::Variable],
     unset: &[String],
@@ -267,7 +269,7 @@ fn ensure_settings(
         return Ok(false);
     }
     // The file is private, because the flags may include a join token.
-    files::write_or_remove(&path, Some(&text), Access::Private)?;
+    files::write_or_remove_service_file(&path, Some(&text), Access::Private)?;
     println!("skiff: wrote {}", path.display());
     // Do not restart a master only to remove its token, because the restart could cost the cluster
     // its quorum.
@@ -291,7 +293,7 @@ fn has_unneeded_token(service: Service, text: &str) -> bool {
 
 /// The settings and state that a service had before this installation, saved for a rollback.
 #[derive(Clone)]
-struct FormerService {
+struct ServiceBeforeInstall {
     service: Service,
     settings: Option<String>,
     state: systemd::UnitState,
@@ -302,7 +304,7 @@ struct FormerService {
 async fn ensure_services(
     wanted: Option<Service>,
     active_prefix: &Path,
-    replaced: Option<&files::FormerFiles>,
+    replaced: Option<&files::FilesBeforeInstall>,
 ) -> anyhow::Result<bool> {
     let new_files = replaced.is_some();
     if new_files {
@@ -315,7 +317,7 @@ async fn ensure_services(
         let is_wanted = wanted == Some(service);
         let unit = service.unit_name();
         if is_wanted || service.settings_path().exists() {
-            warn_of_other_copy(service, active_prefix).await;
+            warn_if_service_runs_other_binary(service, active_prefix).await;
         }
         if !is_wanted && !new_files {
             continue;
@@ -334,13 +336,13 @@ async fn ensure_services(
             let (given, unset) =
                 if is_wanted { settings_from_command_line(service)? } else { Default::default() };
             if is_wanted || state.active {
-                touched.push(FormerService { service, settings: settings.clone(), state });
+                touched.push(ServiceBeforeInstall { service, settings: settings.clone(), state });
             }
             if let Some(agent) = &agent {
                 touched.push(agent.clone());
-                promotion::hand_over_from_agent(agent, &given).await?;
+                promotion::copy_agent_settings_and_stop_agent(agent, &given).await?;
             }
-            let new_flags = is_wanted && ensure_settings(service, &given, &unset)?;
+            let new_flags = is_wanted && ensure_service_settings_file(service, &given, &unset)?;
             has_changed |= read_settings(service)? != settings;
             // A failed join may be undone only in a directory that had no cluster before. The undo
             // removes the master's files, and without them a former master would bootstrap an empty
@@ -351,7 +353,7 @@ async fn ensure_services(
             joining_dir = None;
             // After the join, the token is no longer needed. Remove it from the settings, and
             // restart the service so that the token also leaves the process's environment.
-            if started && is_wanted && ensure_settings(service, &given, &unset)? {
+            if started && is_wanted && ensure_service_settings_file(service, &given, &unset)? {
                 ensure_running(service, true, true).await?;
             }
             has_changed |= started;
@@ -381,8 +383,8 @@ async fn ensure_services(
 /// Restores the previous files and services. If one step fails, the other steps are still tried,
 /// and the first error is returned.
 async fn roll_back_installation(
-    services: &[FormerService],
-    replaced: Option<&files::FormerFiles>,
+    services: &[ServiceBeforeInstall],
+    replaced: Option<&files::FilesBeforeInstall>,
 ) -> anyhow::Result<()> {
     let mut outcome = Ok(());
     if let Some(former) = replaced {
@@ -390,8 +392,8 @@ async fn roll_back_installation(
         outcome = former.restore();
         outcome = outcome.and(systemd::reload_units().await);
     }
-    for FormerService { service, settings, state } in services {
-        outcome = outcome.and(files::write_or_remove(
+    for ServiceBeforeInstall { service, settings, state } in services {
+        outcome = outcome.and(files::write_or_remove_service_file(
             &service.settings_path(),
             settings.as_deref(),
             Access::Private,
@@ -425,7 +427,7 @@ async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
 
 /// Warns if a service runs another copy of Skiff than the one below `active_prefix`. This can
 /// happen because systemd prefers the unit files in `/usr/local` to those of a package.
-async fn warn_of_other_copy(service: Service, active_prefix: &Path) {
+async fn warn_if_service_runs_other_binary(service: Service, active_prefix: &Path) {
     let Some(other) = systemd::binary_prefix_of(service).await else { return };
     if !skiff_files::is_same_place(&other, active_prefix) {
         let unit = service.unit_name();
@@ -460,7 +462,7 @@ fn current_binary() -> anyhow::Result<PathBuf> {
 
 /// Chooses the prefix below which the files are installed. Returns `None` if the running binary
 /// belongs to a package, which already provides the files.
-fn choose_prefix(given: Option<PathBuf>, program: &Path) -> Option<PathBuf> {
+fn choose_installation_prefix(given: Option<PathBuf>, program: &Path) -> Option<PathBuf> {
     match given {
         Some(prefix) => Some(std::path::absolute(&prefix).unwrap_or(prefix)),
         None if program.parent() == Some(&Path::new(PACKAGE_PREFIX).join("bin")) => None,
@@ -475,7 +477,7 @@ mod tests {
     #[test]
     fn files_of_a_package_are_left_to_it() {
         let chosen = |given: Option<&str>, program: &str| {
-            choose_prefix(given.map(PathBuf::from), Path::new(program))
+            choose_installation_prefix(given.map(PathBuf::from), Path::new(program))
         };
         assert_eq!(chosen(None, "/usr/bin/skiff"), None);
         assert_eq!(chosen(None, "/root/skiff-0.1.0/skiff"), Some(LOCAL_PREFIX.into()));

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use skiff_files::Access;
 
-use super::files::write_or_remove;
+use super::files::write_or_remove_service_file;
 use super::service::Service;
 use crate::skiff::args::DATA_DIR;
 
@@ -22,7 +22,7 @@ pub(super) fn ensure_drop_in(service: Service, data_dir: Option<&Path>) -> anyho
     if fs::read_to_string(&path).ok() == desired {
         return Ok(false);
     }
-    write_or_remove(&path, desired.as_deref(), Access::Public)?;
+    write_or_remove_service_file(&path, desired.as_deref(), Access::Public)?;
     Ok(true)
 }
 

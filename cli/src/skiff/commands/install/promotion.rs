@@ -8,18 +8,20 @@ use skiff_files::Access;
 
 use super::service::Service;
 use super::{
-    FormerService, TOKEN_VARIABLE, ensure_mounts, files, read_settings, settings, systemd,
+    ServiceBeforeInstall, TOKEN_VARIABLE, ensure_mounts, files, read_settings, settings, systemd,
 };
 use crate::skiff::commands::down;
 use crate::skiff::preflight::LockedDataDir;
 
 /// Returns the agent's service with its current settings and state, if the `wanted` service
 /// replaces it.
-pub(super) async fn agent_to_replace(wanted: Service) -> anyhow::Result<Option<FormerService>> {
+pub(super) async fn agent_to_replace(
+    wanted: Service,
+) -> anyhow::Result<Option<ServiceBeforeInstall>> {
     let service = Service::Agent;
     match read_settings(service)?.filter(|_| wanted == Service::Up) {
         None => Ok(None),
-        settings => Ok(Some(FormerService {
+        settings => Ok(Some(ServiceBeforeInstall {
             service,
             settings,
             state: systemd::read_unit_state(service).await?,
@@ -29,8 +31,8 @@ pub(super) async fn agent_to_replace(wanted: Service) -> anyhow::Result<Option<F
 
 /// Copies the agent's settings to the service of `skiff up`, and stops the agent. The node's pods
 /// keep running.
-pub(super) async fn hand_over_from_agent(
-    agent: &FormerService,
+pub(super) async fn copy_agent_settings_and_stop_agent(
+    agent: &ServiceBeforeInstall,
     given: &[settings::Variable],
 ) -> anyhow::Result<()> {
     if let Some(text) = agent.settings.as_ref().filter(|_| !Service::Up.settings_path().exists()) {
@@ -38,7 +40,7 @@ pub(super) async fn hand_over_from_agent(
             &settings::without_variable(text, "SKIFF_SERVER"),
             TOKEN_VARIABLE,
         );
-        files::write_or_remove(
+        files::write_or_remove_service_file(
             &Service::Up.settings_path(),
             Some(&settings::merge_variables(Some(&text), given)),
             Access::Private,
@@ -49,7 +51,7 @@ pub(super) async fn hand_over_from_agent(
 
 /// Removes the agent's service. Call this after `skiff up` has started.
 pub(super) async fn remove_replaced_agent() -> anyhow::Result<()> {
-    files::write_or_remove(&Service::Agent.settings_path(), None, Access::Private)?;
+    files::write_or_remove_service_file(&Service::Agent.settings_path(), None, Access::Private)?;
     println!("skiff: {} has replaced {}", Service::Up.unit_name(), Service::Agent.unit_name());
     ensure_mounts(Service::Agent).await
 }

@@ -66,7 +66,11 @@ impl Service {
     ///
     /// `skiff up` may replace an installed agent if `has_cluster` is true, which means that there
     /// is a cluster to join or to resume.
-    pub(super) fn conflict(self, installed: &[Self], has_cluster: bool) -> Option<String> {
+    pub(super) fn conflict_with_installed_services(
+        self,
+        installed: &[Self],
+        has_cluster: bool,
+    ) -> Option<String> {
         let other = *installed.iter().find(|other| self.excludes(**other))?;
         let text = format!(
             "{} is installed on this machine; `skiff uninstall --keep-data` removes it and the \
@@ -142,7 +146,7 @@ mod tests {
     #[test]
     fn only_a_node_that_joins_the_masters_changes_its_service() {
         use Service::{Agent, Server, Up};
-        assert_eq!(Server.conflict(&[Server, Agent], false), None);
+        assert_eq!(Server.conflict_with_installed_services(&[Server, Agent], false), None);
         for (wanted, installed, joins, keeps) in [
             (Up, &[Agent][..], true, true),
             (Up, &[Agent], false, false),
@@ -150,7 +154,7 @@ mod tests {
             (Server, &[Up], true, false),
             (Agent, &[Up], false, false),
         ] {
-            let text = wanted.conflict(installed, joins);
+            let text = wanted.conflict_with_installed_services(installed, joins);
             assert_eq!(text.is_none(), keeps, "{wanted:?} beside {installed:?}: {text:?}");
         }
     }

@@ -10,17 +10,20 @@ use skiff_files::{Access, is_same_place};
 
 use super::super::down;
 use super::service::Service;
-use super::{PACKAGE_PREFIX, choose_prefix, current_binary, files, mounts, settings, systemd};
+use super::{
+    PACKAGE_PREFIX, choose_installation_prefix, current_binary, files, mounts, settings, systemd,
+};
 use crate::skiff::args::{DATA_DIR, DOCKER_SOCKET, DownArgs, UninstallArgs};
 use crate::skiff::preflight;
 
 /// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
-    let prefix = choose_prefix(args.prefix.clone(), &current_binary()?);
+    let prefix = choose_installation_prefix(args.prefix.clone(), &current_binary()?);
     // The files below `/usr` belong to a package, unless Skiff has its own record of installed
     // paths there.
-    let prefix = prefix
-        .filter(|dir| !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_record(dir));
+    let prefix = prefix.filter(|dir| {
+        !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_list_of_installed_paths(dir)
+    });
     let is_copy_selected = args.prefix.is_some() || prefix.is_none();
     let removed_prefix = prefix.clone().unwrap_or_else(|| PACKAGE_PREFIX.into());
     let mut has_removed = false;
@@ -85,7 +88,7 @@ pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let has_service = Service::ALL.iter().any(|service| service.settings_path().exists());
     if !args.keep_data && !has_service && preflight::is_data_dir(Path::new(DATA_DIR)) {
         let first = if current_binary()?.exists() { "" } else { "with another copy of Skiff, " };
-        let skiff = crate::advice::skiff_as_root();
+        let skiff = crate::advice::command_to_run_skiff_as_root();
         let flag = skiff_advice::DATA_DIR.with(Path::new(DATA_DIR));
         println!(
             "skiff: {DATA_DIR} remains; {first}`{skiff} down --purge{flag}` erases it, with its \
@@ -116,7 +119,7 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
     mounts::ensure_drop_in(service, None)?;
     // Remove the settings file last, because a repeated `skiff uninstall` recognizes the service by
     // this file.
-    files::write_or_remove(&path, None, Access::Private)?;
+    files::write_or_remove_service_file(&path, None, Access::Private)?;
     let is_kept = keep_data || skiff_files::data_dir::holds_store(Path::new(&data_dir));
     let what = if is_kept { "is kept" } else { "is removed" };
     println!("skiff: removed {}; its data in {data_dir} {what}", service.unit_name());

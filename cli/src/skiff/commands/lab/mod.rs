@@ -38,7 +38,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches, Subcommand};
 use skiff_lab::{Lab, Machine, Role};
 
-use crate::skiff::args::lab::{API_PORT, MASTER_NODES, MoreCommand, OUTSIDE};
+use crate::skiff::args::lab::{API_PORT, AdditionalLabCommand, MASTER_NODES, OUTSIDE};
 use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
 use crate::skiff::{preflight, run_with_text_log};
 use faults::ShutdownKind;
@@ -59,14 +59,14 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     }
     let is_exclusive = EXCLUSIVE_COMMANDS.contains(&command) && dir.is_dir();
     let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
-    if MoreCommand::has_subcommand(command) {
+    if AdditionalLabCommand::has_subcommand(command) {
         let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
         // A reset opens copies of stores that were running, so their Raft logs have no clean end.
         // Hide the warnings about that.
         let log = "warn,raft_engine=error,skiff_store=error";
         run_with_text_log(
             log,
-            run_more_command(lab, MoreCommand::from_arg_matches(matches)?, lock),
+            run_more_command(lab, AdditionalLabCommand::from_arg_matches(matches)?, lock),
         )?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -84,7 +84,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             given("hollow", hollow),
         )?;
         let lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
-        crate::skiff::args::without::apply_to_lab(&lab, matches)?;
+        crate::skiff::args::without::save_omitted_components_in_lab(&lab, matches)?;
         let outside = flags.get_one::<bool>(OUTSIDE).copied();
         let api_port = flags.get_one::<u16>(API_PORT).copied();
         run_with_text_log(
@@ -128,7 +128,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
                 lab.plan.dir.display()
             );
             for master in lab.plan.masters() {
-                super::down::report_kept_store(&lab.plan.data_dir(master));
+                super::down::warn_if_store_survived_purge(&lab.plan.data_dir(master));
             }
         }
         LabCommand::Front => front::run(&lab)?,
@@ -139,13 +139,13 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
 
 async fn run_more_command(
     lab: Lab,
-    command: MoreCommand,
+    command: AdditionalLabCommand,
     lock: Option<File>,
 ) -> anyhow::Result<()> {
     let lock = lock.as_ref().context("the lab is not locked");
     let dir = &lab.plan.dir;
     match command {
-        MoreCommand::Pause { parts } => {
+        AdditionalLabCommand::Pause { parts } => {
             slow::pause_or_resume(&lab, "pause", &parts).await?;
             let advice = "go on with `skiff lab step` or `skiff lab resume`";
             crate::console::report_if_piped(&format!(
@@ -154,17 +154,17 @@ async fn run_more_command(
             ));
             Ok(())
         }
-        MoreCommand::Step { count, output, full } => {
+        AdditionalLabCommand::Step { count, output, full } => {
             slow::step(&lab, count, output.is_some(), full).await
         }
-        MoreCommand::Resume { parts } => {
+        AdditionalLabCommand::Resume { parts } => {
             slow::pause_or_resume(&lab, "resume", &parts).await?;
             let parts = if parts.is_empty() { "all parts".to_owned() } else { parts.join(", ") };
             eprintln!("skiff: resumed {parts} of the lab in {}", dir.display());
             Ok(())
         }
-        MoreCommand::Open(args) => open::open(&lab, &args).await,
-        MoreCommand::Close => {
+        AdditionalLabCommand::Open(args) => open::open(&lab, &args).await,
+        AdditionalLabCommand::Close => {
             open::close(&lab).await?;
             eprintln!(
                 "skiff: closed the dashboard and the opened ports of the lab in {}",
@@ -172,15 +172,15 @@ async fn run_more_command(
             );
             Ok(())
         }
-        MoreCommand::Add { role, count } => {
+        AdditionalLabCommand::Add { role, count } => {
             resize::add(lab, if role == "master" { Role::Master } else { Role::Node }, count).await
         }
-        MoreCommand::Remove { machines, force } => {
+        AdditionalLabCommand::Remove { machines, force } => {
             let machines = look_up_machines(&lab, &machines)?;
             resize::remove(lab, &machines, force).await
         }
-        MoreCommand::Save(args) => states::save(&lab, lock?, &args).await,
-        MoreCommand::Reset(state) => {
+        AdditionalLabCommand::Save(args) => states::save(&lab, lock?, &args).await,
+        AdditionalLabCommand::Reset(state) => {
             eprintln!(
                 "skiff: resetting the lab in {} with its volumes and accounts",
                 dir.display()
@@ -188,8 +188,8 @@ async fn run_more_command(
             states::reset(&lab, lock?, &state.name).await
         }
         // Nothing is left to do, because taking the lab's lock has already thawed the lab.
-        MoreCommand::Thaw => Ok(()),
-        MoreCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
+        AdditionalLabCommand::Thaw => Ok(()),
+        AdditionalLabCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
     }
 }
 

@@ -154,7 +154,7 @@ async fn leave_group(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
 
 async fn request_member_removal(lab: &Lab, master: &Machine) -> anyhow::Result<()> {
     let Some(id) = removable_member_id(lab, master).await? else { return Ok(()) };
-    member::remove(&lab.plan.dir, id)
+    member::remove_master_from_raft_group(&lab.plan.dir, id)
         .await
         .with_context(|| format!("cannot remove {}", master.name))
 }

@@ -127,14 +127,19 @@ pub(super) fn grow_to_requested_size(
 /// Saves the IP ranges from the flags in the lab's plan. Without such flags, the lab keeps its
 /// current ranges.
 fn save_ranges_from_flags(lab: &mut Lab, flags: RangeArgs) -> anyhow::Result<()> {
-    let Some(founder) = lab.founder().filter(|_| flags.wanted().family().is_some()) else {
+    let Some(founder) =
+        lab.founder().filter(|_| flags.requested_address_ranges().family().is_some())
+    else {
         return Ok(());
     };
     let saved =
         RangeArgs { cluster_cidr: lab.plan.cluster_cidr, service_cidr: lab.plan.service_cidr };
-    let existing_ranges =
-        lab.has_joined(founder).then_some(Ranges::plan(saved.wanted(), None, &[])?);
-    let ranges = Ranges::plan(flags.wanted(), existing_ranges, &[])?;
+    let existing_ranges = lab.has_joined(founder).then_some(Ranges::plan(
+        saved.requested_address_ranges(),
+        None,
+        &[],
+    )?);
+    let ranges = Ranges::plan(flags.requested_address_ranges(), existing_ranges, &[])?;
     lab.plan.set_ranges(ranges.cluster, ranges.service);
     Ok(lab.save()?)
 }
@@ -266,7 +271,7 @@ fn need_masters_running(lab: &Lab, masters: &[&Machine]) -> anyhow::Result<()> {
 }
 
 async fn create_join_token(lab: &Lab, client: &Client, purpose: Purpose) -> anyhow::Result<String> {
-    let pin = access::ca_pin(&lab.plan.dir)?;
+    let pin = access::ca_certificate_hash(&lab.plan.dir)?;
     loop {
         // Retry after errors, because the master creates the namespaces only shortly after its
         // first response.
@@ -296,7 +301,7 @@ async fn are_voting_and_serving(lab: &Lab, masters: &[&Machine]) -> anyhow::Resu
 async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()> {
     let group = member::fetch_raft_group(dir).await?;
     if let Some(lost) = group.members.iter().find(|member| is_member_on_machine(member, master)) {
-        member::remove(dir, lost.id)
+        member::remove_master_from_raft_group(dir, lost.id)
             .await
             .with_context(|| format!("{} has lost its data and cannot be replaced", master.name))?;
     }

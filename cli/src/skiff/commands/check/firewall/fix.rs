@@ -7,14 +7,14 @@
 
 use skiff_pod_network::firewall::{Obstacle, Tool};
 
-use super::flows::{AcceptRule, Flow};
+use super::flows::{AcceptRule, RequiredTraffic};
 use super::without_duplicates;
 
 const FIREWALLD_COMMAND: &str = "firewall-cmd -q --permanent";
 
 /// A flow of packets, together with one firewall chain that blocks it.
-pub(super) struct BlockedFlow<'a> {
-    pub(super) flow: &'a Flow,
+pub(super) struct TrafficBlockedByFirewall<'a> {
+    pub(super) flow: &'a RequiredTraffic,
     pub(super) obstacle: Obstacle,
     pub(super) opening: AcceptRule,
 }
@@ -22,7 +22,7 @@ pub(super) struct BlockedFlow<'a> {
 /// Returns one shell command line that unblocks all flows, and whether its effect survives a
 /// reboot. `read` returns the text of a file.
 pub(super) fn plan_fix_command(
-    blocked: &[BlockedFlow<'_>],
+    blocked: &[TrafficBlockedByFirewall<'_>],
     read: &dyn Fn(&str) -> String,
 ) -> (String, bool) {
     let mut commands = Vec::new();
@@ -31,13 +31,13 @@ pub(super) fn plan_fix_command(
         blocked.iter().partition(|entry| entry.is_firewalld());
     if !firewalld.is_empty() {
         commands = merge_add_port_commands(without_duplicates(
-            firewalld.into_iter().flat_map(BlockedFlow::firewalld_commands),
+            firewalld.into_iter().flat_map(TrafficBlockedByFirewall::firewalld_commands),
         ));
         commands.push("firewall-cmd -q --reload".to_owned());
     }
     let mut survives_reboot = true;
     for entry in others {
-        if let Some(command) = entry.ufw_command() {
+        if let Some(command) = entry.ufw_allow_command() {
             commands.push(command);
             continue;
         }
@@ -56,7 +56,7 @@ pub(super) fn plan_fix_command(
     (without_duplicates(commands).join(" && "), survives_reboot)
 }
 
-impl BlockedFlow<'_> {
+impl TrafficBlockedByFirewall<'_> {
     /// Returns the name of the blocking firewall, for use in a message.
     pub(super) fn firewall_name(&self) -> String {
         let Obstacle { tool, family, table, chain, .. } = &self.obstacle;
@@ -155,7 +155,7 @@ impl BlockedFlow<'_> {
         commands
     }
 
-    fn ufw_command(&self) -> Option<String> {
+    fn ufw_allow_command(&self) -> Option<String> {
         let packets = match self.opening {
             AcceptRule::Port(port, protocol) => format!("{port}/{protocol}"),
             AcceptRule::PortFrom(port, l4, ip) => {

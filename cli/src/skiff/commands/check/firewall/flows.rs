@@ -34,7 +34,7 @@ pub(in super::super) struct MachineNetwork {
 }
 
 /// One kind of traffic that the cluster needs, with a sample packet to test the firewall's rules.
-pub(super) struct Flow {
+pub(super) struct RequiredTraffic {
     pub(super) name: String,
     pub(super) packet: Packet,
     pub(super) opening: AcceptRule,
@@ -63,33 +63,35 @@ pub(super) enum AcceptRule {
 type PacketEnd<'a> = (Option<&'a str>, IpAddr);
 
 /// Lists all flows that this machine needs, including their replies.
-pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
+pub(super) fn plan_required_traffic(site: &MachineNetwork) -> Vec<RequiredTraffic> {
     let mut flows = Vec::new();
     for (interface, node_ip) in &site.addresses {
         let Some(pods) = site.cluster.get(Family::of(*node_ip)) else { continue };
         let known = site.peers.iter().copied().filter(|ip| Family::of(*ip) == Family::of(*node_ip));
         let mut peers: Vec<_> = known.collect();
         if peers.is_empty() {
-            peers.push(nearby_address(*node_ip, 1));
+            peers.push(made_up_address_in_same_subnet(*node_ip, 1));
         }
         for (number, peer) in peers.into_iter().enumerate() {
             let this_host = (None, *node_ip);
             let peer = (Some(interface.as_str()), peer);
             if pods == site.cluster.primary() {
-                let is_checked = |flow: &Flow| match flow.opening {
+                let is_checked = |flow: &RequiredTraffic| match flow.opening {
                     AcceptRule::PortFrom(.., from) => site.peers.contains(&from),
                     _ => number < MAX_FULLY_CHECKED_PEERS,
                 };
-                flows.extend(machine_flows(site, this_host, peer).into_iter().filter(is_checked));
+                flows.extend(
+                    traffic_between_machines(site, this_host, peer).into_iter().filter(is_checked),
+                );
             }
             if number >= MAX_FULLY_CHECKED_PEERS {
                 continue;
             }
             if site.may_be_node {
-                flows.extend(pod_flows(pods, this_host, peer));
+                flows.extend(pod_traffic(pods, this_host, peer));
             }
             if this_host.1.is_ipv6() && !this_host.1.is_unspecified() {
-                flows.extend(neighbour_discovery_flows(this_host, peer));
+                flows.extend(ipv6_neighbour_discovery_traffic(this_host, peer));
             }
         }
     }
@@ -98,7 +100,7 @@ pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
     let answered = flows.iter().filter(|flow| {
         flow.packet.destination.port() != TUNNEL_PORT && flow.packet.protocol != "icmpv6"
     });
-    let replies = answered.map(|flow| Flow {
+    let replies = answered.map(|flow| RequiredTraffic {
         name: "replies".to_owned(),
         packet: flow.packet.reply(),
         opening: AcceptRule::Replies,
@@ -111,16 +113,19 @@ pub(super) fn plan_required_flows(site: &MachineNetwork) -> Vec<Flow> {
 /// Builds a sample packet from a pod to the internet, which leaves through the node's primary
 /// interface. Returns `None` if this machine runs no pods.
 pub(super) fn pod_to_internet_packet(site: &MachineNetwork) -> Option<Packet> {
-    let pod = (Some("skiff0"), nearby_address(site.cluster.primary().network(), 2));
+    let pod = (Some("skiff0"), made_up_address_in_same_subnet(site.cluster.primary().network(), 2));
     let web = Packet::to_the_web(pod.1.is_ipv6()).destination;
     let uplink = site.addresses.first().filter(|_| site.may_be_node)?;
-    Some(sample_packet(pod, (Some(&uplink.0), web.ip()), web.port(), "tcp"))
+    Some(build_test_packet(pod, (Some(&uplink.0), web.ip()), web.port(), "tcp"))
 }
 
 /// Returns the rule that accepts `flow` in a VPN client's firewall. The rule must not let packets
 /// bypass the VPN, so it covers only the cluster's addresses. Returns `None` if the flow leaves the
 /// cluster.
-pub(super) fn rule_limited_to_cluster(site: &MachineNetwork, flow: &Flow) -> Option<AcceptRule> {
+pub(super) fn accept_rule_for_vpn_firewall(
+    site: &MachineNetwork,
+    flow: &RequiredTraffic,
+) -> Option<AcceptRule> {
     // Do not limit the source of packets from the host to pods. The host uses another source
     // address in the tunnel, and also after it moves to another network.
     if flow.packet.input.is_none() && matches!(flow.opening, AcceptRule::To(_)) {
@@ -138,12 +143,12 @@ pub(super) fn rule_limited_to_cluster(site: &MachineNetwork, flow: &Flow) -> Opt
     ))
 }
 
-fn machine_flows(
+fn traffic_between_machines(
     site: &MachineNetwork,
     this_host: PacketEnd<'_>,
     peer: PacketEnd<'_>,
-) -> Vec<Flow> {
-    let remote_pod = (peer.0, nearby_address(site.cluster.primary().network(), 4));
+) -> Vec<RequiredTraffic> {
+    let remote_pod = (peer.0, made_up_address_in_same_subnet(site.cluster.primary().network(), 4));
     let master = site.may_be_master;
     let node = site.may_be_node;
     let gateway = site.has_gateway;
@@ -165,23 +170,25 @@ fn machine_flows(
         (gateway, this_host, peer, ADMIN_PORT, "tcp"),
         (site.has_mesh, this_host, peer, mesh::ADMIN_PORT, "tcp"),
     ];
-    let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| Flow {
-        name: format!("{}{port}/{protocol}", if from == this_host { "outgoing " } else { "" }),
-        packet: sample_packet(from, to, port, protocol),
-        opening: match port {
-            TUNNEL_PORT | PROBE_PORT | NFS_PORT if to == this_host => {
-                AcceptRule::PortFrom(port, protocol, from.1)
-            }
-            _ => AcceptRule::Port(port, protocol),
-        },
-        is_needed_alone: false,
+    let needed = ports.into_iter().filter(|row| row.0).map(|(_, from, to, port, protocol)| {
+        RequiredTraffic {
+            name: format!("{}{port}/{protocol}", if from == this_host { "outgoing " } else { "" }),
+            packet: build_test_packet(from, to, port, protocol),
+            opening: match port {
+                TUNNEL_PORT | PROBE_PORT | NFS_PORT if to == this_host => {
+                    AcceptRule::PortFrom(port, protocol, from.1)
+                }
+                _ => AcceptRule::Port(port, protocol),
+            },
+            is_needed_alone: false,
+        }
     });
     let loopback = local::loopback(site.cluster.family()).addr();
     let here = (None, loopback);
     let lo = (Some("lo"), loopback);
-    let inner = [(here, lo), (lo, here)].map(|(from, to)| Flow {
+    let inner = [(here, lo), (lo, here)].map(|(from, to)| RequiredTraffic {
         name: "the loopback".to_owned(),
-        packet: sample_packet(from, to, site.api_port, "tcp"),
+        packet: build_test_packet(from, to, site.api_port, "tcp"),
         opening: AcceptRule::Loopback,
         is_needed_alone: true,
     });
@@ -190,45 +197,58 @@ fn machine_flows(
 
 /// Lists the flows of IPv6 neighbour solicitations (135) and advertisements (136). Unlike ARP
 /// packets, these messages are filtered by the firewall's IP rules.
-fn neighbour_discovery_flows(this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [Flow; 4] {
+fn ipv6_neighbour_discovery_traffic(
+    this_host: PacketEnd<'_>,
+    peer: PacketEnd<'_>,
+) -> [RequiredTraffic; 4] {
     let messages = [
         (peer, this_host, 135),
         (this_host, peer, 136),
         (this_host, peer, 135),
         (peer, this_host, 136),
     ];
-    messages.map(|(from, to, kind)| Flow {
+    messages.map(|(from, to, kind)| RequiredTraffic {
         name: "IPv6 neighbour discovery".to_owned(),
-        packet: sample_packet(from, to, kind, "icmpv6"),
+        packet: build_test_packet(from, to, kind, "icmpv6"),
         opening: AcceptRule::Discovery(kind),
         is_needed_alone: false,
     })
 }
 
-fn pod_flows(pods: IpNet, this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [Flow; 9] {
-    let pod = (Some("skiff0"), nearby_address(pods.network(), 2));
-    let second_pod = (Some("skiff1"), nearby_address(pods.network(), 3));
-    let remote_pod = (peer.0, nearby_address(pods.network(), 4));
+fn pod_traffic(pods: IpNet, this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [RequiredTraffic; 9] {
+    let pod = (Some("skiff0"), made_up_address_in_same_subnet(pods.network(), 2));
+    let second_pod = (Some("skiff1"), made_up_address_in_same_subnet(pods.network(), 3));
+    let remote_pod = (peer.0, made_up_address_in_same_subnet(pods.network(), 4));
     let inner = local::loopback(Family::of(pods));
     let loopback = (None, inner.addr());
     let to_loopback = AcceptRule::Between(pods, inner.trunc());
-    let tcp = |from, to| sample_packet(from, to, 8080, "tcp");
+    let tcp = |from, to| build_test_packet(from, to, 8080, "tcp");
     let translated = |packet: Packet| Packet { is_translated: true, ..packet };
     let from = AcceptRule::From(pods);
     let to = AcceptRule::To(pods);
     let flows = [
-        ("cluster DNS", translated(sample_packet(pod, loopback, 10053, "udp")), to_loopback, true),
-        ("cluster DNS", translated(sample_packet(pod, loopback, 10053, "tcp")), to_loopback, true),
+        (
+            "cluster DNS",
+            translated(build_test_packet(pod, loopback, 10053, "udp")),
+            to_loopback,
+            true,
+        ),
+        (
+            "cluster DNS",
+            translated(build_test_packet(pod, loopback, 10053, "tcp")),
+            to_loopback,
+            true,
+        ),
         ("packets from pods", tcp(pod, second_pod), from, true),
-        ("packets from pods", sample_packet(pod, peer, 443, "tcp"), from, true),
-        ("packets from pods", sample_packet(pod, remote_pod, 8080, "udp"), from, false),
+        ("packets from pods", build_test_packet(pod, peer, 443, "tcp"), from, true),
+        ("packets from pods", build_test_packet(pod, remote_pod, 8080, "udp"), from, false),
         ("packets from pods", tcp(remote_pod, pod), from, false),
         // When another node forwards a client's packet to a pod, the source is that node's address.
         ("packets to pods", tcp(peer, pod), to, false),
         ("probes", tcp(this_host, pod), to, true),
         ("node ports", translated(tcp(peer, remote_pod)), to, false),
     ];
-    flows.map(|(name, packet, opening, is_local)| Flow {
+    flows.map(|(name, packet, opening, is_local)| RequiredTraffic {
         name: name.into(),
         packet,
         opening,
@@ -236,7 +256,7 @@ fn pod_flows(pods: IpNet, this_host: PacketEnd<'_>, peer: PacketEnd<'_>) -> [Flo
     })
 }
 
-fn sample_packet(
+fn build_test_packet(
     from: PacketEnd<'_>,
     to: PacketEnd<'_>,
     port: u16,
@@ -254,7 +274,7 @@ fn sample_packet(
 }
 
 /// Makes up a nearby address for a sample packet, by flipping the given low `bits` of `address`.
-fn nearby_address(address: IpAddr, bits: u8) -> IpAddr {
+fn made_up_address_in_same_subnet(address: IpAddr, bits: u8) -> IpAddr {
     match address {
         IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() ^ u32::from(bits)).into()),
         IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() ^ u128::from(bits)).into()),

@@ -10,7 +10,7 @@ use skiff_api::gateway::ADMIN_PORT;
 use skiff_pod_network::firewall::Firewall;
 
 use super::finding::{Finding, Level};
-use fix::BlockedFlow;
+use fix::TrafficBlockedByFirewall;
 use flows::AcceptRule;
 pub(super) use flows::MachineNetwork;
 
@@ -24,19 +24,23 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
             return Finding::warning("firewall", format!("cannot be read: {error}"), fix);
         }
     };
-    let flows = flows::plan_required_flows(site);
+    let flows = flows::plan_required_traffic(site);
     let mut blocked = Vec::new();
     for flow in &flows {
         for by in firewall.obstacles(&flow.packet) {
             let opening = match firewall.is_of_vpn(&by) {
-                true => flows::rule_limited_to_cluster(site, flow),
+                true => flows::accept_rule_for_vpn_firewall(site, flow),
                 false => Some(flow.opening),
             };
-            blocked.extend(opening.map(|opening| BlockedFlow { flow, obstacle: by, opening }));
+            blocked.extend(opening.map(|opening| TrafficBlockedByFirewall {
+                flow,
+                obstacle: by,
+                opening,
+            }));
         }
     }
     let mut finding =
-        finding_for_blocked_flows(&blocked, site.peers.is_empty(), &super::gather::read_or_empty);
+        describe_blocked_traffic(&blocked, site.peers.is_empty(), &super::gather::read_or_empty);
     let internet_obstacles =
         flows::pod_to_internet_packet(site).map(|packet| firewall.obstacles(&packet));
     if let Some(by) = internet_obstacles.iter().flatten().find(|by| firewall.is_of_vpn(by)) {
@@ -54,8 +58,8 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
 
 /// Describes the `blocked` flows, with the command that fixes them. `is_alone` is true if no other
 /// machine of the cluster is known. `read` returns the text of a file.
-fn finding_for_blocked_flows(
-    blocked: &[BlockedFlow<'_>],
+fn describe_blocked_traffic(
+    blocked: &[TrafficBlockedByFirewall<'_>],
     is_alone: bool,
     read: &dyn Fn(&str) -> String,
 ) -> Finding {
@@ -63,7 +67,7 @@ fn finding_for_blocked_flows(
         return Finding::ok("firewall", "lets the cluster's packets pass");
     }
     let firewall_and_certainty =
-        |entry: &BlockedFlow<'_>| (entry.firewall_name(), entry.obstacle.is_certain);
+        |entry: &TrafficBlockedByFirewall<'_>| (entry.firewall_name(), entry.obstacle.is_certain);
     let mut parts = Vec::new();
     for group in without_duplicates(blocked.iter().map(firewall_and_certainty)) {
         let stopped = blocked.iter().filter(|entry| firewall_and_certainty(entry) == group);
@@ -122,7 +126,7 @@ mod tests {
 
     #[test]
     fn the_cure_fits_the_firewall() {
-        let flows = flows::plan_required_flows(&MachineNetwork {
+        let flows = flows::plan_required_traffic(&MachineNetwork {
             cluster: "10.244.0.0/16".parse().unwrap(),
             addresses: vec![("eth1".into(), [192, 0, 2, 7].into())],
             peers: vec![[192, 0, 2, 8].into()],
@@ -183,8 +187,8 @@ mod tests {
                 is_certain: true,
             };
             let flow = flows.iter().find(|flow| flow.name == name).unwrap();
-            let found = finding_for_blocked_flows(
-                &[BlockedFlow { flow, obstacle: by, opening: flow.opening }],
+            let found = describe_blocked_traffic(
+                &[TrafficBlockedByFirewall { flow, obstacle: by, opening: flow.opening }],
                 false,
                 &|_| String::new(),
             );
