@@ -36,7 +36,8 @@ macro_rules! eprintln {
     ($($text:tt)+) => { $crate::console::write_error(&(format!($($text)+) + "\n")) };
 }
 
-/// Writes to standard output and flushes it. If the write fails, the process exits.
+/// Writes `bytes` to this process's standard output, and flushes it. If the write fails, the
+/// process exits.
 pub(crate) fn write(bytes: impl AsRef<[u8]>) {
     let mut stdout = io::stdout().lock();
     let Err(error) = stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) else { return };
@@ -47,8 +48,9 @@ pub(crate) fn write(bytes: impl AsRef<[u8]>) {
     std::process::exit(1);
 }
 
-/// Prints a line that scripts may read. Commands in the line are completed for the user's shell
-/// only if standard output is a terminal.
+/// Prints a line to standard output. If the line suggests a command, `sudo` and flags such as
+/// `--data-dir` are added where the user needs them. If standard output is not a terminal, the line
+/// is printed unchanged, because a script may read it.
 pub(crate) fn print_advice(line: &str) {
     match io::stdout().is_terminal() {
         true => println!("{}", skiff_advice::complete(line)),
@@ -64,7 +66,8 @@ pub(crate) fn report_if_piped(message: &str) {
     }
 }
 
-/// Writes a message to standard error. Commands in backticks are completed for the user's shell.
+/// Writes a message to standard error. If the message suggests a command in backticks, `sudo` and
+/// flags such as `--data-dir` are added where needed, so that the user can paste the command.
 pub(crate) fn write_error(message: &str) {
     write_error_verbatim(&skiff_advice::complete(message));
 }

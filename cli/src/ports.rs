@@ -1,9 +1,11 @@
-//! Requests loopback ports of the host for the Services of a lab, and chooses the URL scheme that
-//! `skiff` and `skiffctl` print for a Service.
+//! Makes the Services of a lab (a test cluster on one computer) reachable on loopback ports of the
+//! host. Also chooses the URL scheme that `skiff` and `skiffctl` print for a Service.
 //!
-//! A lab's front proxy receives these requests on an abstract Unix socket. The socket's name
-//! contains the API port from the lab's kubeconfigs. A client therefore finds the socket without
-//! knowing the lab's directory, but only if the client runs on the same host.
+//! Each lab has a process called the front proxy, which forwards ports of the host into the lab. A
+//! client asks the front proxy for a new port through an abstract Unix socket.
+//!
+//! The socket's name contains the API port from the lab's kubeconfigs. A client on the same host
+//! therefore finds the socket without knowing the lab's directory.
 
 use std::time::Duration;
 
@@ -13,7 +15,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// Time-out for one request to the front proxy.
+/// The time-out for one request to a lab's front proxy, which is the process that forwards ports of
+/// the host into the lab's cluster.
 pub(crate) const FRONT_PROXY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The usual port names of protocols that a browser cannot use.
@@ -31,8 +34,9 @@ pub(crate) struct Target {
     pub(crate) namespace: String,
     pub(crate) service: String,
     pub(crate) port: u16,
-    /// The host name of the Ingress or Gateway that receives the requests. If this is `None`, the
-    /// bytes are forwarded unchanged.
+    /// The host name under which an Ingress or Gateway receives the HTTP requests that arrive at
+    /// the loopback port. If this is `None`, the port's TCP traffic is forwarded to the Service
+    /// unchanged.
     pub(crate) site: Option<Site>,
 }
 
@@ -46,20 +50,23 @@ pub(crate) struct Site {
 /// A request to a lab's front proxy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Opens a loopback port for the target, unless the target already has a port. If no port is
-    /// given, any free port is used. The response contains the port's number.
+    /// Forwards a loopback port of the host to the Service port in the first field, unless that
+    /// Service port is already forwarded. The second field is the loopback port to use, or `None`
+    /// for any free port. The response contains the loopback port's number.
     Open(Target, Option<u16>),
     /// Closes all loopback ports that `Open` has opened.
     Close,
-    /// Makes the front proxy read the list of the lab's masters again.
+    /// Tells the process that forwards API connections to the lab's masters to read the list of
+    /// masters again.
     Reload,
 }
 
 /// The front proxy's response: a port number or an error message.
 pub(crate) type FrontProxyResponse = Result<u16, String>;
 
-/// A client of a lab's front proxy. The number is the loopback port on which that proxy serves the
-/// API.
+/// A client of the front proxy, which is the process that forwards ports of the host into a lab (a
+/// test cluster on one computer). The field is the loopback port on which that proxy serves the
+/// Kubernetes API.
 #[derive(Clone, Copy)]
 pub(crate) struct FrontProxyClient(pub(crate) u16);
 
@@ -102,8 +109,8 @@ impl FrontProxyClient {
 }
 
 impl Target {
-    /// Returns the target for a port of a Service. Returns `None` unless the port uses TCP and the
-    /// Service has a cluster IP.
+    /// Describes one port of a Service as a destination for port forwarding. Returns `None` unless
+    /// the port uses TCP and the Service has a cluster IP.
     pub(crate) fn for_service_port(service: &Value, port: &Value) -> Option<Self> {
         service["spec"]["clusterIP"].as_str()?.parse::<std::net::IpAddr>().ok()?;
         Some(Self {

@@ -1,4 +1,5 @@
-//! Copies, syncs and moves the files of saved states.
+//! File helpers for `skiff lab save` and `skiff lab reset`. They copy and move the data of a test
+//! cluster's machines, and flush that data to disk.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -35,9 +36,9 @@ pub(crate) fn copy_files_recursively(
     Err(io::Error::other(reason))
 }
 
-/// Copies only those parts of a volume's image file that contain data. `cp` would also copy the
-/// disk space that is reserved but unwritten. If `reserve` is true, the rest of the copy is
-/// reserved on the disk, too.
+/// Copies a volume's image file, which may have holes (ranges that were never written). Only the
+/// ranges that contain data are copied, whereas `cp` would also copy reserved but unwritten ranges.
+/// If `reserve` is true, disk space is allocated for the whole new file, including its holes.
 pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Result<()> {
     let source = File::open(from)?;
     let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
@@ -49,8 +50,9 @@ pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Re
             Err(error) => return Err(error.into()),
         }
     }
-    // Find all parts with data before copying any part. Copying makes the kernel read ahead, and
-    // the kernel then reports that space as data, too.
+    // The source file has ranges with data, and holes between them. Find all data ranges before
+    // copying any of them. Copying makes the kernel read ahead into the holes, and the kernel then
+    // reports those holes as data, too.
     let mut parts = Vec::new();
     let mut end = 0;
     loop {

@@ -7,11 +7,13 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use crate::netns;
 
-/// Listens on `port`, and runs `forward` with the listener until `forward` returns.
+/// Listens on the host's loopback `port`, and runs `forward` with the listener until `forward`
+/// returns.
 ///
-/// The port is bound in the host's network namespace. Then the process enters the namespace of the
-/// switch, from which it can reach the masters. The listener keeps working, because a socket stays
-/// in the namespace in which it was created.
+/// `switch` names the network namespace with the bridge that connects the lab's machines. The port
+/// is first bound in the host's network namespace. Then the process enters the namespace `switch`,
+/// from which it can reach the masters. The listener keeps working, because a socket stays in the
+/// namespace in which it was created.
 pub fn serve<F: Future<Output = io::Result<()>>>(
     switch: &str,
     port: u16,

@@ -25,8 +25,9 @@ const HOST_API_PORTS: Range<u16> = 20_000..28_000;
 /// seconds instead of Kubernetes' forty.
 const NODE_LEASE_SECONDS: &str = "8";
 
-/// The files with settings in the lab's directory. A saved state includes these files, in addition
-/// to `lab.json` and the machines' data.
+/// The names of the files that store a lab's settings: which components are disabled, and whether
+/// the masters are also nodes. `skiff lab save` copies these files, in addition to `lab.json` and
+/// the machines' data.
 pub(crate) const SETTINGS_FILES: [&str; 2] = ["without", MASTER_NODES_FILE];
 /// The marker file that exists if the masters are also nodes.
 const MASTER_NODES_FILE: &str = "master-nodes";
@@ -47,7 +48,8 @@ pub enum LabError {
     /// The directory has no lab.
     #[error("there is no lab in {dir}; start one with `skiff lab up --dir {quoted}`", dir = .0.display(), quoted = skiff_advice::quote(.0))]
     Missing(PathBuf),
-    /// The directory already contains a lab with other numbers of machines.
+    /// The directory already contains a lab, and its numbers of machines differ from the numbers
+    /// that the user requested.
     #[error("{} already contains a lab of {size}; use that size, remove machines with \
          `skiff lab remove NAME`, or erase the lab and its volumes with `skiff lab down`", .dir.display())]
     OtherSize {
@@ -71,7 +73,8 @@ pub enum LabError {
          `skiff lab up` to let it join the cluster again"
     )]
     Wiped {
-        /// The name of the master without data.
+        /// The name of the master that cannot start because it has lost its copy of the cluster's
+        /// data.
         name: String,
         /// The name of a master that still has the cluster's data.
         founder: String,
@@ -79,7 +82,8 @@ pub enum LabError {
     /// An operation failed.
     #[error("cannot {what}")]
     Io {
-        /// The operation, as words that can follow "cannot".
+        /// The action that failed, such as "write lab.json". The error message puts "cannot" before
+        /// this text.
         what: String,
         /// The cause.
         source: io::Error,
@@ -153,7 +157,7 @@ impl Lab {
         )
     }
 
-    /// Opens the lab in `dir`.
+    /// Loads an existing lab (a test cluster on this computer) from the file `lab.json` in `dir`.
     pub fn open(dir: &Path, program: &Path) -> Result<Self, LabError> {
         let text = match fs::read(dir.join("lab.json")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -246,8 +250,9 @@ impl Lab {
         joined.or_else(|| self.plan.masters().next())
     }
 
-    /// Starts a machine's process unless it is already running. For their first join, all nodes and
-    /// all masters except the [founder](Lab::founder) need a join token.
+    /// Starts a machine's process unless it is already running. A node or master needs a join token
+    /// when it joins the cluster for the first time. The only exception is the master that creates
+    /// the cluster (see [`Lab::founder`]).
     pub fn start(&self, machine: &Machine, token: Option<&str>) -> Result<(), LabError> {
         if self.pid(machine).is_some() {
             return Ok(());
@@ -257,8 +262,9 @@ impl Lab {
         let mut command =
             with_io_context(&what, process::command(&machine.namespace, &self.program))?;
         let data_dir = self.plan.data_dir(machine);
-        // During a reset, a master starts without its agent. No agent may see its pods before the
-        // reset has made the pods Pending again.
+        // While `skiff lab reset` restores a saved state, a master starts without its agent. The
+        // reset must first set the restored pods back to Pending, because their containers no
+        // longer exist. Only then may an agent see these pods.
         let waits_for_reset =
             machine.role == Role::Master && self.plan.dir.join(RESET_MARKER_FILE).exists();
         let has_agent = self.is_node(machine) && !waits_for_reset;
@@ -312,8 +318,8 @@ impl Lab {
         self.plan.machines.iter().filter(|machine| self.is_node(machine))
     }
 
-    /// Makes the masters nodes as well. Masters that are not nodes yet are stopped, so that they
-    /// run an agent from their next start.
+    /// Configures every master to also run pods, as a node does. Masters that do not run pods yet
+    /// are stopped, so that their next start includes an agent.
     pub fn ensure_master_nodes(&self) -> Result<(), LabError> {
         for master in self.plan.masters().filter(|master| !self.is_node(master)) {
             self.stop(master)?;
@@ -323,7 +329,8 @@ impl Lab {
         with_io_context(format!("write the lab's file `{MASTER_NODES_FILE}`"), written)
     }
 
-    /// Returns the value of the masters' flag `--without`, which lists the components to leave out.
+    /// Returns the list of Skiff's optional components that the lab's masters do not run, in the
+    /// format of the flag `--without`. The default is `none`.
     pub fn without(&self) -> Result<String, LabError> {
         match fs::read_to_string(self.plan.dir.join("without")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok("none".into()),
@@ -331,7 +338,8 @@ impl Lab {
         }
     }
 
-    /// Sets `--without` for the masters' next start.
+    /// Saves the list of Skiff's optional components that the masters must not run, in the format
+    /// of the flag `--without`. The list takes effect at the masters' next start.
     pub fn set_without(&self, parts: &str) -> Result<(), LabError> {
         let file = self.plan.dir.join("without");
         let written = skiff_files::replace(&file, parts.as_bytes(), skiff_files::Access::Public);
@@ -456,8 +464,9 @@ impl Lab {
         self.plan.masters().map(|master| (master.address, API_PORT).into()).collect()
     }
 
-    /// Runs the front proxy. `forward` receives the listener on the host's loopback port and the
-    /// addresses of the masters.
+    /// Runs the proxy that forwards a loopback port of the host to the API servers of the lab's
+    /// masters. `forward` does the forwarding. It receives the port's listener and the masters'
+    /// addresses.
     pub fn serve_front<F: Future<Output = io::Result<()>>>(
         &self,
         forward: impl FnOnce(tokio::net::TcpListener, Vec<SocketAddr>) -> F,

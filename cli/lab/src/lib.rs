@@ -39,7 +39,8 @@ pub use plan::{Machine, Plan, Role, Size};
 /// The environment variable that tells a lab's master or agent the name of its machine.
 const MACHINE_VARIABLE: &str = "SKIFF_LAB_MACHINE";
 
-/// Whether this process is a master or an agent of a lab.
+/// Returns true if `skiff lab` started this process as a master or an agent of a lab, which is a
+/// test cluster on one computer.
 pub fn is_machine() -> bool {
     std::env::var_os(MACHINE_VARIABLE).is_some()
 }

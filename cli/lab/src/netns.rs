@@ -52,8 +52,8 @@ pub fn remove(name: &str) -> io::Result<()> {
         Ok(()) | Err(nix::errno::Errno::EINVAL) => fs::remove_file(&path)?,
         Err(error) => return Err(error.into()),
     }
-    // The directory became a mount point when the first namespace was created. After the last
-    // namespace is deleted, the directory has no use, so unmount and remove it.
+    // `/run/netns` became a mount point when the first named network namespace was created. If no
+    // namespace is left in this directory, unmount and remove the directory.
     if fs::read_dir(NETNS_DIR)?.next().is_none() {
         while umount2(NETNS_DIR, MntFlags::MNT_DETACH).is_ok() {}
         fs::remove_dir(NETNS_DIR)?;

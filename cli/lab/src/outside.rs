@@ -21,18 +21,19 @@ use crate::lab::{Lab, LabError, refuse_with_reason, with_io_context};
 use crate::plan::Machine;
 use crate::{netns, process, switch};
 
-/// The name of the router's process. It is also the name of the marker file that enables the
-/// router.
+/// The lab's name for its `slirp4netns` process, which routes the machines' traffic to outside
+/// networks. A file with this name in the lab's directory enables that process.
 pub(crate) const ROUTER_NAME: &str = "outside";
 const ROUTER_PROGRAM: &str = "slirp4netns";
-/// The name of the interface that connects the router to the switch.
+/// The name of the network interface that connects `slirp4netns` (the lab's router to outside
+/// networks) to the bridge between the lab's machines.
 const ROUTER_PORT: &str = "skiffout";
 /// The router's subnet, which is a part of the lab's network that no machine uses. `slirp4netns`
 /// takes the addresses `.2` and `.3` in it.
 const ROUTER_SUBNET: &str = "172.29.254.0/24";
 const ROUTER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 2);
 const NAME_SERVER_IP: Ipv4Addr = Ipv4Addr::new(172, 29, 254, 3);
-/// Time-out for the router's start.
+/// How long to wait for `slirp4netns`, the lab's router to outside networks, to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The nftables commands that delete the router's table. The `add` comes first, because `delete`
 /// fails if the table does not exist.
@@ -72,8 +73,8 @@ impl Lab {
         )
     }
 
-    /// If outside access is enabled, starts the router and makes it the default gateway of
-    /// `machines`.
+    /// Lets `machines` reach networks outside the lab, if the user has enabled this. Starts
+    /// `slirp4netns` as a router, and makes it the default gateway of these machines.
     pub(crate) fn ensure_outside(&self, machines: &[Machine]) -> Result<(), LabError> {
         if !self.internet_access_marker_path().exists() {
             return Ok(());
@@ -121,7 +122,8 @@ impl Lab {
     /// Attaches the router's interface to the lab's bridge. Returns false if the interface does not
     /// exist.
     fn attach_router_to_bridge(&self) -> io::Result<bool> {
-        // `slirp4netns` derives its MAC addresses from its IP addresses in this way.
+        // Compute the MAC address that `slirp4netns` uses for an IP address: the bytes `52:55`,
+        // followed by the four bytes of the IP address.
         let mac = |[a, b, c, d]: [u8; 4]| [0x52, 0x55, a, b, c, d];
         switch::attach_router_to_lab_bridge(
             &self.plan,
@@ -142,9 +144,11 @@ impl Lab {
         }
         let what = format!("change the default route of {}", machine.name);
         with_io_context(&what, switch::set_default_route(machine, ROUTER_IP, is_wanted))?;
-        // Machines share the host's resolv.conf, whose name server may listen on the host's
-        // loopback address. So redirect DNS queries for loopback addresses to the router. The
-        // priority -99 lets the rules for the host ports of pods run first.
+        // The machines use the host's resolv.conf. It may name a DNS server on the host's loopback
+        // address, which the machines cannot reach. So redirect such DNS queries to the DNS server
+        // of `slirp4netns`.
+        //
+        // The rule has the priority -99, so that the rules for the host ports of pods run first.
         let redirect = format!(
             "add table ip skiff-outside {{
                 chain output {{ type nat hook output priority -99

@@ -18,8 +18,8 @@ const IPV6_PREFIX: [u16; 3] = [0xfd00, 0x172, 0x29];
 pub const MAX_MASTERS: u32 = 5;
 /// The maximum number of nodes. It is limited by the IP addresses that are available for nodes.
 pub const MAX_NODES: u32 = 250;
-/// The maximum number of hollow nodes. It is limited by the IP addresses that are available for
-/// their pods.
+/// The maximum number of hollow nodes, which are simulated nodes that run no containers. The limit
+/// comes from the number of IP addresses that are available for their pods.
 pub const MAX_HOLLOW: u32 = 16_384;
 
 /// Docker socket of the host, which nodes share by default.
@@ -45,7 +45,8 @@ pub struct Size {
     pub masters: u32,
     /// The number of nodes that run containers.
     pub nodes: u32,
-    /// The number of hollow nodes. All hollow nodes share one machine.
+    /// The number of hollow nodes, which are simulated nodes that run no containers. One machine of
+    /// the lab simulates all of them.
     pub hollow: u32,
 }
 
@@ -104,7 +105,7 @@ pub struct Plan {
     /// node can have a separate Docker daemon.
     #[serde(default = "default_docker_socket")]
     pub docker_socket: String,
-    /// Number of hollow nodes.
+    /// The number of hollow nodes, which are simulated nodes that run no containers.
     #[serde(default)]
     pub hollow: u32,
     /// The address ranges of pods, which the masters receive as `--cluster-cidr`.
@@ -129,7 +130,8 @@ pub enum PlanError {
     /// There are not enough IP addresses for this number of nodes.
     #[error("a lab has at most {MAX_NODES} nodes, not {0}")]
     Nodes(u32),
-    /// There are not enough pod addresses for this number of hollow nodes.
+    /// Too many hollow nodes (simulated nodes that run no containers) were requested. There are not
+    /// enough IP addresses for their pods.
     #[error("a lab has at most {MAX_HOLLOW} hollow nodes, not {0}")]
     Hollow(u32),
 }
@@ -181,7 +183,8 @@ impl Plan {
         }
         if role == Role::Hollow {
             self.hollow = total;
-            // All hollow nodes share one machine.
+            // Add at most one machine, because a single machine simulates all hollow nodes (nodes
+            // that run no containers).
             count = count.min(1);
         }
         // New machines get the numbers after the highest number in use. The numbers of removed
@@ -230,7 +233,8 @@ impl Plan {
         }
     }
 
-    /// Addresses of the switch, from which the front proxy connects to the masters.
+    /// Returns the IP addresses of the bridge that connects the lab's machines. The proxy that
+    /// forwards API connections from the host to the masters uses them as its source addresses.
     pub fn switch_ips(&self) -> Vec<IpAddr> {
         let families = self.machines.iter().take(1).flat_map(|first| first.ips().families());
         families.map(|family| lab_address(family, [255, 1])).collect()
@@ -251,7 +255,8 @@ impl Plan {
         self.machines.iter().filter(|machine| machine.role == Role::Node)
     }
 
-    /// Counts the lab's masters, nodes and hollow nodes.
+    /// Counts the lab's masters, its nodes, and its hollow nodes (simulated nodes that run no
+    /// containers).
     pub fn size(&self) -> Size {
         let count = |role| {
             let machines = self.machines.iter().filter(|machine| machine.role == role);
@@ -271,9 +276,9 @@ impl Plan {
         self.docker_socket.replace("{node}", &node.name).into()
     }
 
-    /// Returns the name of a machine's port on the switch, based on the machine's position in the
-    /// plan. Existing ports are not renamed, so the result may be wrong after machines were added
-    /// or removed.
+    /// Returns the name of the interface that connects a machine to the lab's network bridge. The
+    /// name contains the machine's index in `self.machines`. Existing interfaces are not renamed,
+    /// so the result may be wrong after machines were added or removed.
     pub fn port_name(&self, machine: &Machine) -> String {
         let position = self.machines.iter().position(|other| other == machine).unwrap_or_default();
         format!("skiffp{position}")

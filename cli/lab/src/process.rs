@@ -69,7 +69,8 @@ pub fn stop(pid_file: &Path, grace: Duration) -> io::Result<()> {
     if has_exited { Ok(()) } else { kill_now(pid_file) }
 }
 
-/// Suspends the process, and waits until none of its threads is in the middle of a write.
+/// Pauses the process that `pid_file` refers to with SIGSTOP. Then waits until all its threads have
+/// stopped, so that no thread is still writing to a file.
 pub(crate) fn suspend_process(pid_file: &Path) -> io::Result<()> {
     send_signal(pid_file, Signal::SIGSTOP)?;
     let is_active = |thread: fs::DirEntry| {
@@ -133,9 +134,9 @@ fn reap_child(pid: u32) {
 /// `/proc/PID/stat` (see proc(5)). Returns `None` if the process has exited, even if it is still a
 /// zombie.
 ///
-/// The kernel shows a killed process as a zombie as soon as its first thread has exited. As long as
-/// field 20 counts other threads, the process still has its files, ports and locks, so it counts as
-/// running.
+/// The kernel shows a killed process as a zombie as soon as its first thread has exited. But the
+/// process keeps its files, ports and locks until its last thread has exited. So a zombie that
+/// still has more than one thread counts as running.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the process's name in parentheses. The name itself may contain spaces and

@@ -41,7 +41,7 @@ impl Lab {
     }
 
     /// Removes a machine together with its containers and data. The last step removes the machine
-    /// from the plan.
+    /// from the lab's list of machines in `lab.json`.
     pub fn remove_machine(&mut self, machine: &Machine) -> Result<(), LabError> {
         self.kill(machine)?;
         // Keep Skiff's images if other nodes use the same Docker daemon, because those nodes would
@@ -67,8 +67,9 @@ impl Lab {
     fn stop_and_disconnect(&self) -> Vec<String> {
         // Stop the nodes first, because their clean-up may need the masters.
         let mut results = self.map_nodes_in_parallel(|node| self.stop(node));
-        // The nodes share images, and only the last node can remove them. So this first, parallel
-        // round keeps the images, and the loop below removes them.
+        // The nodes share Docker images, which can be removed only when no other node uses them any
+        // more. So first remove the containers of all nodes in parallel, and keep the images. The
+        // loop below then removes the images.
         drop(self.map_nodes_in_parallel(|node| self.remove_containers_and_mounts(node, true)));
         for machine in self.plan.machines.iter().rev() {
             results.push(self.stop(machine));
@@ -148,8 +149,9 @@ impl Lab {
             return Ok(());
         }
         let what = format!("remove the containers and mounts of {}", machine.name);
-        // After a reboot or a failed removal, the containers may still exist although the namespace
-        // is gone. So create the namespace again.
+        // The clean-up command must run in the machine's network namespace. After a reboot or a
+        // failed removal, that namespace may be gone although the containers still exist. So create
+        // the namespace again if it is missing.
         with_io_context(&what, netns::ensure(&machine.namespace))?;
         let mut command = self.command(machine, &self.program)?;
         if keep_images {
@@ -187,7 +189,7 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Removes `path` with the function `remove`, and adds the path to an error.
+/// Calls `remove` on `path`. If that fails, returns an error that reads "cannot remove PATH".
 pub(crate) fn remove_with_error_context(
     path: &Path,
     remove: fn(&Path) -> io::Result<()>,

@@ -25,8 +25,8 @@ use crate::lab::{
 use crate::plan::Plan;
 use crate::removal::remove_with_error_context;
 
-/// The parts of a data directory that are not saved, because they describe running pods and the
-/// kernel's state.
+/// The paths in a machine's data directory that `skiff lab save` does not copy, because they
+/// describe running pods and the kernel's state.
 const TRANSIENT_PATHS: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
 /// The name of the staging directory. No saved state can have this name, because it starts with a
 /// dot.
@@ -45,7 +45,8 @@ impl<'a> States<'a> {
         Self { lab, lock }
     }
 
-    /// The names of the states, each with the time at which it was saved.
+    /// Lists the states of the lab that `skiff lab save` has saved. Returns the name of each state
+    /// and the time at which it was saved.
     pub fn list(&self) -> Vec<(String, SystemTime)> {
         let entries =
             fs::read_dir(self.lab.plan.dir.join(SAVED_STATES_DIR)).into_iter().flatten().flatten();
@@ -65,8 +66,8 @@ impl<'a> States<'a> {
         self.copy_to_staging(&self.lab.plan.dir, &self.lab.plan)
     }
 
-    /// Turns the staged copy into the saved state `name`. An older state with that name is
-    /// replaced.
+    /// Finishes saving the lab: renames the temporary copy that [`States::stage`] made, so that it
+    /// becomes the saved state `name`. An older state with that name is replaced.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
         check_name(name).or_else(|why| refuse_with_reason(format!("save {name:?}"), why))?;
         let staging = self.state_dir(STAGING_NAME);
@@ -156,8 +157,8 @@ impl<'a> States<'a> {
         }
     }
 
-    /// Reads the plan of a saved state. The host's port and Docker socket are taken from the lab's
-    /// current plan.
+    /// Reads the lab's machines and settings from the file `lab.json` of a saved state. The host's
+    /// port and the Docker socket are not restored, but keep their current values.
     fn read_saved_plan(&self, state: &Path) -> Result<Plan, LabError> {
         let current_plan = &self.lab.plan;
         let what = format!("use {}", state.display());
@@ -196,8 +197,9 @@ impl<'a> States<'a> {
         with_io_context(format!("copy {}", source.display()), copied)
     }
 
-    /// Copies `files`, which are all in the directory `source/within`, to the same place in the
-    /// staging directory.
+    /// Copies `files` into the temporary directory in which a save or a reset prepares its data.
+    /// `within` is the path of the files' directory, relative to `source`. The copies get the same
+    /// relative path in the temporary directory.
     fn stage_files_of_dir(
         &self,
         files: &[PathBuf],

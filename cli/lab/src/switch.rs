@@ -25,8 +25,8 @@ const BRIDGE: &str = "skiffbr0";
 /// The name of a machine's network interface, inside the machine's namespace.
 const INTERFACE: &str = "eth0";
 
-/// Creates the switch, the machines' namespaces and the veth pairs between
-/// them.
+/// Creates a lab's network: one Linux bridge, a network namespace for each machine, and a veth pair
+/// that connects each namespace to the bridge.
 pub fn ensure(plan: &Plan) -> io::Result<()> {
     ensure_bridge(plan)?;
     plan.machines.iter().try_for_each(|machine| ensure_machine(plan, machine))
@@ -115,7 +115,9 @@ fn switch_port_indexes<'a>(machines: impl Iterator<Item = &'a Machine>) -> io::R
     machines.filter_map(|machine| switch_port_index(machine).transpose()).collect()
 }
 
-/// Turns a machine's port on the switch on or off. A partitioned machine remains partitioned.
+/// Simulates powering a machine on or off, by setting the bridge's end of the machine's veth pair
+/// up or down. If a network partition separates the machine from the others, that partition is
+/// kept.
 pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<()> {
     let Some(port) = switch_port_index(machine)? else { return Ok(()) };
     netns::run_in(&plan.switch, move || async move {
@@ -124,7 +126,8 @@ pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<
     })
 }
 
-/// Attaches a router's interface in the switch's namespace to the bridge. Returns false if the
+/// Attaches the interface `name` to the bridge that connects the lab's machines. The interface
+/// belongs to the router that gives the lab access to outside networks. Returns false if the
 /// interface does not exist.
 ///
 /// The router receives only the frames that are addressed to `macs`. A bridge normally floods the
@@ -150,8 +153,8 @@ pub(crate) fn attach_router_to_lab_bridge(
     })
 }
 
-/// Adds or removes a machine's default route. While the route exists, packets from the machine's
-/// loopback address may use it, too.
+/// Adds or removes a machine's default route. Also turns the kernel setting `route_localnet` on or
+/// off with it. That setting lets packets with a source address in 127.0.0.0/8 leave the machine.
 pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> io::Result<()> {
     netns::run_in(&machine.namespace, move || async move {
         let handle = open_netlink()?;
@@ -174,8 +177,8 @@ pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> i
     })
 }
 
-/// Removes a machine's network namespace. The machine's port is turned off first, because a process
-/// may keep the namespace alive.
+/// Removes a machine's network namespace. A running process may keep the namespace alive, so the
+/// machine is first disconnected by setting its link to the lab's bridge down.
 pub(crate) fn remove_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
     set_power(plan, machine, false)?;
     netns::remove(&machine.namespace)

@@ -103,8 +103,8 @@ impl AppServer {
         builder.serve_connection(TokioIo::new(stream), service).await
     }
 
-    /// Returns the HTTP status for a path, and the text that follows the server's name, version and
-    /// pod in the response.
+    /// Returns the HTTP status and the message for a request to `path`. The caller builds the
+    /// response body by appending this message to the server's name, version and pod name.
     async fn status_and_text_for(&self, path: &str) -> (StatusCode, String) {
         let is_warm = self.started.elapsed().as_secs() >= self.app.warmup;
         let (status, text) = match (path, &self.app.backend) {

@@ -15,7 +15,8 @@ use crate::progress::{self, Attempt, Progress};
 use crate::runner::LessonRunner;
 use crate::{catalog, show};
 
-/// How long the check waits for the cluster to reach the expected state after a solution has run.
+/// After a lesson's solution script has run, the cluster needs time to reach the expected state.
+/// The lesson's check script is repeated for at most this long.
 const CHECK_TIMEOUT_AFTER_SOLUTION: Duration = Duration::from_secs(60);
 
 /// Runs a command of `skiff learn`.
@@ -287,8 +288,9 @@ impl<I: Images> LearnSession<I> {
             return catalog::find_lesson(&wanted);
         }
         let id = self.progress.require_running_lesson()?.id.clone();
-        // A teacher's folder may be gone, for example because it was on a memory stick. In that
-        // case, use the runner's copy of the folder.
+        // A lesson that is not built in has the path of its folder as its id. That folder may be
+        // gone, for example because it was on a memory stick. In that case, use the copy of the
+        // folder that was made when the lesson was set up.
         if id.starts_with('/') && !Path::new(&id).exists() && self.runner.lesson_copy_dir().exists()
         {
             return Ok(Lesson { id, ..catalog::read_lesson(&self.runner.lesson_copy_dir())? });
@@ -301,8 +303,9 @@ impl<I: Images> LearnSession<I> {
     fn next_unfinished_lesson(&self) -> anyhow::Result<Option<Lesson>> {
         let running = self.progress.running.as_ref().map_or("", |attempt| &attempt.id);
         if running.starts_with('/') {
-            // Never continue with the folder next to a teacher's lesson. That folder may belong to
-            // a stranger, for example in /tmp, and a lesson's scripts run as root.
+            // The running lesson was loaded from a folder. Never pick a neighbouring folder as the
+            // next lesson automatically. That folder may belong to a stranger, for example in /tmp,
+            // and a lesson's scripts run as root.
             ensure!(
                 !self.progress.finished.contains_key(running),
                 "this lesson is finished; name the next lesson or its folder"

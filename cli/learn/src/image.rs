@@ -27,12 +27,13 @@ const HOST_TOOLS: &str =
 pub trait Images {
     /// Loads the images for this build of Skiff, unless they already exist.
     fn ensure(&self) -> impl Future<Output = anyhow::Result<()>>;
-    /// Removes the images, unless a container still uses one of them.
+    /// Removes the lessons' container images from the container runtime, unless a container still
+    /// uses one of them.
     fn remove(&self) -> impl Future<Output = anyhow::Result<()>>;
 }
 
-/// Returns the files that an image contains in addition to the binary `/skiff`. The keys are the
-/// files' paths in the image.
+/// Returns the files to put into the container images that the lessons use, apart from the binary
+/// `/skiff`. The keys are the files' paths inside an image.
 pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
     let mut files = BTreeMap::new();
     let find =

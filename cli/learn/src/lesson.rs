@@ -48,8 +48,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Returns the number of nodes that run containers. The default is one, or zero if the lesson
-    /// has hollow nodes.
+    /// Returns the number of nodes that run containers. The default is one. It is zero if the
+    /// lesson uses hollow nodes, which are simulated nodes that run no containers.
     pub(crate) fn node_count(&self) -> u32 {
         self.nodes.unwrap_or(u32::from(self.hollow == 0))
     }
@@ -81,8 +81,8 @@ impl Lesson {
             }
         }
         let mut lesson = Self { id, files, ..Self::default() };
-        // Require at least one command in each script, because an empty check would accept any
-        // work.
+        // The check script and the solution script must each contain at least one command. An empty
+        // check script would always succeed, whatever the learner has done.
         for script in [CHECK_SCRIPT, SOLUTION_SCRIPT] {
             let mut lines = lesson.file_text(script).lines().map(str::trim);
             let has_command = lines.any(|line| !line.is_empty() && !line.starts_with('#'));

@@ -12,6 +12,7 @@ use skiff_files::Access;
 
 pub(crate) const PROGRESS_FILE: &str = "skiff-learn.json";
 
+/// Records which lesson is running, and which lessons the learner has finished.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Progress {
@@ -20,6 +21,7 @@ pub(crate) struct Progress {
     pub finished: BTreeMap<String, Outcome>,
 }
 
+/// The state of the lesson that the learner is working on.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Attempt {
@@ -34,7 +36,8 @@ pub(crate) struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Outcome {
-    /// The check passed only after `solution --apply` had run the solution.
+    /// The learner did not solve the lesson alone. The lesson's check passed only after
+    /// `skiff learn solution --apply` had shown and run the provided solution.
     Shown,
     Solved,
 }

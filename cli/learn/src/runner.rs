@@ -20,8 +20,9 @@ use crate::lesson::{CHECK_SCRIPT, Lesson, MANIFESTS_FILE, SETUP_SCRIPT};
 
 /// The shell functions that every script of a lesson can call.
 const SHELL_LIBRARY: &str = include_str!("../../../lessons/lib.sh");
-/// The start-up file of the learner's shell. It runs the learner's `~/.bashrc` and then resets the
-/// variables, because that file often selects the learner's own cluster.
+/// The start-up file of the Bash shell that `skiff learn shell` opens. It first runs the user's
+/// `~/.bashrc`, which often selects the user's own cluster. So it then points `KUBECONFIG` and
+/// Skiff's environment variables at the lesson's cluster again.
 const BASHRC: &str = r#"[ ! -r ~/.bashrc ] || . ~/.bashrc
 for name in "${!SKIFF_@}" "${!HELM_KUBE@}" HELM_NAMESPACE; do [ "$name" = SKIFF_DOCKER_SOCKET ] || unset "$name"; done
 unalias kubectl skiff skiffctl 2>/dev/null
@@ -38,8 +39,9 @@ pub(crate) struct LessonRunner {
     pub docker_socket: PathBuf,
     /// The path of the `skiff` binary.
     pub program: PathBuf,
-    /// Whether `skiff learn test` is running. Scripts then get a fresh copy of the handouts instead
-    /// of the learner's copy. The fresh copy is removed together with the lab.
+    /// Whether `skiff learn test` is running. A lesson may provide files for the learner to edit.
+    /// In a test, the scripts get a fresh copy of these files instead of the learner's edited copy.
+    /// The fresh copy is removed together with the lab.
     pub is_test: bool,
 }
 
@@ -75,9 +77,10 @@ impl LessonRunner {
         self.dir.join("run/lesson")
     }
 
-    /// Returns the directory with the files that the learner edits in a lesson. If another lesson
-    /// of the same name already has the directory `NAME`, this lesson gets `NAME-2`, and so on. A
-    /// teacher's lesson is identified by its path, so a moved folder counts as another lesson.
+    /// Returns the directory with the learner's copy of the files that a lesson provides for
+    /// editing. The directory has the lesson's name. If another lesson of the same name already
+    /// uses `NAME`, this lesson gets `NAME-2`, and so on. A lesson from a folder is identified by
+    /// its path, so a moved folder counts as another lesson.
     pub(crate) fn learner_files_dir(&self, lesson: &Lesson) -> PathBuf {
         let work = self.dir.join(if self.is_test { "run/work" } else { "work" });
         let mut files = work.join(lesson.name());
@@ -93,8 +96,9 @@ impl LessonRunner {
         let mut down = self.command_in_lesson_env(&self.program)?;
         down.args(["lab", "down"]);
         run_to_completion(down).await?.require_success("`skiff lab down`")?;
-        // If the learner has added other clusters to the lab's kubeconfig, `skiff lab down` keeps
-        // that file as `kept-…`. Move such files out of the lab's directory.
+        // If the user has added other clusters to the lab's kubeconfig, `skiff lab down` keeps that
+        // file under a name that starts with `kept-`. Move such files out of the lab's directory,
+        // which is deleted below.
         for entry in fs::read_dir(self.lab_dir()).into_iter().flatten().flatten() {
             if entry.file_name().as_encoded_bytes().starts_with(b"kept-") {
                 let kept = self.dir.join(entry.file_name());
@@ -115,7 +119,8 @@ impl LessonRunner {
         run_to_completion(up).await?.require_success("`skiff lab up`").map(drop)
     }
 
-    /// Brings a new lab into the state in which the task begins.
+    /// Prepares a new lab for a lesson's exercise: writes the lesson's files, applies its
+    /// `setup.yaml`, and runs its `setup.sh`.
     pub(crate) async fn set_up(&self, lesson: &Lesson) -> anyhow::Result<()> {
         self.write_lesson_files(lesson)?;
         // Scripts use a copy of the kubeconfig, because the learner may change the namespace or the
@@ -190,8 +195,9 @@ impl LessonRunner {
         bail!("cannot run {}: {error}", program.display())
     }
 
-    /// Writes the files and programs that the lesson's scripts use. Handouts that already exist are
-    /// not overwritten, so the learner's edits are kept.
+    /// Writes the files and programs that the lesson's scripts use. Also writes the files that the
+    /// learner is meant to edit, but only if they are missing, so that the learner's edits are
+    /// kept.
     fn write_lesson_files(&self, lesson: &Lesson) -> anyhow::Result<()> {
         for (path, content) in &lesson.files {
             ensure_file(&self.lesson_copy_dir().join(path), content)?;
@@ -246,9 +252,9 @@ impl LessonRunner {
     }
 }
 
-/// Returns the path of the file that records which lesson owns the handouts directory `files`. The
-/// file is outside that directory, so that the learner does not delete it together with the
-/// handouts.
+/// `files` is a directory with the files that the learner edits in one lesson. Returns the path of
+/// the file that stores the id of that lesson. This file is outside `files`, so that it is kept if
+/// the learner deletes that directory.
 fn lesson_id_file_path(files: &Path) -> PathBuf {
     files.with_file_name(".lessons").join(files.file_name().unwrap_or_default())
 }

@@ -1,8 +1,9 @@
-//! Gives advice for a command line that was meant for the other binary. For example,
+//! Gives advice if the user has confused the programs `skiff` and `skiffctl`. For example,
 //! `skiff get pods` was meant for `skiffctl`.
 //!
-//! The entries in the help files tell which commands exist, so `skiffctl` does not have to link the
-//! command-line definitions of `skiff`.
+//! The files `skiff.txt` and `skiffctl.txt` list the commands of both programs. This module looks
+//! commands up there, so that `skiffctl` does not have to link the command-line definitions of
+//! `skiff`.
 
 use std::ffi::OsString;
 
@@ -24,9 +25,10 @@ pub(super) fn sudo_prefix_preserving_env_vars(
     format!("sudo{} ", Vec::from_iter(kept).concat())
 }
 
-/// Returns a message that suggests the other binary, if the other binary recognizes more of the
-/// `words` as commands than `program` does. `sudo` is the prefix for a suggested command of
-/// `skiff`.
+/// Detects a `skiffctl` command that was given to `skiff`, or the reverse, and returns a message
+/// that suggests the right program. The right program is the one that recognizes more of the
+/// leading `words` as commands. `program` is the program that the user ran. The prefix `sudo` is
+/// put before a suggested `skiff` command.
 pub(super) fn suggest_other_program(
     program: &str,
     words: &[OsString],

@@ -1,23 +1,31 @@
-//! Reads the files `skiff.txt` and `skiffctl.txt`, which extend the help of each command. Their
-//! format is:
+//! Reads the files `skiff.txt` and `skiffctl.txt`, which add headings, examples and notes to the
+//! help of each command. The files consist of sections like this:
 //!
 //! ```text
-//! [skiff lab]                    the lines below belong to this command, or to a list of them
-//! group Failures: kill stop      subcommands under a heading; -h describes the first group
-//!                                and only names the commands of the others
-//! heading Network: api-port      flags under a heading of --help
-//! short masters nodes            the flags of -h; without this line, all that lack
-//!                                `hide_short_help`
-//! $ sudo skiff lab up  # text    an example; root sees it without sudo
-//! note A sentence.               a paragraph below the examples
+//! [skiff lab]
+//! group Failures: kill stop
+//! heading Network: api-port
+//! short masters nodes
+//! $ sudo skiff lab up  # text
+//! note A sentence.
 //! ```
+//!
+//! - The line in brackets names the command, or the list of commands, that the section is for.
+//! - `group` puts subcommands under a heading. `-h` describes the subcommands of the first group,
+//!   and only names the subcommands of the other groups.
+//! - `heading` puts flags under a heading in `--help`.
+//! - `short` lists the flags that `-h` shows. Without this line, `-h` shows all flags that lack
+//!   `hide_short_help`.
+//! - `$` starts an example. For root, the example is shown without `sudo`.
+//! - `note` adds a paragraph below the examples.
 
 use clap::Command;
 
 pub(super) const HELP_FILES_TEXT: &str =
     concat!(include_str!("skiff.txt"), include_str!("skiffctl.txt"));
 
-/// A heading in a help page, and the names of the subcommands or flags that are listed under it.
+/// One section of a command's help page: its heading, and the names of the subcommands or flags
+/// that appear under that heading.
 pub(crate) type HeadingWithNames = (&'static str, Vec<&'static str>);
 
 /// The parts of a command's help that come from the help files and not from clap.
@@ -31,7 +39,9 @@ pub(crate) struct ExtraCommandHelp {
 }
 
 impl ExtraCommandHelp {
-    /// Returns the entry for a command such as `skiff lab up`. Every visible command has an entry.
+    /// Reads the extra help (headings, examples and notes) of a command from `skiff.txt` and
+    /// `skiffctl.txt`. `path` is the command's full name, such as `skiff lab up`. Every visible
+    /// command has such help.
     pub(crate) fn for_command_path(path: &str) -> Option<Self> {
         let mut entry: Option<Self> = None;
         let mut applies = false;
@@ -58,7 +68,8 @@ impl ExtraCommandHelp {
         }
     }
 
-    /// Assigns the command's flags to their headings, in the order in which this entry lists them.
+    /// Puts the flags of `command` under the help headings in `self.headings`. The flags get the
+    /// order in which `self.headings` lists them.
     pub(super) fn apply_headings(&self, mut command: Command) -> Command {
         for (heading, flags) in &self.headings {
             for long in flags {

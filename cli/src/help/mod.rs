@@ -68,7 +68,8 @@ pub(crate) fn parse_command_line(
     })
 }
 
-/// Adds headings and examples to all commands of a program, for man pages.
+/// Adds flag headings and usage examples to the help of `program` and of all its subcommands. Man
+/// pages are generated from the result.
 pub(crate) fn add_help_headings_and_examples(program: Command) -> Command {
     let name = program.get_name().to_owned();
     annotate_recursively(program, &name)

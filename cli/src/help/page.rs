@@ -120,8 +120,8 @@ fn render_flags(command: Command, entry: &ExtraCommandHelp, length: HelpPageLeng
             command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_help(flag, entry))
         }
         HelpPageLength::Long => {
-            // Keep the order of clap's list, in which a command's own flags come before the global
-            // flags.
+            // Number the flags, so that the help shows them in the order in which clap stores them:
+            // first the command's own flags, then the global flags.
             let mut position = 0;
             let command = entry.apply_headings(command).max_term_width(100).mut_args(|flag| {
                 position += 1;
@@ -141,8 +141,8 @@ fn render_flags(command: Command, entry: &ExtraCommandHelp, length: HelpPageLeng
     command.render_help().ansi().to_string()
 }
 
-/// Prepares a flag for the page of `-h`. Hides the flag if `-h` does not show it, and always hides
-/// the flag's environment variable.
+/// Adjusts a flag for the short help that `-h` prints. Hides the flag if it does not belong in the
+/// short help, and always hides the name of the flag's environment variable.
 fn prepare_flag_for_short_help(flag: Arg, entry: &ExtraCommandHelp) -> Arg {
     let flag = flag.hide_env(true);
     let Some(long) = flag.get_long() else { return flag };

@@ -58,8 +58,8 @@ fn is_skiff_only_verb(verb: &str) -> bool {
 #[derive(Default)]
 struct ReferencePage {
     text: String,
-    /// Maps the text of each flag's entry to the first command that has this entry. Later commands
-    /// only link to that command.
+    /// Maps the Markdown description of a flag to the first command under which it was printed.
+    /// Later commands with the same flag link to that command instead of repeating the description.
     described_by: BTreeMap<String, String>,
 }
 
@@ -104,8 +104,8 @@ impl ReferencePage {
     }
 }
 
-/// Whether the reference lists an argument for a command. A global flag is listed only for the
-/// command that declares it.
+/// Whether the manual's page of commands lists `argument` under a command. A global flag is listed
+/// only under the command that declares it, and not under its subcommands.
 fn is_argument_listed(argument: &Arg, parent: Option<&Command>) -> bool {
     let is_same = |other: &Arg| other.is_global_set() && other.get_id() == argument.get_id();
     let is_inherited = parent.is_some_and(|parent| parent.get_arguments().any(is_same));

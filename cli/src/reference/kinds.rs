@@ -1,5 +1,6 @@
-//! Generates the reference of the kinds that the API server serves, from the API's catalogue and
-//! the bundled CRDs.
+//! Generates `kinds.md`, the manual's page that lists the kinds of objects that the API server
+//! serves. The page is made from the list of built-in resources and from the CRDs that come with
+//! Skiff.
 
 use serde_json::Value;
 use skiff_api::catalogue::{self, Resource};

@@ -8,7 +8,8 @@ use super::generated::{check_or_update_page, code_list, escape_markdown, markdow
 
 #[test]
 fn reference_is_current() {
-    // Some metrics are omitted if a field is missing, so the sample object has all such fields.
+    // Build one made-up Kubernetes object from which all metrics can be rendered. Some metrics are
+    // omitted if a field is missing, so the object has all such fields.
     let cpu = json!({"cpu": "1"});
     let reason = json!({"reason": "Error"});
     let conditions = ["Ready", "PodScheduled", "Complete", "Failed"]

@@ -1,5 +1,5 @@
-//! Finds the credentials with which Skiff's own commands reach the cluster of a master's or a lab's
-//! directory.
+//! Finds the credentials with which commands such as `skiff status` connect to a cluster. The
+//! cluster is identified by a directory: either a master's data directory or a lab's directory.
 //!
 //! The credentials come from the master's keys and not from `admin.kubeconfig`. That file belongs
 //! to the user, who may point it at other users and clusters.
@@ -59,8 +59,9 @@ pub(super) fn ca_certificate_hash(dir: &Path) -> anyhow::Result<String> {
 pub(super) fn read_admin_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
     let keys = match find_keys_dir(dir) {
         Ok(keys) => keys,
-        // The keys cannot be read. The directory may have only a copy of the kubeconfig, or the
-        // user may be allowed to read only that file. So try the kubeconfig.
+        // The master's private keys cannot be read from `dir`. Perhaps `dir` contains only a copy
+        // of `admin.kubeconfig`, or the user may read only that file. So try to take the
+        // credentials from that file.
         Err(error) => {
             return read_single_cluster_kubeconfig(&dir.join(kubeconfig::FILE)).or(Err(error));
         }
@@ -129,8 +130,10 @@ pub(super) fn read_ca(keys: &Path) -> anyhow::Result<CertificateAuthority> {
     open().with_context(|| format!("cannot use the CA in {}", keys.display()))
 }
 
-/// Returns the lab in `dir`, if there is one. `dir` may also be the data directory of one of the
-/// lab's masters, unless this process runs in that master's network namespace.
+/// Returns the lab whose directory is `dir`, if there is one.
+///
+/// If `dir` is the data directory of a master in a lab, that lab is returned, too. However, a
+/// process inside that master's network namespace gets `None` for the master's directory.
 pub(super) fn find_lab(dir: &Path) -> anyhow::Result<Option<Lab>> {
     let open = |dir: &Path| Lab::open(dir, Path::new("skiff"));
     if dir.join("lab.json").exists() {

@@ -1,4 +1,5 @@
-//! Reads the certificates in a data directory, and tells when they expire.
+//! Reads the TLS certificates of a master or node from its data directory, and returns the time at
+//! which each certificate expires.
 
 use std::path::Path;
 

@@ -22,7 +22,8 @@ pub(super) fn resolve_default_data_dir(command: &mut Command, skiff: &ArgMatches
         Command::Member(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Status(args) => (&mut args.master.data_dir, find_cluster_dir),
         Command::Backup(args) => (&mut args.master.data_dir, find_cluster_dir),
-        // `skiff check` examines this machine, so the directory of a lab is of no use to it.
+        // `skiff check` examines the master or node on this machine. So use this machine's own data
+        // directory, and never the directory of a test cluster that `skiff lab` has created.
         Command::Check(args) => (&mut args.master.data_dir, machine_data_dir),
         // These commands can destroy data, so they never search for another cluster.
         Command::Down(args) => {
@@ -45,8 +46,9 @@ pub(super) fn is_data_dir_default(flags: &ArgMatches) -> bool {
     flags.value_source("data_dir") == Some(ValueSource::DefaultValue)
 }
 
-/// Chooses the directory of a master or a lab. Prints the choice, unless this machine's master is
-/// the only candidate.
+/// Finds the directory of the cluster to use when the user gives no `--data-dir`. It may belong to
+/// a master or to a lab. The directory is printed to standard error, unless this machine's own
+/// master is the only cluster that was found.
 pub(super) fn find_cluster_dir() -> PathBuf {
     let Some(first) = cluster_dirs_by_preference().next() else { return node_data_dir() };
     if master_data_dir().is_none() && find_other_cluster_dir(&first).is_none() {
@@ -69,7 +71,8 @@ pub(super) fn find_cluster_dir_preferring_env() -> PathBuf {
     dir_from_environment().map_or_else(find_cluster_dir, print_cluster_dir_if_ambiguous)
 }
 
-/// Returns `chosen`. Also prints that directory if the user may have meant another cluster.
+/// Returns the cluster directory `chosen` unchanged. If the user may have meant another cluster on
+/// this machine, also prints a note that says which directory is used.
 fn print_cluster_dir_if_ambiguous(chosen: PathBuf) -> PathBuf {
     if let Some(other) = find_other_cluster_dir(&chosen) {
         // The line starts with `#`, so that it is a YAML comment if a script captures both output

@@ -29,8 +29,8 @@ use super::commands::agent::server_addresses;
 use super::preflight::{overlaps, reachability};
 use super::supervise::Supervisor;
 
-/// A master keeps at most one terminated pod for this many bytes of the store's quota, so that
-/// terminated pods do not fill a small store.
+/// Limits the number of terminated pods that the cluster keeps, so that they do not fill a small
+/// store. The limit is the store's quota in bytes, divided by this value.
 const QUOTA_PER_TERMINATED_POD: u64 = 64 << 10;
 
 /// A running control plane.
@@ -77,8 +77,10 @@ impl ControlPlane {
         };
         let Opened { api: mut config, pki, store, info, .. } = opened;
         if runs_node && disk::has_joined(data_dir) {
-            // Check for overlaps before the API is served, because a leader of an earlier release
-            // would make this master a voter immediately.
+            // Fail if the cluster's pod or Service address ranges overlap a network that this
+            // machine uses. Check this before the API is served. Once the API is up, a leader that
+            // runs an earlier Skiff release would immediately make this master a voter, and the
+            // quorum would then count a master that cannot start.
             overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
                 .map_err(|error| note_in_error_if_not_yet_voter(&store, error))?;
         } else {
@@ -219,8 +221,9 @@ impl ControlPlane {
             }
         }
         if !self.store.is_etcd() {
-            // A failure is ignored, because the record that was written at the start also protects
-            // against starting with an outdated store.
+            // Update `store.json`, from which the next start can detect an outdated store. Ignore a
+            // failure to write this file, because the version that was written when this master
+            // started gives such protection, too.
             let _ = start::record(&self.data_dir, &self.store);
         }
         stopped.and(self.store.close().await.context("the store did not close cleanly"))

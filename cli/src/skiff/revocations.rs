@@ -12,7 +12,8 @@ use kube::Client;
 use skiff_files::Access;
 use skiff_lifecycle::access::{Record, Revocation};
 
-/// The file in a lab's directory that contains a copy of the recorded revocations.
+/// The file in a lab's directory that lists the credentials that `skiff user` and `skiff token`
+/// have revoked. It is a copy of the list that is stored in the cluster.
 const LAB_REVOCATIONS_FILE: &str = "revoked-accounts";
 
 /// Records revocations in the cluster of `dir`. Call this before the revoked objects are deleted.
@@ -23,8 +24,8 @@ pub(super) async fn record_revocations(
     client: &Client,
     revocations: &[Revocation],
 ) -> anyhow::Result<()> {
-    // A full store or a webhook may reject the record. Only warn, so that the revocation still
-    // takes place.
+    // Add the credentials to the cluster's list of revoked credentials. A full store or a webhook
+    // may reject this write. In that case only warn, so that the credentials are still revoked.
     if let Err(error) = Record::add_in_cluster(client, revocations).await {
         eprintln!(
             "warning: cannot record this revocation in the cluster, so the restore of an earlier \
@@ -44,7 +45,7 @@ pub(super) async fn record_revocations(
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Reads the revocations of the lab in `dir`.
+/// Reads the list of revoked user credentials and tokens from the lab's directory `dir`.
 pub(super) fn read_lab_revocations(dir: &Path) -> anyhow::Result<Record> {
     let file = dir.join(LAB_REVOCATIONS_FILE);
     match std::fs::read_to_string(&file) {

@@ -1,9 +1,10 @@
-//! Declares which commands in Skiff's messages act on the same directory as the running command.
-//! When a message suggests such a command, the directory's flag is added to it.
+//! Skiff's messages often suggest another command to run. If that command must use the same
+//! directory as the running command, a flag such as `--data-dir DIR` is added to the suggestion.
+//! This module declares which suggested commands get which flags. Each such rule is a `Scope`.
 //!
 //! For example, a message of `skiff agent --data-dir DIR` adds this flag to `skiff down`. It does
 //! not add the flag to `skiff token create`, which must run on a master. `skiff learn` declares its
-//! scope itself.
+//! own rule.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,8 @@ use nix::unistd::{AccessFlags, access};
 use skiff_advice::{DATA_DIR, LAB_DIR, Scope, quote};
 use skiff_apiserver::pki::kubeconfig;
 
-/// The commands that act on the data directory of this machine.
+/// The names of the commands that use this machine's own data directory. If a message suggests one
+/// of these commands, the current `--data-dir` may be added to the suggestion.
 const MACHINE_COMMANDS: &[&str] = &[
     "skiff up",
     "skiff server",
@@ -36,8 +38,8 @@ const MASTER_COMMANDS: &[&str] = &[
     "skiff restore BACKUP --volume",
 ];
 
-/// Declares which suggested commands get the directory of this command line, and whether they need
-/// `sudo`.
+/// Decides how the commands that Skiff's messages suggest are printed. Some of them get the same
+/// `--data-dir` or `--dir` flag as the running command, and some get `sudo` in front.
 pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     let Some((command, flags)) = skiff.subcommand() else { return };
     let path = |flags: &ArgMatches, id: &str| flags.try_get_one::<PathBuf>(id).ok()?.cloned();
@@ -63,17 +65,18 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
             let of_files = Scope::new(&["skiff install", "skiff uninstall"], true, Vec::new());
             vec![with_dir(MACHINE_COMMANDS), of_files]
         }
-        // The advice of a repair already includes the directory, unless the advice is for another
+        // Add no `--data-dir` to the commands that the repair subcommands of `skiff member`
+        // suggest. Those suggestions already have the flag, unless they must run on another
         // machine.
         "member" if super::commands::repair::is_repair_subcommand(flags) => Vec::new(),
-        // On a node, `skiff check` suggests commands that must run on the master, which has another
-        // directory.
+        // On a node, `skiff check` suggests commands that must run on a master. Do not add this
+        // node's `--data-dir` to them, because the master uses its own data directory.
         "check" if !super::access::is_master_dir(dir) => Vec::new(),
         _ => vec![with_dir(MASTER_COMMANDS)],
     };
     scopes.push(Scope::new(&["skiff member", "skiff restore"], needs_root, Vec::new()));
-    // When `skiff restore` gives advice about users and tokens, the advice already includes the
-    // directory.
+    // `skiff restore` may suggest `skiff user` and `skiff token` commands. It writes `--data-dir`
+    // into these suggestions itself, so add no flag here.
     if command == "restore" {
         scopes.push(Scope::new(&["skiff user", "skiff token"], needs_root, Vec::new()));
     }
@@ -84,13 +87,15 @@ pub(super) fn declare_advice_scopes(skiff: &ArgMatches) {
     skiff_advice::declare(scopes);
 }
 
-/// Returns the `--kubeconfig` flag that points `skiffctl` at the cluster of `dir`. The result is
-/// empty if `KUBECONFIG` already selects that cluster. It is also empty for the default directory,
-/// which may stand for another cluster (see `cluster_dir`).
+/// Returns the `--kubeconfig` flag that points `skiffctl` at the cluster whose data is in `dir`.
+/// The result is empty if `KUBECONFIG` already selects that cluster. It is also empty if `dir` is
+/// the default data directory, because the module `cluster_dir` may then choose a different
+/// directory, such as a lab's.
 fn kubeconfig_flag(dir: &Path, needs_root: bool) -> String {
     let file = std::path::absolute(dir).unwrap_or_default().join(kubeconfig::FILE);
     let is_named = std::env::var_os("KUBECONFIG").is_some_and(|named| Path::new(&named) == file);
-    // If the suggested command starts with sudo, then sudo drops `KUBECONFIG`.
+    // The `skiffctl` command that Skiff suggests may start with sudo, which drops `KUBECONFIG`.
+    // That command then needs `--kubeconfig` even if the variable is set.
     let is_kept = !needs_root || skiff_advice::is_root();
     match is_named && is_kept || dir == DATA_DIR.default_path() {
         true => String::new(),

@@ -37,9 +37,9 @@ pub(super) enum ExitOrRestart {
 }
 
 impl ExitOrRestart {
-    /// Combines this action with the result of stopping the daemon. Before an exit, an unclean stop
-    /// is an error. Before a restart it is only logged, because a start must also work after a
-    /// power cut.
+    /// Decides what an error during the daemon's shutdown means. `stopped` is the shutdown's
+    /// result. If the process is about to exit, the error is returned. If the daemon is about to
+    /// restart, the error is only logged, because a start must also work after a power cut.
     pub(super) fn handle_shutdown_error(self, stopped: anyhow::Result<()>) -> anyhow::Result<Self> {
         match (self, stopped) {
             (Self::Exit, Err(error)) => Err(error),
@@ -143,8 +143,9 @@ impl Supervisor {
                 if let Ok(ended) = guard(Work::Controller, object, task).await {
                     return ended;
                 }
-                // Stopping the daemon interrupts only this back-off. A running task may finish the
-                // work that it has begun.
+                // Wait before restarting the task after its panic, and return early if the daemon
+                // stops. Only this wait is cancelled. The task itself is never cancelled here, so
+                // that it can finish the work that it has begun.
                 if cancel.run_until_cancelled(sleep(backoff.failed())).await.is_none() {
                     return Ok(());
                 }
@@ -176,8 +177,9 @@ impl Supervisor {
         let ended = tokio::select! {
             result = until => match result {
                 Ok(value) => Ok(Some(value)),
-                // `until` may have failed because a task is failing. Prefer the error of that task,
-                // which knows the cause.
+                // The awaited future has failed, perhaps because one of the daemon's tasks is
+                // failing. Wait briefly for such a task to exit, and prefer its error, which shows
+                // the real cause.
                 Err(error) => match timeout(FAILED_TASK_EXIT_TIMEOUT, self.tasks.join_next()).await {
                     Ok(Some(ended)) => Err(error_for_exited_task(ended)),
                     _ => Err(error),
@@ -186,8 +188,9 @@ impl Supervisor {
             () = self.signals.wait_for_signal() => Ok(None),
             Some(ended) = self.tasks.join_next() => Err(error_for_exited_task(ended)),
         };
-        // The address watch waits until a change has settled, so a task that needs the lost address
-        // fails first. Report such a failure as a change of address.
+        // The task that watches the machine's IP address reports a change only after the addresses
+        // have stopped changing. Another task that needs the old address may fail before that. If
+        // the old address is gone, treat such a failure as a change of address.
         ended.map_err(|error| match self.watched_address {
             Some(current) if is_address_lost(current) && !error.is::<AddressChanged>() => {
                 warn!(%current, %error, "this machine has lost its address, restarting");

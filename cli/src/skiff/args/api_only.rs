@@ -10,8 +10,8 @@ use super::{DATA_DIR, ServerArgs};
 
 const FLAG: &str = "api-only";
 
-/// Defines the flag `--api-only`. It is not a field of `ServerArgs`, because other crates build
-/// that struct with a literal.
+/// Defines the flag `--api-only`. The flag is not a field of `ServerArgs`, because a new field
+/// would break other crates that construct `ServerArgs` with a struct literal.
 pub(crate) fn api_only_flag() -> Arg {
     Arg::new(FLAG)
         .long(FLAG)
@@ -30,7 +30,9 @@ pub(crate) fn has_api_only_flag(given: &ArgMatches) -> bool {
     given.try_get_one(FLAG).ok().flatten() == Some(&true)
 }
 
-/// Refuses flags and data directories with which `--api-only` would act on a real cluster.
+/// `--api-only` is for tests, and must not touch a real cluster. Fails if it is combined with
+/// `--join` or `--store`. Also fails if the data directory is the default one, or contains a real
+/// cluster.
 pub(crate) fn require_separate_test_store(args: &ServerArgs) -> anyhow::Result<()> {
     let dir = &args.common.data_dir;
     ensure!(

@@ -12,8 +12,8 @@ const SCHEDULE_FLAG: &str = "backup-schedule";
 const KEEP_FLAG: &str = "backup-keep";
 const VOLUMES_FLAG: &str = "backup-volumes";
 
-/// Defines the flags for scheduled backups. They are not fields of `ClusterArgs`, because other
-/// crates build that struct with a literal.
+/// Defines the `--backup-…` flags for scheduled backups. The flags are not fields of `ClusterArgs`,
+/// because a new field would break other crates that construct `ClusterArgs` with a struct literal.
 pub(crate) fn flags() -> [Arg; 4] {
     let flag = |name, value, variable| Arg::new(name).long(name).value_name(value).env(variable);
     [
@@ -61,8 +61,9 @@ pub(crate) fn require_backup_dir(
 fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     let schedule = Schedule::parse(text)
         .map_err(|error| anyhow!("{error}; expected a schedule such as \"0 3 * * *\" or @daily"))?;
-    // A CronJob treats a period of zero or less as one second. Such frequent backups would soon
-    // replace all older backups.
+    // Reject a period of zero or less. The schedule is parsed as in a CronJob, where such a period
+    // means one second. A backup every second would soon replace all older backups, because only a
+    // limited number is kept.
     let means_never = text.ends_with("@every 0") || text.contains("@every -");
     ensure!(
         !means_never,

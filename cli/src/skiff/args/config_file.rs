@@ -103,8 +103,8 @@ fn parse_entries(text: &str) -> anyhow::Result<Vec<(String, Rc<Node>)>> {
     Err(mistakes::in_text(text).map_or(error, Into::into))
 }
 
-/// Adds the line number to the error of an entry. If a common YAML mistake has caused the error,
-/// reports that mistake.
+/// Improves an error about the setting `key` in the config file `text`, by adding the setting's
+/// line number. If a common YAML mistake has caused the error, reports that mistake instead.
 fn add_line_to_error(text: &str, key: &str, error: anyhow::Error) -> anyhow::Error {
     if let Some(mistake) = mistakes::in_text(text) {
         return mistake.into();
@@ -130,7 +130,9 @@ fn validate_entry(command: &Command, key: &str, argument: &OsString) -> anyhow::
         Some(ContextValue::String(text)) => Some(text.trim_start_matches('-')),
         _ => None,
     };
-    // Ignore an error about another flag, because combinations of entries are checked later.
+    // Clap has parsed the setting `key` alone, so it may complain about a different flag, such as
+    // one that `key` requires. Ignore such an error, because all settings are checked together
+    // later.
     let flag = text(ContextKind::InvalidArg).and_then(|flag| flag.split([' ', '=']).next());
     if flag != Some(key) {
         return Ok(());
@@ -225,8 +227,10 @@ fn is_flag_without_value(command: &Command, name: &str) -> bool {
 }
 
 /// Converts a YAML scalar to the text of a flag's value. Returns `None` for `true`, `false` and
-/// null. Only YAML 1.1 reads spellings such as `no` and `0440` as a boolean or a number. They are
-/// kept as they are written, because existing config files mean them as text.
+/// null.
+///
+/// The YAML parser follows YAML 1.1, which reads `no` as a boolean and `0440` as an octal number.
+/// Existing config files use such values as plain text, so they are returned exactly as written.
 fn scalar_as_flag_value(node: &Node) -> Option<String> {
     let Content::Scalar(scalar, written) = &node.content else { return None };
     let digits = written.trim_start_matches(['+', '-']);

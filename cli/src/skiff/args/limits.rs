@@ -8,8 +8,9 @@ use skiff_apiserver::config::Limits;
 const STORE_QUOTA_FLAG: &str = "store-quota";
 const MAX_WATCHES_FLAG: &str = "max-watches-per-user";
 
-/// Defines the flags for the limits. They are not fields of `ClusterArgs`, because other crates
-/// build that struct with a literal.
+/// Defines the flags `--store-quota` and `--max-watches-per-user`. They are not fields of
+/// `ClusterArgs`, because a new field would break other crates that construct `ClusterArgs` with a
+/// struct literal.
 pub(crate) fn flags() -> [Arg; 2] {
     let flag = |name| Arg::new(name).long(name);
     [

@@ -19,8 +19,9 @@ use crate::skiff::commands::install::settings;
 const BIND_ADDRESS: &str = "bind-address";
 const ELECTION_TIMEOUT: &str = "election-timeout";
 
-/// The flags that a backup does not save, because their values would be wrong for a restored
-/// master. The entries of the config file are saved as single flags instead of `--config`.
+/// A backup includes the master's flags, except for the flags in this list, whose values would be
+/// wrong for a restored master. `--config` is in the list because the backup includes each setting
+/// from the config file separately.
 const FLAGS_NOT_RESTORED: [&str; 7] =
     ["config", "data-dir", "join", "token", "peer", "node-ip", BIND_ADDRESS];
 
@@ -60,8 +61,9 @@ impl MasterOptions {
     }
 }
 
-/// Collects the settings that a backup saves: the command's name, its audit policy, and those of
-/// its flags that an installed service can have.
+/// Collects the master's settings that are included in a backup, so that a restored master can
+/// start in the same way. These are the subcommand's name, the audit policy, and the flags that can
+/// be set for a systemd service.
 fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     let (name, given) = skiff.subcommand().unwrap_or(("", skiff));
     let all = Cli::command();

@@ -41,8 +41,8 @@ pub(crate) fn save_omitted_components_in_lab(
     if let Some(given) = read_omitted_components(matches)
         && omitted_in_lab(lab).ok().as_ref() != Some(&given)
     {
-        // Stop the masters first, so that no master ever runs with a value that differs from the
-        // saved value.
+        // Stop the masters before saving the new value of `--without`. This way, a running master
+        // always uses the value that is saved in the lab's directory.
         lab.plan.masters().try_for_each(|master| lab.stop(master))?;
         lab.set_without(&given.to_string())?;
     }

@@ -90,8 +90,9 @@ pub(crate) async fn run(
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
     let client = node_cluster.restrict_client(joined.client.clone(), &joined.server_ca_pem);
-    // The client above reports a 503 if a master belongs to another cluster. That response must
-    // also make the load balancer switch to another master.
+    // Make the node's load balancer switch to another master if a master responds with 503. This
+    // also covers a master that belongs to another cluster, because `restrict_client` reports that
+    // case as a 503.
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
     node_cluster.restart_when_moved(&mut supervisor);
     let info = cluster_settings::fetch(&client, &data_dir.path).await?;
@@ -184,7 +185,8 @@ fn usable_master_addresses(
     )
 }
 
-/// Returns the addresses that the lookups found, or the `remembered` ones if they found none.
+/// Chooses the masters' addresses. `lookups` has the result of resolving each URL in `--server`. If
+/// no URL was resolved, returns `remembered`, the addresses that this node saved in an earlier run.
 fn plan_master_addresses(
     lookups: Vec<anyhow::Result<Vec<SocketAddr>>>,
     remembered: Vec<SocketAddr>,

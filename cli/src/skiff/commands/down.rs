@@ -28,7 +28,8 @@ struct TeardownOutcome {
     /// Whether a running Skiff was stopped.
     stopped: bool,
     containers: usize,
-    /// Whether the node of this data directory had a pod network, and the run removed that network.
+    /// Whether `skiff down` has removed a pod network that belonged to the node of this data
+    /// directory.
     network: bool,
     data: ClusterDataAfterTeardown,
 }
@@ -96,7 +97,9 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
         leave_group_and_disable_services(&data_dir, stopped).await?;
     }
     stop_running_skiff(&data_dir).await?;
-    // The teardown renames this file, so a second `skiff down` does not report the node again.
+    // Find out whether this directory has a node, so that the summary can say that its pod network
+    // was removed. The teardown below renames `agent/node-name`, so a second `skiff down` does not
+    // say this again.
     let had_node = data_dir.join("agent/node-name").exists();
     let other_user = skiff_agent::network_user(&data_dir, &args.docker_socket).await;
     let mut failures = Vec::new();
@@ -127,7 +130,8 @@ async fn tear_down(args: DownArgs, keep_images: bool) -> anyhow::Result<Teardown
         false if preflight::is_data_dir(&data_dir) => ClusterDataAfterTeardown::Kept,
         false => ClusterDataAfterTeardown::Absent,
     };
-    // Write the services' settings only after the purge, because the disk may have been full
+    // With `--purge`, remove the join flags from the systemd services that use this data directory.
+    // Write their settings only after the data was erased, because the disk may have been full
     // before.
     for service in InstalledService::all_services_with_data_dir(&data_dir).filter(|_| args.purge) {
         service.change_master_flags(&InstalledService::REMOVE_JOIN_FLAGS)?;
@@ -154,9 +158,10 @@ async fn leave_group_and_disable_services(data_dir: &Path, is_running: bool) -> 
         !skiff_files::is_same_place(&installed_dir, data_dir)
             && skiff_lifecycle::disk::is_same_member(&installed_dir, data_dir)
     });
-    // A master should leave while it still runs, so that the other masters keep their quorum. But a
-    // removed master exits with an error. In Skiff's container, that exit would stop the container
-    // and this command, so there the master leaves after it has stopped.
+    // A master should leave its Raft group while it is still running, so that the other masters
+    // keep their quorum. However, the master's process exits with an error once it has left. If
+    // Skiff runs in its container, that exit would stop the container, and with it this command. So
+    // in a container, the master is stopped first and leaves the group afterwards.
     let leaves_now = is_running && crate::published::container_name().is_none();
     let mut leave_result =
         if leaves_now { leave(true).await } else { Ok(repair::Outcome::NeedsStop) };

@@ -57,9 +57,12 @@ pub(crate) async fn run(args: GatewayArgs) -> anyhow::Result<()> {
         access_log: !args.no_access_log,
     };
     let outcome = control::run_until_moved(client, config, Box::pin(stop)).await;
-    // If the node's addresses have changed, restart this process in place, with the new addresses
-    // in an environment variable. An exit would count as a crash, and each crash lengthens the
-    // back-off. A flag would override the variable, so a gateway with flags exits.
+    // If the node's IP addresses have changed, the gateway must restart with the new addresses. It
+    // does so without exiting, because an exit counts as a crash, and each crash lengthens the
+    // container's restart back-off.
+    //
+    // The new addresses are passed in an environment variable. A command-line flag could override
+    // that variable, so a gateway that was started with flags simply exits.
     let has_flags = std::env::args_os().len() > 2;
     let new_addresses = outcome.context("the gateway cannot start")?.filter(|_| !has_flags);
     let Some(addresses) = new_addresses else { return Ok(()) };

@@ -70,8 +70,9 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
-        // Old clients ignore `tls-server-name`, so set it only if the master's certificate does not
-        // cover the host in the URL.
+        // `tls-server-name` tells a client which name to expect in the master's certificate. Set it
+        // only if the certificate does not cover the host in the URL. Old clients ignore the field,
+        // so the kubeconfig should not depend on it without need.
         server_name: verify_certificate_covers_host(&keys, &server).is_err().then_some(SERVER_NAME),
         ca_pem: ca.certificate_pem(),
         login: match &args.name {

@@ -82,7 +82,8 @@ pub(crate) fn is_state_in_etcd(group: &Group) -> bool {
     group.member == 0
 }
 
-/// Requests the status of the Raft group from the master or lab in `dir`.
+/// Asks a master for the status of its Raft group. `dir` is the master's data directory, or the
+/// directory of a test cluster that `skiff lab` has created.
 pub(crate) async fn fetch_raft_group(dir: &Path) -> anyhow::Result<Group> {
     send_members_request(&access::admin_client(dir)?, "GET", "").await
 }

@@ -16,11 +16,12 @@ use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
 use super::install::{InstalledService, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
 
-/// The log filter during a repair. It hides the store's messages, because the repair describes the
-/// store's state itself.
+/// The log filter for commands that repair a master, such as `skiff member recover`. It hides the
+/// store's log messages, because these commands describe the store's state themselves.
 pub(crate) const LOG_FILTER: &str = "warn,skiff_store=off,raft_engine=off";
 
-/// How long to wait for a master to start if the other masters may still need their own repair.
+/// How long to wait for a master to start after `skiff member set-address`. The wait is short,
+/// because the master may get no quorum until the same command has run on the other masters, too.
 const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The repair commands. They are not variants of `MemberCommand`, because other crates match that
@@ -143,8 +144,9 @@ pub(super) fn find_master_data_dir_to_repair(flags: &ArgMatches) -> anyhow::Resu
     Err(rerun.arg(program).args(std::env::args_os().skip(1)).exec().into())
 }
 
-/// Runs a repair, and first stops the master if the repair requires that. Returns whether the
-/// master is stopped now. If the repair fails, a service that was stopped for it is started again.
+/// Runs the function `repair`, which repairs the master in `data_dir`. The master is stopped first
+/// if the function requires that. Returns whether the master is stopped now. If the function fails,
+/// a systemd service that was stopped for it is started again.
 pub(super) async fn apply_master_repair(
     data_dir: &Path,
     installed: Option<InstalledService>,
@@ -176,8 +178,8 @@ pub(super) async fn apply_master_repair(
     outcome.map(print_repair_messages_if_done)
 }
 
-/// Prints the messages of a finished repair and returns true. Returns false if the repair is not
-/// finished.
+/// If `outcome` says that the repair of a master is finished, prints the repair's messages and
+/// returns true. Otherwise returns false.
 fn print_repair_messages_if_done(outcome: Outcome) -> bool {
     let Outcome::Done(lines) = outcome else { return false };
     lines.iter().for_each(|line| println!("skiff: {}", skiff_advice::complete(line)));

@@ -36,8 +36,8 @@ pub(crate) fn extra_flags() -> Vec<Arg> {
         .collect()
 }
 
-/// Returns whether the command acts on this machine's systemd service. A plain restore only creates
-/// files.
+/// Returns whether `skiff restore` acts on this machine's systemd service, which it does with
+/// `--replace` or `--install`. Without these flags, the command only creates files.
 pub(crate) fn uses_service(given: &ArgMatches) -> bool {
     given.get_flag("replace") || given.get_flag("install")
 }

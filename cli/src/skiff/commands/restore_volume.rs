@@ -39,8 +39,8 @@ pub(crate) fn flags() -> [Arg; 4] {
     ]
 }
 
-/// Returns whether `skiff restore` was given a flag of this module. In that case the command does
-/// not replace the store.
+/// Returns whether `skiff restore` was given `--list`, `--volume`, `--node` or `--overwrite`. In
+/// that case the command works with the backup's volumes, and does not replace the store.
 pub(crate) fn has_volume_flag(flags: &ArgMatches) -> bool {
     flags.get_flag(LIST_FLAG)
         || flags.get_flag(OVERWRITE_FLAG)
@@ -55,8 +55,8 @@ pub(crate) async fn run(args: RestoreArgs, flags: &ArgMatches) -> anyhow::Result
         print!("{}", format_claim_table(&backup));
         return Ok(());
     }
-    // Check this here, because clap ignores a requirement if the required flag conflicts with
-    // another given flag.
+    // Check that `--volume` is given. The flags `--node` and `--overwrite` require it, but clap
+    // does not enforce this if `--volume` conflicts with another given flag.
     let name =
         flags.get_one::<String>(VOLUME_FLAG).context("--node and --overwrite need --volume")?;
     let dir = if cluster_dir::is_data_dir_default(flags) {

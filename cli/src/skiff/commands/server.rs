@@ -15,7 +15,8 @@ use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
 /// Runs a master until it is stopped.
 pub(crate) async fn run(args: ServerArgs, options: MasterOptions) -> anyhow::Result<ExitOrRestart> {
-    // Run all checks before anything on this machine is changed.
+    // Validate the flags, the data directory and the API port first, so that a failed check leaves
+    // this machine unchanged.
     if options.is_api_only {
         api_only::require_separate_test_store(&args)?;
     }
@@ -77,8 +78,10 @@ pub(crate) async fn check_addresses(
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
         None => match skiff_agent::address::own_in(family) {
             Ok(ip) if runs_node && ip.is_loopback() => family.offline().into(),
-            // Fall back to the offline address only for the IP family of the data directory. If a
-            // new cluster requests a family that the machine lacks, that is more likely a mistake.
+            // The machine has no address of this IP family, so use the fixed address that Skiff has
+            // for machines without a network. Do this only if the data directory already uses this
+            // family. If a new cluster requests a family that the machine lacks, that is more
+            // likely a mistake.
             Err(_) if runs_node && disk::family(&args.common.data_dir) == family => {
                 family.offline().into()
             }

@@ -28,8 +28,9 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         let client = access::admin_client(&args.master.data_dir)?;
         anyhow::Ok((peers::members(&client, "GET", "").await?, client))
     };
-    // Even if the request fails, list the directories that were set aside. A master that does not
-    // start may need one of them.
+    // When a master is repaired, its old data is moved to a separate directory. List these
+    // directories even if the status request fails, because a master that does not start may need
+    // that old data.
     let (status, client) = fetch_status.await.inspect_err(|_| {
         if args.output.is_none() {
             print!("{set_aside_lines}")
@@ -101,8 +102,8 @@ async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
     namespace.metadata.creation_timestamp.map(|created| created.0)
 }
 
-/// Requests the reports of all masters. The list is empty if the request fails, for example because
-/// the master runs an earlier release.
+/// Requests each master's report about slow disk writes and scheduled backups. The list is empty if
+/// the request fails, for example because the master runs an earlier release of Skiff.
 async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     let ask = async {
         let request = http::Request::get(master_reports::PATH).body(Vec::new()).ok()?;
@@ -111,8 +112,12 @@ async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     tokio::time::timeout(RESPONSE_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-/// Formats the masters' reports. There is one line for each slow disk, latest backup, kept copy of
-/// a volume, and failed backup.
+/// Formats the masters' reports about their disks and backups. Each of these gets one line:
+///
+/// - a slow disk
+/// - the latest backup
+/// - a backup that is kept because it has the last copy of a volume
+/// - a failed backup
 fn format_report_lines(masters: &[Report], now: Timestamp) -> String {
     let mut text = String::new();
     for Report { name, slow_sync, backups, volume_backups, .. } in masters {

@@ -93,8 +93,9 @@ async fn revoke_token(dir: &Path, client: &Client, secret: &Secret) -> anyhow::R
     Ok(())
 }
 
-/// Returns whether saving `token` would take access away from users of the `existing` token, which
-/// has the same id.
+/// A new join token replaces an `existing` token with the same id. Returns true if the existing
+/// token then no longer works as before. That is the case if the secret changes, or if a token for
+/// masters becomes a token for nodes.
 fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Secret) -> bool {
     let field = |key: &str| existing.data.as_ref()?.get(key);
     let has_same_secret = field("token-secret").is_some_and(|old| old.0 == token.secret.as_bytes());

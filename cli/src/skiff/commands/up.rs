@@ -19,8 +19,10 @@ use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
 use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
-/// In a lab, a new master becomes a voter after this delay, even if its node is not ready yet. The
-/// node may wait for long, because the lab may be paused, or its user may assign the pod ranges.
+/// A new master normally gets its vote in the Raft group only after its own node is ready. In a lab
+/// (a test cluster), it gets the vote after this delay at the latest. There the node may stay
+/// unready for long, because the user may have paused the cluster, or may assign the nodes' pod
+/// CIDRs by hand.
 const LAB_VOTE_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs a master and a node until the process is stopped. The pods keep running after that, and the
@@ -58,8 +60,9 @@ async fn run_master_and_node(
     let name = name::choose_node_name(&node, &args.common.data_dir).await?;
     let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
-    // A machine without a network needs the offline address. With IPv6, that address is also the
-    // stable source address of the host's connections to DNS and the API server.
+    // Add Skiff's fixed fallback IP address to this machine. A machine without a network uses it as
+    // its own address. With IPv6 it is always added, because it gives the host's connections to DNS
+    // and to the API server a source address that never changes.
     if address == known_ips.family().offline() || address.is_ipv6() {
         let added = skiff_pod_network::add_offline_address(known_ips.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
@@ -92,8 +95,9 @@ async fn run_master_and_node(
         ca_pem: control_plane.api.pki().ca_pem().to_owned(),
         info: control_plane.info.clone(),
     };
-    // If this master has joined a cluster, its node may still have pods of a previous cluster. So
-    // check which cluster answers the node's requests.
+    // This master may have joined its cluster while its node still had pods of a previous cluster.
+    // So make the node's API client check which cluster answers its requests, and restart if the
+    // node is moved to another cluster.
     if let Some(node_cluster) = node_cluster {
         cluster.client = node_cluster.restrict_client(cluster.client, &cluster.ca_pem);
         node_cluster.restart_when_moved(&mut supervisor);
@@ -154,8 +158,9 @@ async fn run_master_and_node(
                 kubeconfig.display()
             ));
             guidance::print_first_steps(&data_dir.path);
-            // Do not watch the known addresses here. Either the user gave them, or they are already
-            // watched.
+            // Wait for a stop signal, or for a change of the machine's IP address, which causes a
+            // restart. Pass `known_ips` as the addresses to ignore: either the user has set them
+            // with a flag, or another task already watches them for changes.
             supervisor
                 .wait_for_stop_or_restart(Some(known_ips), known_ips.with(ips.iter()), || {
                     Ok(address)

@@ -30,7 +30,8 @@ pub(super) async fn check_scheduled_backups(dir: &Path) -> Vec<Finding> {
             serde_json::from_str(&timeout(REQUEST_TIMEOUT, client.request_text(request)).await??)?;
         let failed =
             ListParams::default().fields(&format!("reason={FAILED},involvedObject.kind=Node"));
-        // Listing Events needs a quorum, but the reports do not. So an error here is ignored.
+        // Ignore an error from listing the Events about failed backups. Listing Events needs a
+        // quorum, but the masters' backup status above can be read and checked without one.
         let events =
             timeout(REQUEST_TIMEOUT, Api::<Event>::namespaced(client, "default").list(&failed))
                 .await;
@@ -152,8 +153,9 @@ fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Opt
     Some(Finding::warning(SUBJECT, problem, fix))
 }
 
-/// Reports that an installed master makes no backups, because it is not running. A stopped master
-/// sends no report, so this looks for the newest file in its backup directory.
+/// Creates the error that `skiff check` shows if the master that is installed on this machine is
+/// not running, and so makes no backups. The error names the newest backup. A stopped master cannot
+/// be asked for it, so it is looked up in the backup directory.
 fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
     let backups = install::master_setting("backup-dir")?;

@@ -15,9 +15,9 @@ use skiff_pod_network::internal_ips;
 use super::finding::{Finding, Level};
 use crate::skiff::certificates::{Certificate, format_time_between};
 
-/// The number of seconds by which the renewal time in a node's Lease may differ from this machine's
-/// clock. The limit allows for the age of the Lease, which is renewed every 10 seconds (a quarter
-/// of its 40 seconds).
+/// If the renewal time in a node's Lease differs from this machine's clock by more than this many
+/// seconds, the node's clock is reported as wrong. A node renews its Lease every 10 seconds by
+/// default, so the limit must be larger than that.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 20;
 
 /// A pod with a problem counts as stuck only if it is older than this number of seconds.
@@ -308,9 +308,11 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
     ))
 }
 
-/// Describes a container that is in a crash loop, but is not waiting in a back-off right now. Its
-/// previous run failed early, and its current run has failed too, or has not lasted longer yet.
+/// Describes a container that keeps crashing, but is not in `CrashLoopBackOff` at this moment.
 /// Returns `None` for any other container.
+///
+/// The container's previous run must have failed soon after its start. Its current run must either
+/// have failed too, or be so young that it may still fail in the same way.
 fn describe_crash_loop(container: &ContainerStatus, now: Timestamp) -> Option<String> {
     /// The number of seconds that may pass before a container's exit appears in the pod's status.
     const STATUS_DELAY_SECONDS: i64 = 5;

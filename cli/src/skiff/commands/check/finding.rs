@@ -10,18 +10,20 @@ use serde::Serialize;
 pub(super) enum Level {
     /// The check found no problem.
     Ok,
-    /// The checked thing works now, but it may fail in some cases or in the future.
+    /// The part of the machine or cluster that `skiff check` examined works now, but may fail in
+    /// some cases or in the future.
     Warning,
-    /// The checked thing does not work.
+    /// The part of the machine or cluster that `skiff check` examined does not work.
     Error,
 }
 
+/// The result of one check of `skiff check`, which is printed as one row of its table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     /// The thing that was checked, such as `docker` or `node web-1`.
     pub(super) subject: String,
     pub(super) level: Level,
-    /// Describes the state in which the check found the subject.
+    /// The text that tells the user what the check has found, such as "the program nft is missing".
     pub(super) message: String,
     /// The suggested fix, if the finding is a problem.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -27,7 +27,9 @@ use crate::skiff::preflight;
 const INSTALL_COMMANDS: [&str; 5] =
     ["apt-get install", "dnf install", "zypper install", "pacman -S", "apk add"];
 
-/// Collects the facts about this machine. `server` is the master that the machine joins, if any.
+/// Reads everything that `skiff check` needs to know about this machine, such as its kernel
+/// version, Docker, ports and free disk space. `server` is the master that the machine joins, if
+/// any.
 pub(super) fn inspect_this_machine(
     args: &CheckArgs,
     flags: &ProcessFlags,

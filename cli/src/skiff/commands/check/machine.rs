@@ -69,7 +69,8 @@ pub(super) struct ObservedMachineState {
     pub(super) free_disk_percent: Option<u64>,
 }
 
-/// Checks the facts about a machine, and returns the findings.
+/// Decides whether the machine that `machine` describes can run Skiff. Returns one result (ok,
+/// warning or error) for each check, such as the checks of the kernel, Docker and the clock.
 pub(super) fn check_machine_requirements(machine: &ObservedMachineState) -> Vec<Finding> {
     let mut findings = vec![check_kernel(machine), check_docker(machine)];
     findings.extend(check_cgroups(machine));

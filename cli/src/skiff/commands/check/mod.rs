@@ -50,7 +50,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out for reading the state of the whole cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The subjects of findings that matter only on a machine that runs pods.
+/// The names of the checks that matter only on a machine that runs pods. On other machines,
+/// `skiff check` leaves their results out.
 const NODE_ONLY_SUBJECTS: [&str; 7] =
     ["docker", "cgroups", "apparmor", "selinux", "nfs", "tunnel", "name"];
 
@@ -67,8 +68,8 @@ pub(crate) async fn fail_if_kernel_modules_missing() -> anyhow::Result<()> {
     }
     let ipv4 = Cidrs::from(ipnet::IpNet::default());
     let probe_result = tokio::task::spawn_blocking(move || features::missing_modules(ipv4)).await?;
-    // If the probe itself failed, continue. The first firewall rule that fails later gives a more
-    // useful error.
+    // If the test for missing kernel modules has itself failed, assume that no module is missing.
+    // If one is missing after all, a firewall rule will fail later with a more useful error.
     let mut missing = probe_result.unwrap_or_default();
     missing
         .retain(|module| features::OPTIONAL_MODULES.iter().all(|(optional, _)| optional != module));
@@ -169,7 +170,8 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
             );
         }
         last_fix = finding.cure;
-        // Pause before the next check, because Docker changes its rules for every published port.
+        // Wait before checking the firewall again. Docker changes the firewall's rules for every
+        // port that it publishes, and without this pause each change would cause another check.
         tokio::time::sleep(REQUEST_TIMEOUT).await;
     }
 }

@@ -23,7 +23,8 @@ use super::service::Service;
 use crate::skiff::files::none_if_not_found;
 use crate::{manual, skiff, skiffctl};
 
-/// The file that lists all installed paths. Its path is relative to the prefix.
+/// The file in which `skiff install` lists all paths that it has installed. The path is relative to
+/// the installation directory, such as `/usr/local`.
 const RECORD_FILE: &str = "share/skiff/installed";
 
 /// The shells that get completions. Each entry has the shell, the directory of its completion
@@ -163,12 +164,14 @@ pub(super) fn ensure_skiff_files_installed(
     Ok(changed.iter().map(|file| dir.join(&file.path)).collect())
 }
 
-/// The files that were below a prefix before an installation, saved for a rollback.
+/// The old versions of the files that `skiff install` is about to replace. They are kept so that a
+/// failed installation can be rolled back.
 pub(super) struct FilesBeforeInstall {
     prefix: PathBuf,
     files: Vec<InstalledFile>,
-    /// Open handles of the old binaries. An open file stays readable after it is replaced, so no
-    /// backup copy is needed, and an interruption leaves none behind.
+    /// The old `skiff` binaries, which are kept open for a rollback. An open file stays readable
+    /// after it is replaced on disk. So no backup copy is needed, and an interrupted installation
+    /// leaves no extra file behind.
     programs: Vec<fs::File>,
 }
 
@@ -195,8 +198,9 @@ impl FilesBeforeInstall {
         Ok(former)
     }
 
-    /// Restores the saved files. If there were none, removes the new files instead, because their
-    /// systemd units would hide the units of a package.
+    /// Rolls back an installation, by writing the old versions of the files again. If there were no
+    /// old versions, the new files are removed instead. Otherwise systemd would prefer the new unit
+    /// files to the unit files of a Skiff package.
     pub(super) fn restore(&self) -> anyhow::Result<()> {
         match self.files.is_empty() {
             true => remove_files(&self.prefix).map(drop),
@@ -240,8 +244,8 @@ pub(super) fn has_list_of_installed_paths(prefix: &Path) -> bool {
 /// it created, if they are empty. Returns the number of removed files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
     let paths = read_list_of_installed_paths(prefix)?;
-    // Remove the record and the `skiff` binary last, so that an interrupted removal can be
-    // repeated.
+    // Remove the file that lists the installed paths, and the `skiff` binary, last. Both are needed
+    // to repeat an interrupted removal.
     let last = [prefix.join(RECORD_FILE), prefix.join("bin/skiff")];
     let (dirs, files): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.is_dir());
     let files = files.iter().filter(|path| !last.contains(path)).chain(&last);

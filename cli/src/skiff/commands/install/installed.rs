@@ -19,7 +19,8 @@ pub(crate) type FlagChange = (&'static str, Option<String>);
 pub(crate) struct InstalledService(pub(super) Service);
 
 impl InstalledService {
-    /// The changes that remove the flags with which a master joined its former Raft group.
+    /// Pass this list to `change_master_flags` to remove `--join`, `--token` and `--peer` from a
+    /// master's service. These flags refer to the Raft group that the master joined earlier.
     pub(crate) const REMOVE_JOIN_FLAGS: [FlagChange; 3] =
         [("join", None), ("token", None), ("peer", None)];
 
@@ -95,15 +96,15 @@ impl InstalledService {
         Ok(self)
     }
 
-    /// Stops the service, but leaves it enabled for the next boot. Returns whether the service was
-    /// active.
+    /// Stops this systemd service, but leaves it enabled, so that it starts again at the next boot.
+    /// Returns whether the service was active.
     pub(crate) async fn stop_but_keep_enabled(self) -> anyhow::Result<bool> {
         let was_active = systemd::read_unit_state(self.0).await?.active;
         systemd::pause(self.0).await?;
         Ok(was_active)
     }
 
-    /// Starts a paused service again, without waiting until it is ready.
+    /// Starts this systemd service again after it was stopped, without waiting until it is ready.
     pub(crate) async fn resume(self) -> anyhow::Result<()> {
         systemd::resume(self.0).await
     }
@@ -118,7 +119,8 @@ impl InstalledService {
         Ok(())
     }
 
-    /// Returns the name of the service's unit, if the unit is enabled to start at boot.
+    /// Returns the systemd unit name of this Skiff service, such as `skiff-agent.service`. Returns
+    /// `None` unless the unit is enabled to start at boot.
     pub(crate) async fn enabled_unit(self) -> anyhow::Result<Option<&'static str>> {
         Ok(systemd::read_unit_state(self.0).await?.enabled.then(|| self.0.unit_name()))
     }

@@ -201,12 +201,14 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
             (&args.common, &args.cluster)
         }
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
-        // A joining machine learns the cluster's IP ranges only when it joins, so they cannot be
-        // checked now.
+        // Skip the check that the cluster's pod and Service IP ranges do not overlap this machine's
+        // networks. A machine that joins an existing cluster learns those ranges only when it
+        // joins.
         _ => return Ok(()),
     };
-    // Earlier settings may specify another data directory. In that case the service checks the IP
-    // ranges itself when it starts.
+    // If the service is already installed, its settings file may specify a different data directory
+    // than this command line. The check below could then examine the wrong cluster, so skip it. The
+    // service checks the cluster's IP ranges itself when it starts.
     if wanted.settings_path().exists() {
         return Ok(());
     }
@@ -239,8 +241,8 @@ fn settings_from_command_line(
     let Some(command) = command else { return Ok(Default::default()) };
     let Some((_, given)) = given else { return Ok(Default::default()) };
     let variables = settings::given_variables(command, given)?;
-    // The server logs the same warning, but to the journal, which nobody reads during the
-    // installation.
+    // Warn here that the audit log is never rotated. The API server logs this warning too, but to
+    // systemd's journal, which nobody reads during the installation.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
         eprintln!(
             "warning: the audit log only grows, because Skiff does not rotate it; use logrotate \
@@ -344,9 +346,10 @@ async fn ensure_services(
             }
             let new_flags = is_wanted && ensure_service_settings_file(service, &given, &unset)?;
             has_changed |= read_settings(service)? != settings;
-            // A failed join may be undone only in a directory that had no cluster before. The undo
-            // removes the master's files, and without them a former master would bootstrap an empty
-            // cluster.
+            // If the service joins a cluster and then fails to start, the join is undone by
+            // deleting the master's files. Allow this only if the data directory has no cluster
+            // yet. A master that had a cluster before would lose its files, and would then
+            // bootstrap an empty cluster.
             joining_dir = installed_data_dir(service)
                 .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
@@ -365,8 +368,9 @@ async fn ensure_services(
         {
             error = anyhow::anyhow!("{error:#}; {undo_error:#}");
         }
-        // If this was the machine's first service, keep the new binary, so that the user can run
-        // `skiff check`.
+        // The service has failed to start, so restore the files and services from before this
+        // installation. But if the machine had no Skiff service before, keep the new binary, so
+        // that the user can run `skiff check` to find the cause.
         match roll_back_installation(&touched, replaced.filter(|_| had_service || !is_first)).await
         {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
@@ -425,8 +429,9 @@ async fn ensure_mounts(service: Service) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns if a service runs another copy of Skiff than the one below `active_prefix`. This can
-/// happen because systemd prefers the unit files in `/usr/local` to those of a package.
+/// Warns if a systemd service runs a `skiff` binary from a different installation than the one in
+/// the directory `active_prefix`. This can happen because systemd prefers the unit files in
+/// `/usr/local` to those of a package.
 async fn warn_if_service_runs_other_binary(service: Service, active_prefix: &Path) {
     let Some(other) = systemd::binary_prefix_of(service).await else { return };
     if !skiff_files::is_same_place(&other, active_prefix) {

@@ -29,8 +29,9 @@ pub(super) fn ensure_drop_in(service: Service, data_dir: Option<&Path>) -> anyho
 fn drop_in_text(data_dir: &Path) -> Option<String> {
     let mut paths = BTreeSet::new();
     for path in [data_dir.to_owned(), data_dir.join("store"), data_dir.join("volumes")] {
-        // While the target's disk is not mounted, a link cannot be resolved. Then use the path that
-        // the link contains.
+        // `path` may be a symbolic link to another disk, so add the link's target, too.
+        // `canonicalize` fails while that disk is not mounted. In that case, read the target from
+        // the link itself.
         paths.extend(path.canonicalize().or_else(|_| path.read_link()));
         paths.insert(path);
     }

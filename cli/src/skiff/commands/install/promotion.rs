@@ -13,8 +13,9 @@ use super::{
 use crate::skiff::commands::down;
 use crate::skiff::preflight::LockedDataDir;
 
-/// Returns the agent's service with its current settings and state, if the `wanted` service
-/// replaces it.
+/// When a node becomes a master, the systemd service for `skiff up` replaces the service for
+/// `skiff agent`. If `wanted` is the service for `skiff up` and an agent's service is installed,
+/// returns the agent's current settings and state.
 pub(super) async fn agent_to_replace(
     wanted: Service,
 ) -> anyhow::Result<Option<ServiceBeforeInstall>> {
@@ -29,7 +30,8 @@ pub(super) async fn agent_to_replace(
     }
 }
 
-/// Copies the agent's settings to the service of `skiff up`, and stops the agent. The node's pods
+/// Prepares a node to become a master. Copies the settings of the systemd service for `skiff agent`
+/// to the service for `skiff up`, and then stops and disables the agent's service. The node's pods
 /// keep running.
 pub(super) async fn copy_agent_settings_and_stop_agent(
     agent: &ServiceBeforeInstall,
@@ -49,7 +51,8 @@ pub(super) async fn copy_agent_settings_and_stop_agent(
     systemd::stop_and_disable(Service::Agent).await
 }
 
-/// Removes the agent's service. Call this after `skiff up` has started.
+/// Removes the systemd service for `skiff agent` from a node that has become a master. Call this
+/// after the service for `skiff up` has started, because that service now runs the node.
 pub(super) async fn remove_replaced_agent() -> anyhow::Result<()> {
     files::write_or_remove_service_file(&Service::Agent.settings_path(), None, Access::Private)?;
     println!("skiff: {} has replaced {}", Service::Up.unit_name(), Service::Agent.unit_name());

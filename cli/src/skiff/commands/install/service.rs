@@ -55,8 +55,9 @@ impl Service {
         Path::new(SETTINGS_DIR).join(format!("{}.env", self.command()))
     }
 
-    /// Returns whether this service cannot run on the same machine as `other`. A machine can be
-    /// only one node, and only one API server can listen on its port.
+    /// Returns whether this service and `other` cannot run on the same machine. `skiff up` runs
+    /// both a node and an API server, so it conflicts with each of the other two services. A
+    /// machine can be only one node, and two API servers cannot listen on the same port.
     pub(super) fn excludes(self, other: Self) -> bool {
         self != other && (self == Self::Up || other == Self::Up)
     }

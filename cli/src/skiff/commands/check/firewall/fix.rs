@@ -19,14 +19,15 @@ pub(super) struct TrafficBlockedByFirewall<'a> {
     pub(super) opening: AcceptRule,
 }
 
-/// Returns one shell command line that unblocks all flows, and whether its effect survives a
-/// reboot. `read` returns the text of a file.
+/// Builds one shell command line that opens the firewall for all traffic in `blocked`. Also returns
+/// whether the command's effect survives a reboot. `read` returns the text of a file.
 pub(super) fn plan_fix_command(
     blocked: &[TrafficBlockedByFirewall<'_>],
     read: &dyn Fn(&str) -> String,
 ) -> (String, bool) {
     let mut commands = Vec::new();
-    // firewalld comes first, because its reload may flush the rules of iptables.
+    // Put the commands for firewalld before the commands for other firewalls. They end with a
+    // reload of firewalld, which may delete iptables rules that were added earlier.
     let (firewalld, others): (Vec<_>, Vec<_>) =
         blocked.iter().partition(|entry| entry.is_firewalld());
     if !firewalld.is_empty() {
@@ -103,8 +104,9 @@ impl TrafficBlockedByFirewall<'_> {
         let zone = self.obstacle.trail.iter().rev().find_map(|chain| {
             chain.trim_start_matches("filter_").strip_prefix("IN_")?.strip_suffix("_allow")
         });
-        // If a rich rule or a policy dropped the packet, only a new policy that runs earlier can
-        // override it. Otherwise, the zone's default dropped the packet.
+        // Find out from the chain's name why firewalld dropped the packet. Either no rule matched
+        // and the default action applied, or an explicit rule (a "rich rule" or a "policy") dropped
+        // it. An explicit rule can be overridden only by a new policy that runs earlier.
         let is_dropped_by_default =
             !["_deny", "_pre", "_policy_"].iter().any(|part| chain.contains(part));
         let family = self.flow.packet.family().pick("ipv4", "ipv6");
@@ -112,8 +114,10 @@ impl TrafficBlockedByFirewall<'_> {
             format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
         };
         let mut commands = Vec::new();
-        // Add the range to the trusted zone even if a policy follows, because a policy does not see
-        // packets that stay within one zone.
+        // firewalld sorts addresses into zones, and its policies filter only the traffic between
+        // different zones. A policy therefore cannot accept packets that stay within one zone. So
+        // always add the address range to the zone `trusted`, which accepts everything, even if a
+        // policy is added below.
         if let AcceptRule::From(net) | AcceptRule::To(net) | AcceptRule::Between(net, _) =
             self.opening
         {
@@ -128,8 +132,9 @@ impl TrafficBlockedByFirewall<'_> {
             (AcceptRule::From(net) | AcceptRule::Between(net, _), _) => rich_rule("source", &net),
             (AcceptRule::To(net), _) => rich_rule("destination", &net),
             (AcceptRule::Discovery(_), _) => "--add-protocol=ipv6-icmp".to_owned(),
-            // firewalld accepts loopback packets and replies, unless its rules are damaged. The
-            // reload at the end of the fix repairs them.
+            // Add no rule for loopback packets and replies, because firewalld accepts them unless
+            // its rules are damaged. The suggested command line ends with `firewall-cmd --reload`,
+            // which repairs the rules.
             (AcceptRule::Loopback | AcceptRule::Replies, _) => return Vec::new(),
         };
         if matches!(self.opening, AcceptRule::Port(..) | AcceptRule::PortFrom(..))
@@ -169,8 +174,10 @@ impl TrafficBlockedByFirewall<'_> {
         let ufw = self.pick_by_direction("ufw", "ufw route", "ufw");
         let rule = format!("{} {packets}", self.pick_by_direction("allow", "allow", "allow out"));
         self.is_ufw().then(|| match is_ufw_user_chain(&self.obstacle.dropped_in) {
-            // `ufw prepend` does nothing if a rule for the same packets exists. So first replace
-            // that rule and delete it.
+            // One of the user's rules drops the packets, so the allow rule must come first. But
+            // `ufw prepend` does nothing if a rule for the same packets exists. So use three
+            // commands: overwrite any such rule with an allow rule, delete that allow rule, and
+            // then prepend it.
             true => format!("{ufw} {rule} && {ufw} delete {rule} && {ufw} prepend {rule}"),
             false => format!("{ufw} {rule}"),
         })

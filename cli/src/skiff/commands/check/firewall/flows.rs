@@ -11,8 +11,9 @@ use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
 
-/// The number of other machines for which every flow is checked. For further machines, only the
-/// ports that are opened separately for each machine are checked.
+/// The firewall check tests all kinds of traffic only for this many of the cluster's other
+/// machines. For the remaining machines, it tests only the ports that need a separate firewall rule
+/// for each machine.
 const MAX_FULLY_CHECKED_PEERS: usize = 16;
 
 /// A machine's addresses, ports and roles in its cluster. They determine which packets its firewall
@@ -38,7 +39,7 @@ pub(super) struct RequiredTraffic {
     pub(super) name: String,
     pub(super) packet: Packet,
     pub(super) opening: AcceptRule,
-    /// Whether a cluster that has only one machine also needs this flow.
+    /// Whether the firewall must allow this traffic even if the cluster has only one machine.
     pub(super) is_needed_alone: bool,
 }
 
@@ -95,8 +96,9 @@ pub(super) fn plan_required_traffic(site: &MachineNetwork) -> Vec<RequiredTraffi
             }
         }
     }
-    // VXLAN and neighbour discovery need no reply flows, because their responses are separate flows
-    // that are already listed.
+    // The firewall must also allow the replies to the packets above, so add a reply packet for
+    // each. Skip VXLAN and IPv6 neighbour discovery, because both of their directions are already
+    // in the list.
     let answered = flows.iter().filter(|flow| {
         flow.packet.destination.port() != TUNNEL_PORT && flow.packet.protocol != "icmpv6"
     });
@@ -126,8 +128,9 @@ pub(super) fn accept_rule_for_vpn_firewall(
     site: &MachineNetwork,
     flow: &RequiredTraffic,
 ) -> Option<AcceptRule> {
-    // Do not limit the source of packets from the host to pods. The host uses another source
-    // address in the tunnel, and also after it moves to another network.
+    // For packets from the host to pods, keep the rule that accepts any source address. The host
+    // uses a different source address in the VXLAN tunnel, and also after it moves to another
+    // network.
     if flow.packet.input.is_none() && matches!(flow.opening, AcceptRule::To(_)) {
         return Some(flow.opening);
     }
@@ -195,8 +198,9 @@ fn traffic_between_machines(
     needed.chain(inner).collect()
 }
 
-/// Lists the flows of IPv6 neighbour solicitations (135) and advertisements (136). Unlike ARP
-/// packets, these messages are filtered by the firewall's IP rules.
+/// Lists the ICMPv6 packets of neighbour discovery that the firewall must allow: solicitations
+/// (type 135) and advertisements (type 136), in both directions. Unlike IPv4's ARP packets, they
+/// are filtered by the firewall's IP rules.
 fn ipv6_neighbour_discovery_traffic(
     this_host: PacketEnd<'_>,
     peer: PacketEnd<'_>,
@@ -273,7 +277,8 @@ fn build_test_packet(
     }
 }
 
-/// Makes up a nearby address for a sample packet, by flipping the given low `bits` of `address`.
+/// Makes up another IP address in the same subnet as `address`, by flipping the given low `bits`.
+/// The firewall check uses such addresses for imaginary pods and machines.
 fn made_up_address_in_same_subnet(address: IpAddr, bits: u8) -> IpAddr {
     match address {
         IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() ^ u32::from(bits)).into()),

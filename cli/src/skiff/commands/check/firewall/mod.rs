@@ -56,8 +56,9 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
     finding
 }
 
-/// Describes the `blocked` flows, with the command that fixes them. `is_alone` is true if no other
-/// machine of the cluster is known. `read` returns the text of a file.
+/// Builds the result of the firewall check. It says which kinds of the cluster's traffic are
+/// `blocked`, and gives a command that lets them through. `is_alone` is true if no other machine of
+/// the cluster is known. `read` returns the text of a file.
 fn describe_blocked_traffic(
     blocked: &[TrafficBlockedByFirewall<'_>],
     is_alone: bool,
