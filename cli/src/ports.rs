@@ -102,7 +102,8 @@ impl FrontProxyClient {
         let stream = UnixStream::connect(self.socket_name()).await?;
         ensure!(
             stream.peer_cred()?.uid() == 0,
-            "the socket of the lab's front proxy belongs to a user other than root"
+            "the socket of the lab's front proxy belongs to a user other than root, so Skiff \
+             does not trust it to forward ports of the host into the lab"
         );
         Ok(stream)
     }

@@ -106,7 +106,7 @@ fn run_on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let thread = std::thread::Builder::new().name("netns".into()).spawn(work)?;
-    thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
+    thread.join().unwrap_or_else(|_| Err(io::Error::other("cannot finish an operation in a network namespace: the thread in the namespace panicked")))
 }
 
 /// Whether a file represents a namespace, which means that the kernel's nsfs is mounted on it. A

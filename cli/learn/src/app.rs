@@ -28,6 +28,8 @@ const SHUTDOWN_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 pub(crate) struct LessonWebServerArgs {
     /// The first word of each response
+    ///
+    /// This word is the name of the web server. Each HTTP response body starts with it.
     #[arg(long, env = "NAME", default_value = "hello")]
     name: String,
     /// A text to put at the end of each response
@@ -40,6 +42,9 @@ pub(crate) struct LessonWebServerArgs {
     #[arg(long, env = "WARMUP", default_value_t = 0)]
     warmup: u64,
     /// The URL of a backend that the server calls for each response
+    ///
+    /// The backend is another web server. To respond to an ordinary request, this web server
+    /// fetches the backend's URL, and adds the result to its own response.
     #[arg(long, env = "BACKEND")]
     backend: Option<Uri>,
 }

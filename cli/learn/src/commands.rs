@@ -262,7 +262,8 @@ impl<I: Images> LearnSession<I> {
             let report = runner.run_check(lesson, Duration::ZERO).await?;
             ensure!(
                 !report.status.success(),
-                "the check passes {state}, but it must fail until the task is solved"
+                "the check passes {state}, but it must fail until the task is solved; make the \
+                 lesson's check.sh stricter"
             );
             let goal = report.text.lines().find(|line| line.starts_with('✗'));
             say!("        {state}: {}", goal.unwrap_or("not solved"));

@@ -143,7 +143,10 @@ impl Lesson {
         let mut body = lines.as_slice();
         if let ["---", rest @ ..] = body {
             let end = rest.iter().position(|line| *line == "---");
-            let end = end.context("the settings do not end with a line `---`")?;
+            let end = end.context(
+                "the settings do not end with a line `---`; add that line after the YAML \
+                 settings at the top of the file",
+            )?;
             self.settings = parse_settings(&lines[..=end].join("\n"))?;
             body = &rest[end + 1..];
         }

@@ -244,7 +244,10 @@ impl LessonRunner {
         path.push(self.dir.join("fallback"));
         command.env(
             "PATH",
-            env::join_paths(path).context("cannot add the directory of --dir to PATH")?,
+            env::join_paths(path).context(
+                "cannot add the directory of --dir to PATH; give --dir a path that contains no \
+                 colon",
+            )?,
         );
         command.env("KUBECONFIG", self.kubeconfig_path()).env("SKIFF_LAB_DIR", self.lab_dir());
         command.env("SKIFF_LEARN_DIR", &self.dir).env("SKIFF_DOCKER_SOCKET", &self.docker_socket);

@@ -291,7 +291,8 @@ fn note_in_error_if_not_yet_voter(store: &Store, error: anyhow::Error) -> anyhow
         return error;
     }
     error.context(format!(
-        "master {id} has failed after joining the cluster, before it became a voter"
+        "master {id} has failed after joining the cluster, before it became a voter (a master \
+         that takes part in leader elections)"
     ))
 }
 
@@ -304,7 +305,8 @@ async fn keep_certificate_addresses_current(
         let addresses = address::all_changed(&known).await?;
         if let Err(error) = pki.set_addresses(addresses.clone()) {
             warn!(%error, ?addresses, "cannot add these addresses to the API server's certificate now; they are added \
-                 at its next check");
+                 at its next check, when the API server examines whether the certificate needs \
+                 renewal");
         }
         known = addresses;
     }

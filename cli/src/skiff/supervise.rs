@@ -55,7 +55,7 @@ impl ExitOrRestart {
 /// The error that interrupts a daemon when the machine's IP address has changed. The daemon then
 /// restarts.
 #[derive(Debug, thiserror::Error)]
-#[error("this machine has another address")]
+#[error("this machine has another address than when Skiff started")]
 pub(super) struct AddressChanged;
 
 /// The listeners for SIGTERM and SIGINT, which ask a daemon to stop. Their handlers remain
@@ -163,7 +163,7 @@ impl Supervisor {
         self.watched_address = Some(current).filter(|current| !is_address_lost(*current));
         self.spawn_cancellable("address watch", async move {
             let address = moved.await?;
-            warn!(%current, %address, "this machine has another address, restarting with it");
+            warn!(%current, %address, "the IP address has changed: this machine has another address, restarting with it");
             Err(AddressChanged.into())
         });
     }
@@ -218,7 +218,11 @@ impl Supervisor {
             let Some(ip) = ip.filter(|ip| !is_given(ip)) else { return pending().await };
             let beside = || {
                 address::beside(first, Family::of(ip)).ok_or_else(|| {
-                    anyhow::anyhow!("the interface has no address of this IP family")
+                    anyhow::anyhow!(
+                        "cannot find the node's second IP address (IPv4 or IPv6): the interface \
+                         has no address of this IP family; it must be on the same interface as \
+                         the node's primary address"
+                    )
                 })
             };
             address::moved(ip, || if ip == first { pick() } else { beside() }).await
@@ -232,7 +236,7 @@ impl Supervisor {
         let Some(address) = self.wait_until(either).await? else {
             return Ok(ExitOrRestart::Exit);
         };
-        warn!(%current, %address, "this machine has another address, restarting with it");
+        warn!(%current, %address, "the IP address has changed: this machine has another address, restarting with it");
         Ok(ExitOrRestart::StartAgain)
     }
 

@@ -51,20 +51,33 @@ pub(crate) enum AdditionalLabCommand {
         parts: Vec<String>,
     },
     /// Run the next action of a paused lab, and explain it
+    ///
+    /// After `skiff lab pause`, the scheduler, controllers and agents wait before each action, such
+    /// as creating a pod. This command lets the next action happen.
     Step {
         /// Number of actions to run
+        ///
+        /// An action is one thing that a paused component waits to do, such as creating a pod.
         #[arg(default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
         /// Print each step as one line of JSON
+        ///
+        /// A step is one action of a paused component, such as creating a pod.
         #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
         output: Option<String>,
         /// Show complete diffs, and also explain the steps that only report a status
+        ///
+        /// A step is one action of a paused component. Some steps only update the status of an
+        /// object.
         #[arg(long)]
         full: bool,
     },
     /// Let paused components run again
     Resume {
         /// The components to resume [default: all]
+        ///
+        /// These are the parts of the cluster that `skiff lab pause` has paused, such as the
+        /// scheduler.
         #[arg(value_name = "PART", value_delimiter = ',', value_parser = PARTS)]
         parts: Vec<String>,
     },
@@ -114,6 +127,9 @@ pub(crate) struct OpenArgs {
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
     /// The port on 127.0.0.1 to use for the first address [default: any free port]
+    ///
+    /// The command may open several local addresses, for example one for each port of a Service.
+    /// This flag sets the port of the first one.
     #[arg(short, long, requires = "name", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) port: Option<u16>,
     /// Print only the addresses, without a table
@@ -136,6 +152,9 @@ pub(crate) struct SaveArgs {
 #[derive(Debug, Args)]
 pub(crate) struct SavedStateNameArg {
     /// The name of the saved state
+    ///
+    /// A saved state is a copy of the lab that `skiff lab save` makes and `skiff lab reset`
+    /// restores.
     #[arg(default_value = "default", value_parser = skiff_lab::saved::check_name)]
     pub(crate) name: String,
 }

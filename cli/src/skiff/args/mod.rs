@@ -294,7 +294,8 @@ pub struct ServerArgs {
     pub master_name: Option<String>,
     /// New address of another master, given as ID=HOST:PORT
     ///
-    /// The flag has the same purpose as `skiff member set-address`.
+    /// If the address of another master has changed, use this flag to tell this master where to
+    /// reach it. The flag has the same purpose as `skiff member set-address`.
     #[arg(long, value_name = "PEER", env = "SKIFF_PEER", value_delimiter = ',',
           value_parser = parse_peer)]
     pub peer: Vec<(u64, String)>,
@@ -545,6 +546,9 @@ pub struct RestoreArgs {
     pub data_dir: PathBuf,
     /// Directory with the old master's keys: its DIR/pki, or a copy [default: the keys in the data
     /// directory]
+    ///
+    /// A master stores its keys in the subdirectory `pki` of its data directory. Give that
+    /// subdirectory of the master that made the backup, or a copy of it.
     #[arg(long, value_name = "DIR")]
     pub pki: Option<PathBuf>,
 }
@@ -633,9 +637,14 @@ pub enum LabCommand {
     /// Remove the lab, and erase its volumes and saved states
     Down,
     /// Forward the lab's loopback port to the masters (started by `up`)
+    ///
+    /// This is an internal command, which `skiff lab up` runs as a background process.
     #[command(hide = true)]
     Front,
     /// Run the hollow nodes (started by `up`)
+    ///
+    /// Hollow nodes are simulated nodes that run no containers. `skiff lab up` runs this internal
+    /// command as a background process.
     #[command(hide = true)]
     Hollow,
 }
@@ -651,7 +660,7 @@ pub struct Machines {
 fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.split_once('=').context("expected key=value")?;
     if key.is_empty() {
-        bail!("the key is empty");
+        bail!("the key is empty; expected key=value, with a name before the equals sign");
     }
     Ok((key.into(), value.into()))
 }

@@ -78,6 +78,9 @@ pub struct ResourceArgs {
     )]
     pub eviction_max_pod_grace_period: i64,
     /// Additional amount above an eviction threshold that must be free before the shortage is over
+    ///
+    /// For example, assume that pods are evicted when less than 100Mi of memory is free. With
+    /// memory.available=50Mi, the eviction then continues until 150Mi is free.
     #[arg(long, value_name = "SIGNAL=AMOUNT,…", env = "SKIFF_EVICTION_MINIMUM_RECLAIM",
           value_parser = read_reclaims)]
     pub eviction_minimum_reclaim: Option<Bounds>,
@@ -128,7 +131,8 @@ impl ResourceArgs {
             let name = signal.name();
             return Err(format!(
                 "--eviction-soft-grace-period {name} has no threshold; add --eviction-soft \
-                 '{name}<AMOUNT', or if you do not need this grace period, leave it out"
+                 '{name}<AMOUNT' to set one. Or, if you do not need this grace period, leave it \
+                 out"
             ));
         }
         Ok(())

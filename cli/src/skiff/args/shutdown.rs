@@ -19,7 +19,8 @@ pub struct ShutdownArgs {
     pub shutdown_grace_period: Duration,
     /// The last part of --shutdown-grace-period, which is reserved for critical pods
     ///
-    /// A pod is critical if its priority is 2000000000 or higher.
+    /// When the machine shuts down, ordinary pods are stopped first. Critical pods then get this
+    /// much time to exit. A pod is critical if its priority is 2000000000 or higher.
     #[arg(long, value_name = "DURATION", env = "SKIFF_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS",
           default_value = "0s", value_parser = parse_duration)]
     pub shutdown_grace_period_critical_pods: Duration,

@@ -78,7 +78,8 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
         ),
         None => eprintln!(
             "skiff: to restore this backup on a new machine, you need a copy of {}; if you run \
-             `skiff key recovery KEY`, that one key opens all later backups",
+             `skiff key recovery KEY`, Skiff writes a recovery key to the file KEY, and that \
+             one key opens all later backups",
             access::find_keys_dir(dir)
                 .map_or("the master's pki".into(), |keys| keys.display().to_string())
         ),

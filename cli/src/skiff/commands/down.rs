@@ -74,8 +74,8 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
             ),
         };
         eprintln!(
-            "skiff: the {kind} in {} is separate and still runs; `{command}` removes it, with \
-             its volumes",
+            "skiff: this command does not stop test clusters; the {kind} in {} is separate and \
+             still runs; `{command}` removes it, with its volumes",
             lab.display()
         );
     }
@@ -318,7 +318,12 @@ pub(crate) fn keep_kubeconfig_of_other_clusters(dir: &Path) -> anyhow::Result<()
     let new_path = dir.join(format!("kept-{}.kubeconfig", skiff_clock::now().as_millisecond()));
     skiff_files::rename(&path, &new_path)
         .with_context(|| format!("cannot rename {} to keep it", path.display()))?;
-    eprintln!("skiff: your entries in {} are now in {}", kubeconfig::FILE, new_path.display());
+    eprintln!(
+        "skiff: the kubeconfig may contain credentials for other clusters, so it was renamed; \
+         your entries in {} are now in {}",
+        kubeconfig::FILE,
+        new_path.display()
+    );
     Ok(())
 }
 
@@ -327,9 +332,9 @@ pub(crate) fn warn_if_store_survived_purge(dir: &Path) -> bool {
     let is_kept = data_dir::holds_store(dir);
     if is_kept {
         eprintln!(
-            "skiff: {dir}/store is a link or a mount, so the store and its keys are kept; to \
-             give the cluster up and erase its volumes, delete the store's content and run \
-             `skiff down --purge --data-dir {}`",
+            "skiff: {dir}/store is a link or a mount, so the store and its keys are kept. Do \
+             the following only if you want to give the cluster up and erase its volumes: \
+             delete the store's content and run `skiff down --purge --data-dir {}`",
             quote(dir),
             dir = dir.display()
         );

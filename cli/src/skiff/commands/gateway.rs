@@ -21,6 +21,9 @@ pub struct GatewayArgs {
     )]
     pub address: Vec<IpAddr>,
     /// Name of this pod; if it is not set, the gateway writes no status
+    ///
+    /// This is the pod in which the gateway runs. The status is the `status` field of objects such
+    /// as Ingresses and Gateways.
     #[arg(long, value_name = "NAME", env = "SKIFF_POD_NAME")]
     pub pod_name: Option<String>,
     /// Token that protects the admin port; if it is not set, the port stays closed

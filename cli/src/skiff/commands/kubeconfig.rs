@@ -34,8 +34,9 @@ pub(crate) const SERVER_NAME: &str = "kubernetes";
 pub(crate) struct KubeconfigArgs {
     /// Directory of the master or the lab [default: found automatically]
     ///
-    /// By default, Skiff uses this machine's master. If there is none, it uses the directory of the
-    /// admin.kubeconfig in KUBECONFIG. Otherwise it uses the lab.
+    /// A lab is a test cluster that `skiff lab up` has created. By default, Skiff uses this
+    /// machine's master. If there is none, it uses the directory of the admin.kubeconfig in
+    /// KUBECONFIG. If KUBECONFIG names no such file either, it uses the lab.
     #[arg(long, alias = "dir", value_name = "DIR", env = "SKIFF_DATA_DIR")]
     data_dir: Option<PathBuf>,
     /// URL at which the client reaches the master, such as a forwarded port [default: the master's
@@ -95,8 +96,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         expires.strftime("%F")
     );
     eprintln!(
-        "# It cannot be revoked; for access that you can revoke, create an account with \
-         `skiff user add NAME`."
+        "# The kubeconfig contains a client certificate. It cannot be revoked; for access that \
+         you can revoke, create an account with `skiff user add NAME`."
     );
     Ok(())
 }

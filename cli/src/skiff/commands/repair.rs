@@ -37,6 +37,9 @@ enum MasterRepairCommand {
         #[arg(long, value_name = "TOKEN", requires = "urls")]
         token: Option<String>,
         /// Address of this machine [default: the address in its settings, or of its last start]
+        ///
+        /// By default, Skiff takes --node-ip or --bind-address from the master's installed service.
+        /// If neither is set, it takes the address that the master used when it last started.
         #[arg(long, value_name = "IP")]
         node_ip: Option<Ips>,
     },

@@ -94,7 +94,8 @@ fn findings_from_reports(
             "keep the former key, or a copy of the pki directory, until the next backup is made";
         findings.push(Finding::warning(
             SUBJECT,
-            "the last scheduled backup predates the recovery key",
+            "the last scheduled backup predates the recovery key, so this key cannot open that \
+             backup",
             fix,
         ));
     }
@@ -116,7 +117,10 @@ fn findings_from_reports(
         findings.push(Finding::warning(
             SUBJECT,
             problem,
-            format!("run `skiff key recovery KEY` on {name}"),
+            format!(
+                "run `skiff key recovery KEY` on {name}, where KEY is the file in which to save \
+                 the recovery key"
+            ),
         ));
     }
     let has_no_report = |name: &&str| reports.iter().all(|report| report.name != *name);

@@ -218,7 +218,10 @@ fn node_problems(cluster: &ClusterState) -> Vec<Finding> {
             let direction = if ahead > 0 { "ahead" } else { "behind" };
             findings.push(Finding::warning(
                 &subject,
-                format!("its clock is about {by}s {direction}"),
+                format!(
+                    "its clock is about {by}s {direction}, compared with the clock of the \
+                     machine that runs this check"
+                ),
                 "timedatectl set-ntp true, on both machines",
             ));
         }

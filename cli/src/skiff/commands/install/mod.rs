@@ -106,7 +106,8 @@ pub(crate) fn check_service_for_restore(command: &str, data_dir: &Path) -> anyho
         installed_dir != data_dir && !skiff_files::is_same_place(installed_dir, data_dir)
     }) {
         bail!(
-            "this machine's service uses the data directory {}; leave --data-dir or --install out",
+            "this machine's service uses the data directory {}, but the restore would use a \
+             different directory; leave --data-dir or --install out",
             other.display()
         );
     }
@@ -148,12 +149,13 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
     if !systemd::is_running() {
         if let Some(name) = crate::published::container_name() {
             bail!(
-                "Skiff's container needs no service; on its host, \
-                 `docker update --restart always {name}` starts it at every boot"
+                "cannot install a systemd service here, and Skiff's container needs no service; \
+                 on its host, `docker update --restart always {name}` starts it at every boot"
             );
         }
         bail!(
-            "systemd does not run this machine; configure its init system to run `skiff {}`",
+            "cannot install a service, because it needs systemd as the init system, and systemd \
+             does not run this machine; configure its init system to run `skiff {}`",
             wanted.command()
         );
     }
@@ -374,7 +376,10 @@ async fn ensure_services(
         match roll_back_installation(&touched, replaced.filter(|_| had_service || !is_first)).await
         {
             Ok(()) if is_first => bail!("{error:#}; the service is not installed"),
-            Ok(()) => bail!("{error:#}; the service is as it was"),
+            Ok(()) => bail!(
+                "{error:#}; the installation was rolled back, so the service is as it was \
+                 before this command"
+            ),
             Err(rollback_error) => bail!(
                 "{error:#}; the rollback to the service's former state failed too: \
                  {rollback_error:#}"
