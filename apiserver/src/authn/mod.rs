@@ -131,7 +131,7 @@ impl Authenticator {
     /// Returns the user who sent a request, from the request's headers and the connection's client
     /// certificate in `peer`. Impersonation is applied later; see [`impersonation`].
     pub fn authenticate(&self, headers: &HeaderMap, peer: &Peer) -> Result<UserInfo, ApiError> {
-        self.authenticate_at(headers, peer, skiff_clock::now())
+        self.authenticate_at_time(headers, peer, skiff_clock::now())
     }
 
     /// If this cluster has signed `token`, waits until this master has all writes that the other
@@ -168,7 +168,7 @@ impl Authenticator {
         }
     }
 
-    fn authenticate_at(
+    fn authenticate_at_time(
         &self,
         headers: &HeaderMap,
         peer: &Peer,

@@ -101,7 +101,7 @@ impl Authenticator {
 
     /// Runs forever, and writes today's date into the last-used label of each Secret whose token
     /// was used. If a write fails, it is repeated when the token is used again.
-    pub(crate) async fn label_used_tokens(&self, client: kube::Client) {
+    pub(crate) async fn record_last_use_of_tokens(&self, client: kube::Client) {
         loop {
             self.token_uses.added.notified().await;
             let used = std::mem::take(&mut *self.token_uses.secrets.lock());

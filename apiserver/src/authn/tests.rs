@@ -63,7 +63,7 @@ impl Fixture {
     fn authenticate(&self, token: &str, now: Timestamp) -> Result<UserInfo, ApiError> {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap());
-        self.authenticator.authenticate_at(&headers, &Peer::Unknown, now)
+        self.authenticator.authenticate_at_time(&headers, &Peer::Unknown, now)
     }
 }
 
@@ -155,7 +155,7 @@ async fn invalid_certificates_are_refused_not_ignored() {
     let now = Timestamp::now();
     let nothing = HeaderMap::new();
     let authenticate =
-        |peer: Peer, now| fixture.authenticator.authenticate_at(&nothing, &peer, now);
+        |peer: Peer, now| fixture.authenticator.authenticate_at_time(&nothing, &peer, now);
     let user = UserInfo::new("jane", ["dev"]);
     let peer = Peer::Certificate { user, not_after: now + Duration::from_secs(10) };
     assert_eq!(authenticate(peer.clone(), now).unwrap().groups, ["dev", user::AUTHENTICATED]);

@@ -24,7 +24,7 @@ type RuleIndexes = Vec<usize>;
 /// is empty if all permissions are covered.
 pub fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     let index = OwnedRulesIndex::new(owned);
-    requested.iter().flat_map(|rule| index.uncovered_parts(rule)).collect()
+    requested.iter().flat_map(|rule| index.missing_permissions_for_rule(rule)).collect()
 }
 
 /// An index of the rules that a user owns. For each verb, API group, resource, name and URL, it
@@ -46,15 +46,15 @@ struct OwnedRulesIndex<'a> {
 
 /// One list of a requested rule, such as its verbs. The values are grouped into classes by the
 /// owned rules that allow them.
-struct ClassifiedValues<'a> {
+struct ValuesGroupedByAllowingRules<'a> {
     /// The owned rules that allow every value of this list, for example with `*`.
     wildcard_rules: &'a [usize],
-    classes: Vec<ValueClass>,
+    classes: Vec<ValuesAllowedBySameRules>,
 }
 
 /// A group of requested values that are all allowed by the same owned rules. `rules` does not list
 /// the wildcard rules, which allow every value.
-struct ValueClass {
+struct ValuesAllowedBySameRules {
     values: Vec<String>,
     rules: RuleIndexes,
 }
@@ -83,39 +83,44 @@ impl<'a> OwnedRulesIndex<'a> {
         index
     }
 
-    fn uncovered_parts(&self, requested: &Rule) -> Vec<Rule> {
+    fn missing_permissions_for_rule(&self, requested: &Rule) -> Vec<Rule> {
         let mut missing = Vec::new();
         let mut steps_left = MAX_STEPS;
-        let verbs = ClassifiedValues::with_star_wildcard(&requested.verbs, &self.verbs, |verb| {
-            sorted_union([self.verbs.get(verb)])
-        });
-        let urls = ClassifiedValues {
+        let verbs = ValuesGroupedByAllowingRules::with_star_wildcard(
+            &requested.verbs,
+            &self.verbs,
+            |verb| sorted_union([self.verbs.get(verb)]),
+        );
+        let urls = ValuesGroupedByAllowingRules {
             wildcard_rules: wildcard_rules(&self.url_prefixes, ""),
-            classes: group_into_classes(&requested.non_resource_urls, |url| {
+            classes: group_values_by_allowing_rules(&requested.non_resource_urls, |url| {
                 self.rules_allowing_url(url)
             }),
         };
-        find_uncovered_combinations([&verbs, &urls], &mut steps_left, &mut |[verbs, urls]| {
+        find_missing_permissions([&verbs, &urls], &mut steps_left, &mut |[verbs, urls]| {
             missing.push(Rule { verbs, non_resource_urls: urls, ..Rule::default() });
         });
-        let groups =
-            ClassifiedValues::with_star_wildcard(&requested.api_groups, &self.groups, |group| {
-                sorted_union([self.groups.get(group)])
-            });
-        let resources = ClassifiedValues::with_star_wildcard(
+        let groups = ValuesGroupedByAllowingRules::with_star_wildcard(
+            &requested.api_groups,
+            &self.groups,
+            |group| sorted_union([self.groups.get(group)]),
+        );
+        let resources = ValuesGroupedByAllowingRules::with_star_wildcard(
             &requested.resources,
             &self.resources,
             |resource| self.rules_allowing_resource(resource),
         );
-        let names = ClassifiedValues {
+        let names = ValuesGroupedByAllowingRules {
             wildcard_rules: &self.for_all_names,
             classes: match requested.resource_names.as_slice() {
-                [] => vec![ValueClass { values: Vec::new(), rules: Vec::new() }],
-                names => group_into_classes(names, |name| sorted_union([self.names.get(name)])),
+                [] => vec![ValuesAllowedBySameRules { values: Vec::new(), rules: Vec::new() }],
+                names => group_values_by_allowing_rules(names, |name| {
+                    sorted_union([self.names.get(name)])
+                }),
             },
         };
         let lists = [&verbs, &groups, &resources, &names];
-        find_uncovered_combinations(lists, &mut steps_left, &mut |[
+        find_missing_permissions(lists, &mut steps_left, &mut |[
             verbs,
             groups,
             resources,
@@ -149,7 +154,7 @@ impl<'a> OwnedRulesIndex<'a> {
     }
 }
 
-impl<'a> ClassifiedValues<'a> {
+impl<'a> ValuesGroupedByAllowingRules<'a> {
     /// Groups `values` into classes, for a list in which an owned rule with `*` allows every value.
     /// `allowed_by` returns the other owned rules that allow a value.
     fn with_star_wildcard(
@@ -159,11 +164,11 @@ impl<'a> ClassifiedValues<'a> {
     ) -> Self {
         Self {
             wildcard_rules: wildcard_rules(owned, "*"),
-            classes: group_into_classes(values, allowed_by),
+            classes: group_values_by_allowing_rules(values, allowed_by),
         }
     }
 
-    fn is_class_allowed_by(&self, class: usize, rule: &usize) -> bool {
+    fn is_value_group_allowed_by_rule(&self, class: usize, rule: &usize) -> bool {
         self.wildcard_rules.binary_search(rule).is_ok()
             || self.classes[class].rules.binary_search(rule).is_ok()
     }
@@ -181,15 +186,15 @@ fn sorted_union<'a>(lists: impl IntoIterator<Item = Option<&'a RuleIndexes>>) ->
     all
 }
 
-fn group_into_classes(
+fn group_values_by_allowing_rules(
     values: &[String],
     allowed_by: impl Fn(&str) -> RuleIndexes,
-) -> Vec<ValueClass> {
-    let mut classes: Vec<ValueClass> = Vec::new();
+) -> Vec<ValuesAllowedBySameRules> {
+    let mut classes: Vec<ValuesAllowedBySameRules> = Vec::new();
     let mut class_by_rules: HashMap<RuleIndexes, usize> = HashMap::new();
     for value in values {
         let class_index = *class_by_rules.entry(allowed_by(value)).or_insert_with_key(|rules| {
-            classes.push(ValueClass { values: Vec::new(), rules: rules.clone() });
+            classes.push(ValuesAllowedBySameRules { values: Vec::new(), rules: rules.clone() });
             classes.len() - 1
         });
         classes[class_index].values.push(value.clone());
@@ -200,8 +205,8 @@ fn group_into_classes(
 /// Checks every combination of one class from each list. Calls `missing` with the values of each
 /// combination that no single owned rule allows. If `steps_left` reaches zero, also reports the
 /// current combination as missing, and stops.
-fn find_uncovered_combinations<const N: usize>(
-    lists: [&ClassifiedValues<'_>; N],
+fn find_missing_permissions<const N: usize>(
+    lists: [&ValuesGroupedByAllowingRules<'_>; N],
     steps_left: &mut usize,
     missing: &mut dyn FnMut([Vec<String>; N]),
 ) {
@@ -221,7 +226,10 @@ fn find_uncovered_combinations<const N: usize>(
         let candidates = lists[fewest].wildcard_rules.iter().chain(class_rules);
         let mut steps_used = 1;
         let allowed = candidates.inspect(|_| steps_used += 1).any(|rule| {
-            lists.iter().zip(current).all(|(list, class)| list.is_class_allowed_by(class, rule))
+            lists
+                .iter()
+                .zip(current)
+                .all(|(list, class)| list.is_value_group_allowed_by_rule(class, rule))
         });
         *steps_left = steps_left.saturating_sub(steps_used);
         if !allowed || *steps_left == 0 {

@@ -24,7 +24,7 @@ const SUBRESOURCE: &str = "gateway";
 /// If the request is one of the known list or watch requests of the gateway or the mesh, turns it
 /// into a request for the subresource `gateway`. That subresource shows only the objects that they
 /// need.
-pub(crate) fn restrict_to_gateway_subresource(
+pub(crate) fn rewrite_request_to_gateway_subresource(
     user: &UserInfo,
     info: &mut RequestInfo,
     query: &str,
@@ -63,7 +63,7 @@ pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'s
     }
 }
 
-/// Whether [`restrict_to_gateway_subresource`] has changed the request. No URL can give the same
+/// Whether [`rewrite_request_to_gateway_subresource`] has changed the request. No URL can give the same
 /// result, because in a URL a subresource always follows an object name.
 pub(crate) fn is_gateway_subresource_request(info: &RequestInfo) -> bool {
     info.subresource == SUBRESOURCE && info.name.is_empty()

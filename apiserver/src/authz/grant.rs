@@ -14,16 +14,16 @@ use crate::request::user::UserInfo;
 
 /// The access of a watch that was allowed when the watch began, and that must be authorized again
 /// later.
-pub(crate) struct WatchGrant {
+pub(crate) struct WatchReauthorizer {
     authorizer: Arc<Authorizer>,
     user: UserInfo,
     info: RequestInfo,
 }
 
-impl WatchGrant {
+impl WatchReauthorizer {
     /// Returns a grant if the watch must be authorized repeatedly, which is the case if a node
     /// watches Secrets or ConfigMaps. Returns `None` for all other watches.
-    pub(crate) fn if_reauthorization_needed(
+    pub(crate) fn new_if_node_watches_sensitive_data(
         user: &UserInfo,
         info: &RequestInfo,
         authorizer: &Arc<Authorizer>,

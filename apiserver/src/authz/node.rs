@@ -164,7 +164,7 @@ impl NodeGraph {
 
     /// Whether `node` is the home node that stores the files of the claim's volume. The home node
     /// needs to read the claim to check a request to expand the volume.
-    fn is_home_node_of_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
+    fn node_stores_volume_of_claim(&self, node: &str, namespace: &str, name: &str) -> bool {
         let volume = self.bound_volume(&(namespace.to_owned(), name.to_owned()));
         volume.and_then(|volume| self.built_in_volume_homes.get(volume)?.as_deref()) == Some(node)
     }
@@ -207,7 +207,7 @@ pub fn decide(graph: &NodeGraph, node: &str, access: &Attributes<'_>) -> Decisio
             let is_referenced =
                 graph.refers_to_object(node, "persistentvolumeclaims", namespace, name);
             let home_node_gets_claim =
-                verb == "get" && graph.is_home_node_of_claim(node, namespace, name);
+                verb == "get" && graph.node_stores_volume_of_claim(node, namespace, name);
             allow_if(home_node_gets_claim || reads_one_object && is_referenced, no_relationship)
         }
         ("", "persistentvolumeclaims", "status") => {
@@ -286,7 +286,7 @@ fn is_allowed_for_every_node(access: &Attributes<'_>) -> bool {
 }
 
 /// Whether a pod refers to any object that its node could then read.
-pub(crate) fn refers_to_objects(pod: &Value) -> bool {
+pub(crate) fn pod_refers_to_other_api_objects(pod: &Value) -> bool {
     !objects_referenced_by_pod(pod, "").is_empty()
 }
 

@@ -115,12 +115,12 @@ impl RoleRef {
 /// A user or group to which a binding grants its role. A ServiceAccount is represented by its user
 /// name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Subject {
+enum RoleBindingSubject {
     User(String),
     Group(String),
 }
 
-impl Subject {
+impl RoleBindingSubject {
     fn parse(subject: &Value, namespace: &str) -> Option<Self> {
         let name = subject["name"].as_str()?.to_owned();
         match subject["kind"].as_str()? {
@@ -138,7 +138,7 @@ impl Subject {
 #[derive(Debug, Clone)]
 struct Binding {
     role: RoleRef,
-    subjects: HashSet<Subject>,
+    subjects: HashSet<RoleBindingSubject>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -158,7 +158,7 @@ pub struct Policy {
     roles: HashMap<(String, String), Vec<Rule>>,
     bindings: HashMap<(String, String), Binding>,
     /// Maps a namespace and a subject to the names of the bindings that list this subject.
-    bindings_by_subject: HashMap<(String, Subject), HashSet<String>>,
+    bindings_by_subject: HashMap<(String, RoleBindingSubject), HashSet<String>>,
 }
 
 impl Policy {
@@ -203,17 +203,21 @@ impl Policy {
     /// `None` if no binding does.
     pub fn allows(&self, access: &Attributes<'_>) -> Option<String> {
         let mut reason = None;
-        self.visit_bindings(access.user, access.namespace, &mut |namespace, binding, rules| {
-            if rules.iter().any(|rule| rule.allows(access)) {
-                reason = Some(match namespace {
-                    "" => format!("RBAC: allowed by ClusterRoleBinding {binding:?}"),
-                    namespace => {
-                        format!("RBAC: allowed by RoleBinding \"{namespace}/{binding}\"")
-                    }
-                });
-            }
-            reason.is_none()
-        });
+        self.for_each_role_binding_of_user(
+            access.user,
+            access.namespace,
+            &mut |namespace, binding, rules| {
+                if rules.iter().any(|rule| rule.allows(access)) {
+                    reason = Some(match namespace {
+                        "" => format!("RBAC: allowed by ClusterRoleBinding {binding:?}"),
+                        namespace => {
+                            format!("RBAC: allowed by RoleBinding \"{namespace}/{binding}\"")
+                        }
+                    });
+                }
+                reason.is_none()
+            },
+        );
         reason
     }
 
@@ -221,7 +225,7 @@ impl Policy {
     /// the rules that apply in the whole cluster.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<Rule> {
         let mut all = Vec::new();
-        self.visit_bindings(user, namespace, &mut |_, _, rules| {
+        self.for_each_role_binding_of_user(user, namespace, &mut |_, _, rules| {
             all.extend_from_slice(rules);
             true
         });
@@ -285,14 +289,14 @@ impl Policy {
     /// Calls `visitor` for each binding that applies to the user in `namespace`, until `visitor`
     /// returns `false`. The arguments are the binding's namespace, the binding's name and the rules
     /// of its role.
-    fn visit_bindings(
+    fn for_each_role_binding_of_user(
         &self,
         user: &UserInfo,
         namespace: &str,
         visitor: &mut dyn FnMut(&str, &str, &[Rule]) -> bool,
     ) {
-        let subjects = std::iter::once(Subject::User(user.name.clone()))
-            .chain(user.groups.iter().cloned().map(Subject::Group));
+        let subjects = std::iter::once(RoleBindingSubject::User(user.name.clone()))
+            .chain(user.groups.iter().cloned().map(RoleBindingSubject::Group));
         let scopes: &[&str] = if namespace.is_empty() { &[""] } else { &["", namespace] };
         for subject in subjects {
             for scope in scopes {
@@ -358,7 +362,7 @@ fn read_cluster_role(object: &Value) -> ClusterRole {
 fn read_binding(object: &Value, namespace: &str) -> Option<Binding> {
     let subjects = items(&object["subjects"])
         .iter()
-        .filter_map(|subject| Subject::parse(subject, namespace))
+        .filter_map(|subject| RoleBindingSubject::parse(subject, namespace))
         .collect();
     Some(Binding { role: RoleRef::read(&object["roleRef"])?, subjects })
 }

@@ -89,7 +89,7 @@ fn plan_install_transaction(
         set_bundled_metadata(&mut desired, observed.as_ref(), &hash, &now);
         if is_crd_resource(kind) {
             kind.behaviour.default(&mut desired);
-            keep_stored_versions(&mut desired, observed.as_ref());
+            copy_stored_versions_from_old_crd(&mut desired, observed.as_ref());
             kinds.set_crd_status(&mut desired, &now);
         }
         txn.compares.push(match entry {
@@ -148,7 +148,7 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
 /// Copies the `status.storedVersions` of the old CRD to the new CRD, because custom resources may
 /// still be stored in these versions. Versions that the new spec lacks are not copied, because they
 /// would make the status invalid.
-fn keep_stored_versions(desired: &mut Value, observed: Option<&Value>) {
+fn copy_stored_versions_from_old_crd(desired: &mut Value, observed: Option<&Value>) {
     let spec_versions =
         items(&desired["spec"]["versions"]).iter().map(|version| version["name"].clone());
     let spec_versions = Vec::from_iter(spec_versions);

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 use skiff_store::KeyRange;
 
-use super::kubernetes_service::{RETRY_DELAY, wait_for_range_change};
+use super::kubernetes_service::{RETRY_DELAY, wait_for_change_in_key_ranges};
 use super::{DesiredObject, apply_all_objects};
 use crate::authn::bootstrap_token::{NAMESPACE, signing_key};
 use crate::config::Config;
@@ -60,7 +60,7 @@ pub(crate) async fn maintain_kubeadm_objects(
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
-        wait_for_range_change(
+        wait_for_change_in_key_ranges(
             &masters.store,
             seen,
             [KeyRange::prefix(&tokens), KeyRange::one(&info)],
@@ -79,7 +79,7 @@ async fn ensure_kubeadm_objects(
     let now = jiff::Timestamp::now();
     let keys: BTreeMap<_, _> =
         secrets.iter().filter_map(|secret| signing_key(secret, now)).collect();
-    ensure_permissions(client, objects, !keys.is_empty()).await?;
+    ensure_kubeadm_roles_and_bindings(client, objects, !keys.is_empty()).await?;
     if !keys.is_empty() {
         let info = json!({"metadata": {"name": CLUSTER_INFO, "labels": {MANAGED_BY: "skiff"}}});
         let config_maps = kubeadm_config_maps(config)
@@ -170,7 +170,7 @@ fn kubeadm_config_maps(config: &Config) -> [DesiredObject; 2] {
 
 /// Creates the roles and bindings that give `kubeadm join` its read access, or deletes them if
 /// `are_needed` is false.
-async fn ensure_permissions(
+async fn ensure_kubeadm_roles_and_bindings(
     client: &Client,
     objects: &Objects,
     are_needed: bool,

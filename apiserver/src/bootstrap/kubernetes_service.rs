@@ -32,7 +32,7 @@ pub(crate) async fn maintain_kubernetes_service(
 ) {
     tokio::join!(
         publish_healthy_masters(masters, config, client),
-        masters.resign_if_clock_disagrees()
+        masters.hand_over_leadership_if_clock_is_wrong()
     );
 }
 
@@ -62,11 +62,11 @@ pub(super) async fn wait_for_key_change(
     keys: impl IntoIterator<Item: AsRef<str>>,
 ) {
     let ranges: Vec<_> = keys.into_iter().map(|key| KeyRange::one(key.as_ref())).collect();
-    wait_for_range_change(store, seen, ranges).await;
+    wait_for_change_in_key_ranges(store, seen, ranges).await;
 }
 
 /// Waits until a key in one of `ranges` may have been written or deleted after the revision `seen`.
-pub(super) async fn wait_for_range_change(
+pub(super) async fn wait_for_change_in_key_ranges(
     store: &Store,
     seen: Revision,
     ranges: impl IntoIterator<Item = KeyRange>,

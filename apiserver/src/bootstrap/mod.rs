@@ -72,8 +72,10 @@ pub(crate) async fn ensure_initial_objects(
         .into_iter()
         .map(|(collection, object)| DesiredObject::new(collection, object));
     let dns = (mode == ServerMode::Cluster).then(|| desired_dns_service(config));
-    let objects =
-        plan_standard_objects(config, masters).into_iter().chain(dns).chain(authentication);
+    let objects = plan_initial_kubernetes_objects(config, masters)
+        .into_iter()
+        .chain(dns)
+        .chain(authentication);
     let mut ensured = apply_all_objects(client, objects.collect()).await;
     if config.service_cidr.secondary().is_some() {
         // In a dual-stack cluster, an existing ServiceCIDR may still lack the second range.
@@ -85,15 +87,15 @@ pub(crate) async fn ensure_initial_objects(
             other => ensured = ensured.and(other),
         }
     }
-    ensured = ensured.and(ensure_validated_since_annotation(client).await);
+    ensured = ensured.and(ensure_validation_start_time_is_recorded(client).await);
     api_services::ensure_api_services(client).await.and(ensured)
 }
 
 /// Records the current time in the annotation [`VALIDATED_SINCE`] of the namespace `kube-system`,
 /// unless the annotation already exists.
-async fn ensure_validated_since_annotation(client: &Client) -> Result<(), kube::Error> {
+async fn ensure_validation_start_time_is_recorded(client: &Client) -> Result<(), kube::Error> {
     let path = "/api/v1/namespaces/kube-system";
-    let system = get_object_if_exists(client, path).await?;
+    let system = get_api_object_if_exists(client, path).await?;
     if system.is_some_and(|system| meta::annotation(&system, VALIDATED_SINCE).is_none()) {
         let now = meta::rfc3339(jiff::Timestamp::now());
         let patch = json!({"metadata": {"annotations": {VALIDATED_SINCE: now}}});
@@ -121,7 +123,7 @@ fn desired_namespace(name: &str) -> DesiredObject {
 
 /// Returns the initial objects that kube-apiserver would also create. Each object comes after the
 /// objects that it depends on.
-fn plan_standard_objects(config: &Config, masters: &[SocketAddr]) -> Vec<DesiredObject> {
+fn plan_initial_kubernetes_objects(config: &Config, masters: &[SocketAddr]) -> Vec<DesiredObject> {
     let mut plan = Vec::from(
         ["default", "kube-system", "kube-public", NODE_LEASE_NAMESPACE].map(desired_namespace),
     );
@@ -258,7 +260,8 @@ async fn apply_all_objects(
     // concurrently, and wait only once.
     let paths = Vec::from_iter(objects.iter().map(DesiredObject::path));
     let read_results =
-        join_all(Vec::from_iter(paths.iter().map(|path| get_object_if_exists(client, path)))).await;
+        join_all(Vec::from_iter(paths.iter().map(|path| get_api_object_if_exists(client, path))))
+            .await;
     let mut ensured = Ok(());
     for (desired, observed) in objects.iter().zip(read_results) {
         let result = match observed {
@@ -302,7 +305,10 @@ async fn create_or_repair_object(
 }
 
 /// Reads the API object at the URL path `path`. Returns `None` if the object does not exist.
-async fn get_object_if_exists(client: &Client, path: &str) -> Result<Option<Value>, kube::Error> {
+async fn get_api_object_if_exists(
+    client: &Client,
+    path: &str,
+) -> Result<Option<Value>, kube::Error> {
     match send_json_request(client, Method::GET, path, None).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         result => result.map(Some),
@@ -349,7 +355,7 @@ mod tests {
     #[test]
     fn services_have_their_reserved_addresses() {
         let config = Config::new("/x", ([0, 0, 0, 0], 6443).into(), [192, 168, 0, 1].into());
-        let mut plan = plan_standard_objects(&config, &[([192, 168, 0, 1], 6443).into()]);
+        let mut plan = plan_initial_kubernetes_objects(&config, &[([192, 168, 0, 1], 6443).into()]);
         plan.push(desired_dns_service(&config));
         let addresses: Vec<&str> = plan
             .iter()

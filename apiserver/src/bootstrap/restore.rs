@@ -38,7 +38,7 @@ pub(crate) async fn restore_deleted_objects(
     let leases = Key::from(object_keys::object("", "namespaces", "", NODE_LEASE_NAMESPACE));
     let watched = [keys.clone(), vec![metrics.clone(), leases.clone()]].concat();
     loop {
-        let state = snapshot_after_restore_delay(store, &watched).await;
+        let state = snapshot_after_clients_notice_deletions(store, &watched).await;
         let is_missing = |key: &Key| state.get(key).is_none_or(|entry| is_returned_by_helm(&entry));
         if is_missing(&leases) {
             attempt::retry_until_accepted(|| ensure_lease_namespace(&client)).await;
@@ -66,7 +66,7 @@ pub(crate) async fn restore_deleted_objects(
 
 /// Waits until each of `keys` either exists or has been missing for [`RESTORE_DELAY`]. Returns the
 /// snapshot of the store at that moment.
-async fn snapshot_after_restore_delay(store: &Store, keys: &[Key]) -> Snapshot {
+async fn snapshot_after_clients_notice_deletions(store: &Store, keys: &[Key]) -> Snapshot {
     let mut previously_absent = Vec::new();
     loop {
         let state = store.snapshot();

@@ -12,7 +12,7 @@ use skiff_api::volume::{
     WAIT_FOR_CONSUMER, default_class,
 };
 
-use super::{DesiredObject, apply_all_objects, get_object_if_exists};
+use super::{DesiredObject, apply_all_objects, get_api_object_if_exists};
 use crate::request::in_process::send_json_request;
 
 const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
@@ -21,7 +21,7 @@ const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 /// class `local` that does not set `allowVolumeExpansion`.
 pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::Error> {
     let mut desired = Vec::new();
-    if get_object_if_exists(client, &format!("{CLASSES}/{SHARED_CLASS}")).await?.is_none() {
+    if get_api_object_if_exists(client, &format!("{CLASSES}/{SHARED_CLASS}")).await?.is_none() {
         let volumes =
             send_json_request(client, Method::GET, "/api/v1/persistentvolumes", None).await?;
         let conflicting_volume =
@@ -37,7 +37,7 @@ pub(crate) async fn ensure_storage_classes(client: &Client) -> Result<(), kube::
                 .push(desired_storage_class(json!({"name": SHARED_CLASS}), SHARED_PROVISIONER)),
         }
     }
-    match get_object_if_exists(client, &format!("{CLASSES}/local")).await? {
+    match get_api_object_if_exists(client, &format!("{CLASSES}/local")).await? {
         // If the user already has a default StorageClass, do not mark `local` as the default.
         // Kubernetes uses the newest default class, so `local` would override the user's choice.
         None if has_default_storage_class(client).await? => {

@@ -81,7 +81,7 @@ impl Discovery {
         headers: &HeaderMap,
     ) -> Result<Response<Body>, ApiError> {
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-        let catalogue = self.kinds.newest().catalogue;
+        let catalogue = self.kinds.newest_served_kinds().catalogue;
         let value = match parts.as_slice() {
             [] => root_paths_document(&catalogue),
             ["version"] => version_document(),
@@ -98,7 +98,7 @@ impl Discovery {
                     return Ok(self.aggregated_document(catalogue).respond(version, headers));
                 }
                 _ => {
-                    let shown = ListedVersions::for_client(headers);
+                    let shown = ListedVersions::from_accept_header(headers);
                     let groups = group_names(&catalogue);
                     let groups = groups.map(|name| (name, group_versions(&catalogue, name, shown)));
                     let groups: Vec<Value> = groups
@@ -111,7 +111,7 @@ impl Discovery {
             ["api", version] => api_resource_list(&catalogue, "", version)?,
             ["apis", name] if group_names(&catalogue).any(|known| known == *name) => {
                 let mut shown =
-                    group_versions(&catalogue, name, ListedVersions::for_client(headers));
+                    group_versions(&catalogue, name, ListedVersions::from_accept_header(headers));
                 if shown.is_empty() {
                     shown = group_versions(&catalogue, name, ListedVersions::All);
                 }
@@ -142,7 +142,7 @@ impl ListedVersions {
     /// client-go before 1.26, which old versions of kubectl and Helm use, looks up the type of a
     /// manifest only in the list of groups, so it must see all versions. It is recognised by the
     /// header `Accept: application/json, */*`.
-    fn for_client(headers: &HeaderMap) -> Self {
+    fn from_accept_header(headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accepts = |media: &str| {
             let mut entries = accept.unwrap_or_default().split(',');

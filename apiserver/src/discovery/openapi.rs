@@ -36,7 +36,7 @@ use crate::request::response::json_response;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Document {
+enum OpenApiDocumentId {
     /// The OpenAPI version 2 document of the whole API, as JSON.
     V2,
     /// The OpenAPI version 2 document as protobuf, which kubectl requests.
@@ -53,7 +53,7 @@ pub(crate) struct OpenApiDocuments {
     kinds: Arc<KindRegistry>,
     /// The hash and the compressed bytes of each document. Only the newest version of a document is
     /// kept.
-    cache: Arc<RwLock<HashMap<Document, (String, Bytes)>>>,
+    cache: Arc<RwLock<HashMap<OpenApiDocumentId, (String, Bytes)>>>,
     /// This lock is held while a document is generated, so that only one is generated at a time.
     generating: Arc<Mutex<()>>,
 }
@@ -73,7 +73,7 @@ impl OpenApiDocuments {
         headers: &HeaderMap,
     ) -> Result<Option<Response<Body>>, ApiError> {
         let Some(document_path) = path.strip_prefix("/openapi/") else { return Ok(None) };
-        let catalogue = self.kinds.newest().catalogue;
+        let catalogue = self.kinds.newest_served_kinds().catalogue;
         let document = document_for_path(&catalogue, document_path, headers)
             .ok_or_else(ApiError::no_such_resource)?;
         let hash = document.content_hash(&catalogue);
@@ -86,7 +86,7 @@ impl OpenApiDocuments {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             response
         } else {
-            let compressed = self.get_or_generate(document, &hash, catalogue).await?;
+            let compressed = self.get_or_generate_document(document, &hash, catalogue).await?;
             if accepts_gzip(headers) {
                 let mut response = json_response(StatusCode::OK, Body::from(compressed));
                 let gzip = HeaderValue::from_static("gzip");
@@ -97,7 +97,7 @@ impl OpenApiDocuments {
             }
         };
         let headers = response.headers_mut();
-        if document == Document::V2Protobuf {
+        if document == OpenApiDocumentId::V2Protobuf {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(openapi::V2_PROTOBUF));
         }
         if let Ok(tag) = HeaderValue::from_str(&etag) {
@@ -112,9 +112,9 @@ impl OpenApiDocuments {
     }
 
     /// Returns the compressed document from the cache, and generates it first if it is missing.
-    async fn get_or_generate(
+    async fn get_or_generate_document(
         &self,
-        document: Document,
+        document: OpenApiDocumentId,
         hash: &str,
         catalogue: Arc<Catalogue>,
     ) -> Result<Bytes, ApiError> {
@@ -144,7 +144,7 @@ impl OpenApiDocuments {
         generated.await.map_err(|_| generation_failed())?.ok_or_else(generation_failed)
     }
 
-    fn get_cached(&self, document: Document, hash: &str) -> Option<Bytes> {
+    fn get_cached(&self, document: OpenApiDocumentId, hash: &str) -> Option<Bytes> {
         let cache = self.cache.read();
         cache
             .get(&document)
@@ -153,7 +153,7 @@ impl OpenApiDocuments {
     }
 }
 
-impl Document {
+impl OpenApiDocumentId {
     /// Generates the document in compressed form.
     fn generate(self, catalogue: &Catalogue) -> Option<Bytes> {
         // The `BufWriter` is needed because serde writes a few bytes at a time, and each unbuffered
@@ -196,20 +196,26 @@ fn decompressing_body(compressed: Bytes) -> Body {
     }))
 }
 
-fn document_for_path(catalogue: &Catalogue, path: &str, headers: &HeaderMap) -> Option<Document> {
+fn document_for_path(
+    catalogue: &Catalogue,
+    path: &str,
+    headers: &HeaderMap,
+) -> Option<OpenApiDocumentId> {
     let accept =
         headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (group, version) = match path.split('/').collect::<Vec<_>>().as_slice() {
-        ["v2"] if accept.contains("proto-openapi.spec.v2") => return Some(Document::V2Protobuf),
-        ["v2"] => return Some(Document::V2),
-        ["v3"] => return Some(Document::Index),
+        ["v2"] if accept.contains("proto-openapi.spec.v2") => {
+            return Some(OpenApiDocumentId::V2Protobuf);
+        }
+        ["v2"] => return Some(OpenApiDocumentId::V2),
+        ["v3"] => return Some(OpenApiDocumentId::Index),
         ["v3", "api", version] => ("", *version),
         ["v3", "apis", group, version] => (*group, *version),
         _ => return None,
     };
     let (group, versions) = catalogue.groups().iter().find(|(name, _)| *name == group)?;
     let version = versions.iter().find(|name| **name == version)?;
-    Some(Document::V3(group, version))
+    Some(OpenApiDocumentId::V3(group, version))
 }
 
 #[cfg(test)]
@@ -226,15 +232,21 @@ mod tests {
     #[test]
     fn only_served_versions_have_documents() {
         let mut headers = HeaderMap::new();
-        assert_eq!(document_for_path(Catalogue::built_in(), "v2", &headers), Some(Document::V2));
-        assert_eq!(document_for_path(Catalogue::built_in(), "v3", &headers), Some(Document::Index));
+        assert_eq!(
+            document_for_path(Catalogue::built_in(), "v2", &headers),
+            Some(OpenApiDocumentId::V2)
+        );
+        assert_eq!(
+            document_for_path(Catalogue::built_in(), "v3", &headers),
+            Some(OpenApiDocumentId::Index)
+        );
         assert_eq!(
             document_for_path(Catalogue::built_in(), "v3/api/v1", &headers),
-            Some(Document::V3("", "v1"))
+            Some(OpenApiDocumentId::V3("", "v1"))
         );
         assert_eq!(
             document_for_path(Catalogue::built_in(), "v3/apis/apps/v1", &headers),
-            Some(Document::V3("apps", "v1"))
+            Some(OpenApiDocumentId::V3("apps", "v1"))
         );
         for path in ["v3/api/v2", "v3/apis/nope/v1", "v3/apis/apps", "v4", ""] {
             assert_eq!(document_for_path(Catalogue::built_in(), path, &headers), None, "{path}");
@@ -242,7 +254,7 @@ mod tests {
         headers.insert(header::ACCEPT, HeaderValue::from_static(openapi::V2_PROTOBUF));
         assert_eq!(
             document_for_path(Catalogue::built_in(), "v2", &headers),
-            Some(Document::V2Protobuf)
+            Some(OpenApiDocumentId::V2Protobuf)
         );
     }
 

@@ -52,7 +52,8 @@ pub(crate) async fn handle_request(
         return Err(ApiError::method_not_allowed());
     }
     let measured = select_objects(objects, info, query)?;
-    let summaries = fetch_summaries(streams, nodes_to_query(info, &measured)).await;
+    let summaries =
+        fetch_usage_statistics_from_nodes(streams, nodes_to_query(info, &measured)).await;
     let items: Vec<Value> = measured
         .iter()
         .filter_map(|object| match *kind {
@@ -109,7 +110,10 @@ fn select_objects(
 
 /// Fetches the statistics summary of each node, by node name. Nodes that do not respond in time are
 /// left out.
-async fn fetch_summaries(streams: &Streams, nodes: Vec<String>) -> BTreeMap<String, Value> {
+async fn fetch_usage_statistics_from_nodes(
+    streams: &Streams,
+    nodes: Vec<String>,
+) -> BTreeMap<String, Value> {
     futures::stream::iter(nodes)
         .map(async |node| {
             match tokio::time::timeout(AGENT_TIMEOUT, fetch_summary(streams, &node)).await {

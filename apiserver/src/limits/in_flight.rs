@@ -27,14 +27,14 @@ const CONTROL_PLANE_USER_PREFIX: &str = "system:kube-";
 /// The limits on requests in flight, for each class of requests.
 pub(crate) struct InFlightLimits {
     /// The limits for requests from nodes and from the control plane.
-    system: ClassLimits,
-    others: ClassLimits,
-    health_checks: ClassLimits,
+    system: ReadWriteAndBodyLimits,
+    others: ReadWriteAndBodyLimits,
+    health_checks: ReadWriteAndBodyLimits,
 }
 
 /// The limits for one class of requests: requests from system components, requests from other
 /// users, or health checks.
-pub(crate) struct ClassLimits {
+pub(crate) struct ReadWriteAndBodyLimits {
     /// Limits the number of concurrent read requests. Watches and streams do not count.
     pub(crate) reading: Arc<CapacityPool>,
     /// Limits the number of concurrent write requests.
@@ -70,7 +70,7 @@ impl InFlightLimits {
     /// Creates limits that allow each class `reading` read requests and `writing` write requests at
     /// the same time.
     pub(crate) fn new(reading: usize, writing: usize) -> Self {
-        let new_class_limits = || ClassLimits {
+        let new_class_limits = || ReadWriteAndBodyLimits {
             reading: CapacityPool::new(reading, reading.div_ceil(2)),
             writing: CapacityPool::new(writing, writing.div_ceil(2)),
             bodies: CapacityPool::new(MAX_BODY_BYTES_PER_CLASS, MAX_BODY_BYTES_PER_CLASS / 8),
@@ -84,7 +84,11 @@ impl InFlightLimits {
 
     /// Returns the limits that apply to a user's request for `path`, or `None` if the user is
     /// exempt from limits.
-    pub(crate) fn limits_for_request(&self, user: &UserInfo, path: &str) -> Option<&ClassLimits> {
+    pub(crate) fn limits_for_request(
+        &self,
+        user: &UserInfo,
+        path: &str,
+    ) -> Option<&ReadWriteAndBodyLimits> {
         if user.in_group(MASTERS) {
             return None;
         }
@@ -110,7 +114,7 @@ impl CapacityPool {
     }
 
     /// Creates a permit for `user` that has not reserved any capacity yet.
-    pub(crate) fn empty_permit(self: &Arc<Self>, user: &UserInfo) -> Permit {
+    pub(crate) fn new_permit_without_reservation(self: &Arc<Self>, user: &UserInfo) -> Permit {
         Permit { pool: Arc::clone(self), user: user.name.clone(), count: 0 }
     }
 }
@@ -159,7 +163,7 @@ mod tests {
     fn a_user_is_limited_to_its_share_until_it_returns_it() {
         let pool = CapacityPool::new(5, 3);
         let take = |name: &str, count| {
-            let mut permit = pool.empty_permit(&UserInfo::new(name, []));
+            let mut permit = pool.new_permit_without_reservation(&UserInfo::new(name, []));
             permit.try_reserve(count).then_some(permit)
         };
         let first = take("a", 3).unwrap();
@@ -176,7 +180,11 @@ mod tests {
         let limits = InFlightLimits::new(1, 1);
         let user = UserInfo::new("a", []);
         let mut permits = ["/api", "/api", "/readyz"].map(|path| {
-            limits.limits_for_request(&user, path).unwrap().reading.empty_permit(&user)
+            limits
+                .limits_for_request(&user, path)
+                .unwrap()
+                .reading
+                .new_permit_without_reservation(&user)
         });
         assert_eq!(permits.each_mut().map(|permit| permit.try_reserve(1)), [true, false, true]);
     }

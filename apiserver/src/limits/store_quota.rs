@@ -94,7 +94,7 @@ impl StoreQuota {
     }
 
     /// Records a lower default quota if the cluster is new and this machine has little memory.
-    pub(crate) async fn fit_default_to_memory(&self) -> Result<(), StoreError> {
+    pub(crate) async fn fit_default_quota_to_memory(&self) -> Result<(), StoreError> {
         let Some(memory_bytes) = self.memory_bytes else { return Ok(()) };
         let fitting = MIN_DEFAULT_QUOTA_BYTES.max(memory_bytes / MEMORY_TO_QUOTA_RATIO);
         if fitting >= self.default || self.configured.is_some() {
@@ -104,13 +104,13 @@ impl StoreQuota {
         if Stamp::of(&self.store).is_some() {
             return Ok(());
         }
-        self.record_default_quota(fitting).await
+        self.save_default_quota_in_store(fitting).await
     }
 
     /// Checks that the store has room for `txn`, the transaction that writes `change`. Fails with
     /// status 507 if it has not.
     pub(crate) async fn admit(&self, change: ObjectChange<'_>, txn: &Txn) -> Result<(), ApiError> {
-        let written = written_bytes(txn);
+        let written = bytes_written_by_transaction(txn);
         let total = self.store.bytes() + written;
         if total <= self.configured.unwrap_or(MIN_DEFAULT_QUOTA_BYTES.min(self.default / 2)) {
             return Ok(());
@@ -118,11 +118,11 @@ impl StoreQuota {
         if total > self.default / 2 {
             // This rarely needed future is boxed, so that it does not enlarge the future of every
             // write.
-            Box::pin(self.ensure_default_quota_recorded()).await?;
+            Box::pin(self.ensure_default_quota_saved_in_store()).await?;
         }
         let quota = self.quota_bytes();
         let fits = |snapshot: Snapshot| {
-            let growth = written.saturating_sub(replaced_bytes(txn, &snapshot));
+            let growth = written.saturating_sub(bytes_replaced_by_transaction(txn, &snapshot));
             let excess = (self.store.bytes() + growth).saturating_sub(quota);
             match change.priority(written, growth) {
                 WritePriority::Ordinary => excess == 0,
@@ -148,16 +148,16 @@ impl StoreQuota {
     /// Records the default quota once, so that the quota does not keep growing with the store. For
     /// a store that grows under a quota, this is first called at half of the default, so the
     /// recorded value is the default itself.
-    async fn ensure_default_quota_recorded(&self) -> Result<(), StoreError> {
+    async fn ensure_default_quota_saved_in_store(&self) -> Result<(), StoreError> {
         if self.configured.is_some() || self.store.snapshot().get(RECORDED_QUOTA_KEY).is_some() {
             return Ok(());
         }
         self.store.snapshot_latest().await?;
-        self.record_default_quota(self.quota_bytes()).await
+        self.save_default_quota_in_store(self.quota_bytes()).await
     }
 
     /// Records `quota` as the default quota, unless another master has already recorded one.
-    async fn record_default_quota(&self, quota: u64) -> Result<(), StoreError> {
+    async fn save_default_quota_in_store(&self, quota: u64) -> Result<(), StoreError> {
         let draft = Draft { bytes: quota.to_string().into(), revision_at: None, encrypted: false };
         let txn = Txn::default().when(Compare::Absent(RECORDED_QUOTA_KEY.into()));
         match self.store.commit(txn.write(Write::Put(RECORDED_QUOTA_KEY.into(), draft))).await {
@@ -183,7 +183,7 @@ impl ObjectChange<'_> {
             Some(old) => (
                 (is_system_user(self.user) && !(is_node && self.resource.plural == "events"))
                     || is_lease
-                    || (growth <= SMALL_WRITE_BYTES && self.advances_deletion(old)),
+                    || (growth <= SMALL_WRITE_BYTES && self.helps_to_finish_deletion(old)),
                 growth <= SMALL_WRITE_BYTES,
             ),
         };
@@ -196,7 +196,7 @@ impl ObjectChange<'_> {
 
     /// Returns whether this update helps to complete a deletion. Such an update must be accepted
     /// even though it can grow the object, for example by a condition or a field manager.
-    fn advances_deletion(&self, old: &Value) -> bool {
+    fn helps_to_finish_deletion(&self, old: &Value) -> bool {
         let finalizers =
             |object: &Value| object["metadata"]["finalizers"].as_array().map_or(0, Vec::len);
         let is_terminating = !old["metadata"]["deletionTimestamp"].is_null();
@@ -212,7 +212,7 @@ impl ObjectChange<'_> {
 
 /// Returns the number of bytes that a transaction writes, without the revision numbers that the
 /// store inserts.
-fn written_bytes(txn: &Txn) -> u64 {
+fn bytes_written_by_transaction(txn: &Txn) -> u64 {
     let bytes = |write: &Write| match write {
         Write::Put(key, draft) => (key.len() + draft.bytes.len()) as u64,
         Write::Delete(_) => 0,
@@ -222,7 +222,7 @@ fn written_bytes(txn: &Txn) -> u64 {
 
 /// Returns the number of stored bytes that a transaction replaces or deletes, without the revision
 /// numbers that the store inserted.
-fn replaced_bytes(txn: &Txn, snapshot: &Snapshot) -> u64 {
+fn bytes_replaced_by_transaction(txn: &Txn, snapshot: &Snapshot) -> u64 {
     let bytes = |old: Arc<Entry>| {
         (old.key.len() + old.value.len()).saturating_sub(old.modified.to_string().len()) as u64
     };
@@ -282,7 +282,7 @@ mod tests {
                 store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
             }
             let limits = Limits { memory_bytes: Some(memory_gib << 30), ..Limits::default() };
-            StoreQuota::new(store.clone(), limits).fit_default_to_memory().await.unwrap();
+            StoreQuota::new(store.clone(), limits).fit_default_quota_to_memory().await.unwrap();
             let of_another_master = StoreQuota::new(store, Limits::default());
             assert_eq!(of_another_master.quota_bytes(), quota_mib << 20, "{memory_gib} GiB");
         }

@@ -38,7 +38,7 @@ impl WatchLimit {
             Some(node) => format!("user {:?} on node {node:?}", user.name),
             None => format!("user {:?}", user.name),
         };
-        let mut permit = pool.empty_permit(&UserInfo::new(&holder, []));
+        let mut permit = pool.new_permit_without_reservation(&UserInfo::new(&holder, []));
         if permit.try_reserve(1) {
             return Ok(permit);
         }

@@ -22,7 +22,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Publishes the settings, and publishes them again whenever the masters or the published objects
 /// change. This function never returns.
-pub(crate) async fn keep_published(masters: &Masters, settings: &ClusterSettings, client: Client) {
+pub(crate) async fn keep_cluster_settings_published(
+    masters: &Masters,
+    settings: &ClusterSettings,
+    client: Client,
+) {
     loop {
         let masters_changed = masters.wait_for_change();
         let seen_revision = masters.store.revision();

@@ -90,14 +90,14 @@ pub(crate) fn known_masters(store: &Store) -> Vec<(u64, SocketAddr, bool)> {
 
 /// Returns the time-out for the read that a health check performs. That read must wait for the
 /// disks of several masters.
-pub(crate) fn read_timeout(store: &Store) -> Duration {
+pub(crate) fn health_check_read_timeout(store: &Store) -> Duration {
     MIN_READ_TIMEOUT.max(store.election_timeout())
 }
 
 /// Whether a read from the store succeeds in time. The read needs both a quorum and this master's
 /// disk.
 pub(crate) async fn can_read_from_store(store: &Store) -> bool {
-    matches!(timeout(read_timeout(store), store.snapshot_confirmed()).await, Ok(Ok(_)))
+    matches!(timeout(health_check_read_timeout(store), store.snapshot_confirmed()).await, Ok(Ok(_)))
 }
 
 /// Returns the address of the leading master, or `None` if no leader is known.
@@ -154,7 +154,7 @@ impl Masters {
     pub(crate) async fn healthy_addresses(&self) -> Vec<SocketAddr> {
         let addresses = self.voter_addresses();
         let clock_offsets = self.check_masters(&addresses).await;
-        plan_healthy(addresses, &clock_offsets, !self.store.is_etcd())
+        plan_healthy_masters(addresses, &clock_offsets, !self.store.is_etcd())
     }
 
     /// Converts the masters' addresses into the endpoints that pods use to reach the API. An
@@ -185,7 +185,7 @@ impl Masters {
         let request = http::Request::get("/readyz").header(cluster_id::HEADER, cluster_id::ANY);
         let request = request.body(Body::empty()).ok()?;
         let client = self.pki.master_client(master).ok()?;
-        let limit = read_timeout(&self.store).saturating_add(HANDSHAKE_TIME);
+        let limit = health_check_read_timeout(&self.store).saturating_add(HANDSHAKE_TIME);
         let response = timeout(limit, client.send(request)).await.ok()?.ok()?;
         if let Some((remote_stamp, local_stamp)) =
             Stamp::read(response.headers()).zip(Stamp::of(&self.store))
@@ -204,7 +204,7 @@ impl Masters {
     /// Hands over the leadership whenever this master's clock jumps and no longer agrees with any
     /// other master. With a wrong clock, a leader cannot judge the health of the other masters,
     /// sign certificates or follow schedules.
-    pub(crate) async fn resign_if_clock_disagrees(&self) {
+    pub(crate) async fn hand_over_leadership_if_clock_is_wrong(&self) {
         let mut timer = WallTimer::start();
         while !self.store.is_etcd() {
             timer.jumped().await;
@@ -242,7 +242,7 @@ impl Masters {
                 if is_gone && self.store.is_etcd() {
                     failing.remove(&master);
                     let _ = self
-                        .write_registration(Write::Delete(
+                        .update_master_list_in_etcd(Write::Delete(
                             format!("{REGISTRATION_PREFIX}{master}").into(),
                         ))
                         .await;
@@ -253,7 +253,7 @@ impl Masters {
 
     /// Keeps this master registered on etcd. If two masters have the same address, each writes the
     /// registration only once, so they do not overwrite each other forever.
-    pub(crate) async fn stay_registered(&self) {
+    pub(crate) async fn keep_master_registered_in_etcd(&self) {
         let key = format!("{REGISTRATION_PREFIX}{}", self.local_address);
         let mut is_written = false;
         while self.store.is_etcd() {
@@ -261,14 +261,16 @@ impl Masters {
             if !is_written || self.store.snapshot().get(&key).is_none() {
                 let bytes = self.store.stats().member.to_string().into();
                 let draft = Draft { bytes, revision_at: None, encrypted: false };
-                is_written =
-                    self.write_registration(Write::Put(key.as_str().into(), draft)).await.is_ok();
+                is_written = self
+                    .update_master_list_in_etcd(Write::Put(key.as_str().into(), draft))
+                    .await
+                    .is_ok();
             }
             if is_written { changed.await } else { sleep(PAUSE).await }
         }
     }
 
-    async fn write_registration(&self, write: Write) -> Result<(), StoreError> {
+    async fn update_master_list_in_etcd(&self, write: Write) -> Result<(), StoreError> {
         let written = self.store.commit(Txn::default().write(write)).await.map(drop);
         written.inspect_err(|error| tracing::warn!(%error, "cannot update the list of masters"))
     }
@@ -278,7 +280,7 @@ impl Masters {
 ///
 /// If a Raft leader finds no other ready master, it returns all masters. The leader still has their
 /// votes, so the problem may be its own clock.
-fn plan_healthy<T>(
+fn plan_healthy_masters<T>(
     masters: Vec<T>,
     clock_offsets: &[Option<i64>],
     has_their_votes: bool,
@@ -318,7 +320,7 @@ mod tests {
             ([Some(0), Some(300), Some(301)], true, &[2, 3], true),
         ];
         for (clocks, has_their_votes, healthy, is_odd) in cases {
-            assert_eq!(plan_healthy(vec![1, 2, 3], &clocks, has_their_votes), healthy);
+            assert_eq!(plan_healthy_masters(vec![1, 2, 3], &clocks, has_their_votes), healthy);
             assert_eq!(is_local_clock_outlier(&clocks), is_odd, "{clocks:?}");
         }
         assert!(!is_local_clock_outlier(&[Some(0)]));

@@ -152,7 +152,7 @@ impl Metrics {
         backups: [Family; 2],
     ) -> Response<Body> {
         let mut text = skiff_metrics::registered(&self.registry);
-        text += &sli_duration_lines(&text);
+        text += &copy_durations_as_service_level_metric(&text);
         // The scheduler and the controllers run in the same process, so include their metrics from
         // the default registry.
         text += &skiff_metrics::registered(prometheus::default_registry());
@@ -193,7 +193,7 @@ impl Metrics {
 /// Copies the request durations in the metrics text `page`, and gives the copies the name of the
 /// SLI (service level indicator) metric, which Prometheus' availability rules read. Unlike in
 /// Kubernetes, these durations include the time spent in webhooks.
-fn sli_duration_lines(page: &str) -> String {
+fn copy_durations_as_service_level_metric(page: &str) -> String {
     let lines = page.split_inclusive('\n').filter(|line| line.contains(REQUEST_DURATION_METRIC));
     lines
         .map(|line| line.replace(REQUEST_DURATION_METRIC, "apiserver_request_sli_duration_seconds"))
@@ -280,7 +280,7 @@ mod tests {
         metrics.finish_request(running, StatusCode::OK, Duration::from_millis(3));
         let mut text = skiff_metrics::registered(&metrics.registry);
         text += &skiff_metrics::page(store_metrics(&Stats::default()).into_iter().chain(process()));
-        text += &sli_duration_lines(&text);
+        text += &copy_durations_as_service_level_metric(&text);
         for part in [
             "apiserver_request_sli_duration_seconds_count{",
             "process_start_time_seconds ",

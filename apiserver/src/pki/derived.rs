@@ -18,7 +18,7 @@ const ED25519_PKCS8_PREFIX: [u8; 16] = [
 
 /// Derives the CA called `name` from the cluster's CA. `params` sets the validity period. The
 /// derived key reveals nothing about the keys of the other CAs.
-pub(super) fn derive_authority(
+pub(super) fn derive_certificate_authority(
     cluster: &CertificateAuthority,
     name: &str,
     mut params: CertificateParams,

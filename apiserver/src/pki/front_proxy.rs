@@ -25,7 +25,7 @@ pub(super) fn derive_front_proxy_ca(
     let mut params = CertificateParams::default();
     params.not_before = validity.not_before.to_datetime();
     params.not_after = validity.not_after.to_datetime();
-    super::derived::derive_authority(cluster, "front-proxy", params)
+    super::derived::derive_certificate_authority(cluster, "front-proxy", params)
 }
 
 /// Returns the contents of the client certificate that the API server presents to aggregated API

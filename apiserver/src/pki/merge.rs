@@ -50,7 +50,7 @@ pub enum Login<'a> {
     Named(&'a str, &'a Issued),
 }
 
-struct EntryNames {
+struct ClusterUserAndContextNames {
     cluster: String,
     user: String,
     context: String,
@@ -83,7 +83,8 @@ impl Entries<'_> {
     /// Returns a copy of the kubeconfig `observed` in which these entries are added or updated.
     /// `observed` is null if there is no kubeconfig yet.
     pub fn merge(&self, observed: &Value) -> io::Result<Value> {
-        let EntryNames { cluster, user, context } = self.choose_entry_names(observed);
+        let ClusterUserAndContextNames { cluster, user, context } =
+            self.choose_entry_names(observed);
         let mut file = observed.as_object().cloned().unwrap_or_default();
         file.entry("apiVersion").or_insert("v1".into());
         file.entry("kind").or_insert("Config".into());
@@ -163,7 +164,7 @@ impl Entries<'_> {
 
     /// Chooses the names of the cluster, user and context entries. If unrelated entries already use
     /// the default names, tries the suffixes `-2`, `-3` and so on.
-    fn choose_entry_names(&self, file: &Value) -> EntryNames {
+    fn choose_entry_names(&self, file: &Value) -> ClusterUserAndContextNames {
         let mut suffix = String::new();
         let mut number = 1;
         loop {
@@ -174,7 +175,7 @@ impl Entries<'_> {
                 Login::Named(name, _) => [(); 3].map(|()| format!("{name}{suffix}")),
                 Login::Account(user, _) => [(); 3].map(|()| format!("{name}-user-{user}")),
             };
-            let names = EntryNames { cluster, user, context };
+            let names = ClusterUserAndContextNames { cluster, user, context };
             if self.are_names_available(file, &names) {
                 return names;
             }
@@ -185,7 +186,7 @@ impl Entries<'_> {
 
     /// Returns whether each of the `names` is either unused in the kubeconfig, or belongs to an
     /// entry from an earlier merge for this cluster.
-    fn are_names_available(&self, file: &Value, names: &EntryNames) -> bool {
+    fn are_names_available(&self, file: &Value, names: &ClusterUserAndContextNames) -> bool {
         let is_our_user = |user: &Value| match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {
                 let existing_certificate =

@@ -23,7 +23,7 @@ use super::{CertificateAuthority, Issued, Leaf, Pki, PkiError, ca};
 pub(crate) fn derive_mesh_ca(
     cluster: &CertificateAuthority,
 ) -> Result<CertificateAuthority, PkiError> {
-    super::derived::derive_authority(cluster, "mesh", CertificateParams::default())
+    super::derived::derive_certificate_authority(cluster, "mesh", CertificateParams::default())
 }
 
 /// Issues a certificate for `spiffe_id` that is valid for both TLS clients and TLS servers. Returns

@@ -65,7 +65,8 @@ impl ApiServer {
         let authenticator = Arc::clone(&self.service.0.authenticator);
         let client = self.client(UserInfo::loopback());
         self.spawn(async move {
-            keep_running("used tokens", || authenticator.label_used_tokens(client.clone())).await;
+            keep_running("used tokens", || authenticator.record_last_use_of_tokens(client.clone()))
+                .await;
         });
         self.service.0.health.set_bootstrapped();
         self.start_restoring_kubernetes_service();
@@ -179,7 +180,7 @@ async fn ensure_essential_objects(
     // This is the first access to the store, so it also reveals whether the store has a quorum.
     let prepare = async {
         kind_check::repair_stored_kinds(&registry.store).await?;
-        registry.store_quota.fit_default_to_memory().await
+        registry.store_quota.fit_default_quota_to_memory().await
     };
     prepare.await.map_err(|error| {
         if !registry.store.is_etcd() && registry.store.members().is_empty() {
@@ -200,5 +201,5 @@ async fn ensure_essential_objects(
     let endpoints = masters.as_endpoints(&addresses);
     let objects =
         bootstrap::ensure_initial_objects(&client, config, &masters.pki, &endpoints, *mode).await;
-    authz::bootstrap::ensure_for_mode(&client, *mode).await.and(objects)
+    authz::bootstrap::ensure_default_roles_and_bindings(&client, *mode).await.and(objects)
 }

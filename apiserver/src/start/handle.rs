@@ -106,7 +106,7 @@ impl ApiServer {
     /// Publishes the cluster settings that nodes read, and keeps the list of masters in them up to
     /// date. This function never returns.
     pub async fn publish_settings(&self, settings: &ClusterSettings, client: kube::Client) {
-        cluster_settings::keep_published(&self.masters, settings, client).await;
+        cluster_settings::keep_cluster_settings_published(&self.masters, settings, client).await;
     }
 
     /// Returns a channel that reports when this master's data has become obsolete, because the
@@ -132,7 +132,9 @@ impl ApiServer {
     /// it. With the built-in store, this call is not needed.
     pub fn register(&self) {
         let masters = self.masters.clone();
-        self.spawn(async move { keep_running("registration", || masters.stay_registered()).await });
+        self.spawn(async move {
+            keep_running("registration", || masters.keep_master_registered_in_etcd()).await
+        });
     }
 
     /// Returns an in-process client that makes requests as `user`, without a network connection.

@@ -65,8 +65,8 @@ impl TraceAndDashboardLimiter {
         user: &UserInfo,
         weight: usize,
     ) -> Result<TraceOrDashboardPermit, ApiError> {
-        let mut user_permit = self.by_user.empty_permit(user);
-        let mut total_permit = self.all_users.empty_permit(user);
+        let mut user_permit = self.by_user.new_permit_without_reservation(user);
+        let mut total_permit = self.all_users.new_permit_without_reservation(user);
         let noun = self.noun;
         let name = &user.name;
         let message = if !user_permit

@@ -16,7 +16,7 @@ use skiff_api::{gateway, mesh, meta};
 
 use crate::admission::typed::label;
 use crate::admission::{Attributes, Operation, Plugin};
-use crate::authz::node::{node_name, node_of, refers_to_objects};
+use crate::authz::node::{node_name, node_of, pod_refers_to_other_api_objects};
 use crate::error::ApiError;
 use crate::request::user::UserInfo;
 use crate::stored::node_ranges::pod_cidrs;
@@ -215,7 +215,7 @@ fn check_mirror_pod(request: &Attributes<'_>, object: &Value, node: &str) -> Res
     let has_projected_volume =
         spec.volumes.iter().flatten().any(|volume| volume.projected.is_some());
     request.reject_request_unless_allowed(
-        !has_projected_volume && !refers_to_objects(object),
+        !has_projected_volume && !pod_refers_to_other_api_objects(object),
         || format!("node {node:?} can not create pods that reference API objects"),
     )?;
     request.reject_request_unless_allowed(!owners.is_empty(), || {

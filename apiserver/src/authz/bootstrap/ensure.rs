@@ -18,12 +18,15 @@ use crate::request::in_process::send_json_request;
 
 /// Creates and repairs all default roles and bindings. Safe to repeat.
 pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
-    ensure_for_mode(client, ServerMode::Cluster).await
+    ensure_default_roles_and_bindings(client, ServerMode::Cluster).await
 }
 
 /// Like [`ensure`], but if the API server runs without a cluster (`Mode::Alone`), Skiff's own
 /// `skiff:…` roles and bindings are left out.
-pub(crate) async fn ensure_for_mode(client: &Client, mode: ServerMode) -> Result<(), kube::Error> {
+pub(crate) async fn ensure_default_roles_and_bindings(
+    client: &Client,
+    mode: ServerMode,
+) -> Result<(), kube::Error> {
     let (roles, bindings) = policy();
     let mut desired = Vec::from_iter(roles.iter().map(RoleSpec::to_value));
     desired.extend(
@@ -50,7 +53,7 @@ pub(crate) async fn ensure_for_mode(client: &Client, mode: ServerMode) -> Result
         match observed.get(&path) {
             None => missing.push((collection_path(&desired), desired)),
             Some(observed) => {
-                if let Some(repaired) = plan_repair(&desired, observed) {
+                if let Some(repaired) = plan_repair_of_role_or_binding(&desired, observed) {
                     changed.push((path, repaired));
                 }
             }
@@ -58,13 +61,13 @@ pub(crate) async fn ensure_for_mode(client: &Client, mode: ServerMode) -> Result
     }
     // Create the missing objects first, because a repair may remove a rule that has moved to a new
     // role.
-    write_all(client, Method::POST, missing).await?;
-    write_all(client, Method::PUT, changed).await
+    write_roles_and_bindings(client, Method::POST, missing).await?;
+    write_roles_and_bindings(client, Method::PUT, changed).await
 }
 
 /// Sends each object in `writes` to its URL path. The requests run concurrently, so that the store
 /// can sync them to disk together.
-async fn write_all(
+async fn write_roles_and_bindings(
     client: &Client,
     method: Method,
     writes: Vec<(String, Value)>,
@@ -93,9 +96,9 @@ fn collection_path(object: &Value) -> String {
 
 /// Returns a repaired copy of the `observed` role or binding, including any missing labels and
 /// annotations. Returns `None` if the object needs no repair.
-fn plan_repair(desired: &Value, observed: &Value) -> Option<Value> {
+fn plan_repair_of_role_or_binding(desired: &Value, observed: &Value) -> Option<Value> {
     let plan_kind =
-        if desired["roleRef"].is_object() { plan_binding_repair } else { plan_role_repair };
+        if desired["roleRef"].is_object() { plan_role_binding_repair } else { plan_role_repair };
     let mut repaired = plan_kind(desired, observed);
     for field in ["labels", "annotations"] {
         for (key, value) in desired["metadata"][field].as_object().into_iter().flatten() {
@@ -164,7 +167,7 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
 
 /// Returns a copy of the `observed` binding in which the missing subjects are added. Returns `None`
 /// if the binding needs no repair.
-fn plan_binding_repair(desired: &Value, observed: &Value) -> Option<Value> {
+fn plan_role_binding_repair(desired: &Value, observed: &Value) -> Option<Value> {
     // The field `roleRef` is immutable. If it differs, a user has replaced the binding, so the
     // binding is left unchanged.
     if is_autoupdate_disabled(observed) || observed["roleRef"] != desired["roleRef"] {
@@ -198,11 +201,18 @@ mod tests {
             rule("list", "discovery.k8s.io", "endpointslices"),
             rule("list watch", "discovery.k8s.io", "endpointslices"),
         ];
-        assert_eq!(plan_repair(&dns(&rules[..1]), &dns(&rules)), Some(dns(&rules[..2])));
+        assert_eq!(
+            plan_repair_of_role_or_binding(&dns(&rules[..1]), &dns(&rules)),
+            Some(dns(&rules[..2]))
+        );
         for role in
             policy().0.iter().map(RoleSpec::to_value).chain(namespaced::role_and_binding_objects())
         {
-            assert_eq!(plan_repair(&role, &role), None, "a restart writes nothing");
+            assert_eq!(
+                plan_repair_of_role_or_binding(&role, &role),
+                None,
+                "a restart writes nothing"
+            );
         }
     }
 
@@ -222,9 +232,9 @@ mod tests {
         let desired = bind("r", &[Subject::Group("g")]).to_value();
         let mut other = desired.clone();
         other["subjects"] = json!([]);
-        assert_eq!(plan_binding_repair(&desired, &other), Some(desired.clone()));
+        assert_eq!(plan_role_binding_repair(&desired, &other), Some(desired.clone()));
         other["roleRef"]["name"] = json!("else");
-        assert_eq!(plan_binding_repair(&desired, &other), None);
+        assert_eq!(plan_role_binding_repair(&desired, &other), None);
     }
 
     #[test]

@@ -38,6 +38,6 @@ pub(super) fn cluster_role() -> RoleSpec {
     role(ROLE, rules)
 }
 
-pub(super) fn binding() -> BindingSpec {
+pub(super) fn cluster_role_binding() -> BindingSpec {
     bind(ROLE, &[Subject::Account(NAME)])
 }

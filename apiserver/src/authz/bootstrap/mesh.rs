@@ -39,6 +39,6 @@ pub(super) fn settings_role() -> RoleSpec {
     role(ROLE, vec![named_rule(READ, "core", "configmaps", NAME)])
 }
 
-pub(super) fn binding() -> BindingSpec {
+pub(super) fn cluster_role_binding() -> BindingSpec {
     bind(ROLE, &[Subject::Account(NAME)])
 }

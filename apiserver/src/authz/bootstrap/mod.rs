@@ -25,7 +25,7 @@ mod user_roles;
 mod tests;
 
 pub use self::ensure::ensure;
-pub(crate) use self::ensure::ensure_for_mode;
+pub(crate) use self::ensure::ensure_default_roles_and_bindings;
 pub use self::spec::{BindingSpec, RoleSpec, Subject};
 
 use self::spec::{bind, path_rule, role, rule};
@@ -133,7 +133,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         bind("system:kube-dns", &[Account("kube-dns")]),
         bind("system:node", &[]),
     ];
-    bindings.extend([gateway::binding(), mesh::binding()]);
+    bindings.extend([gateway::cluster_role_binding(), mesh::cluster_role_binding()]);
     bindings.extend(controller_accounts::bindings());
     (roles, bindings)
 }

@@ -127,6 +127,6 @@ fn namespaced_roles_and_bindings() -> Vec<(&'static str, RoleSpec, BindingSpec)>
             ),
             bind("system:controller:token-cleaner", &[Account("token-cleaner")]),
         ),
-        ("kube-system", super::mesh::settings_role(), super::mesh::binding()),
+        ("kube-system", super::mesh::settings_role(), super::mesh::cluster_role_binding()),
     ]
 }

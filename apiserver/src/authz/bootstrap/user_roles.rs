@@ -21,9 +21,9 @@ pub(super) fn roles() -> Vec<RoleSpec> {
         aggregate("admin", TO_ADMIN, &[]),
         aggregate("edit", TO_EDIT, &[TO_ADMIN]),
         aggregate("view", TO_VIEW, &[TO_EDIT]),
-        part("system:aggregate-to-admin", TO_ADMIN, admin_rules()),
-        part("system:aggregate-to-edit", TO_EDIT, edit_rules()),
-        part("system:aggregate-to-view", TO_VIEW, view_rules()),
+        part("system:aggregate-to-admin", TO_ADMIN, rules_of_admin_role()),
+        part("system:aggregate-to-edit", TO_EDIT, rules_of_edit_role()),
+        part("system:aggregate-to-view", TO_VIEW, rules_of_view_role()),
         part("skiff:aggregate-to-edit", TO_EDIT, skiff_edit_rules()),
         part("skiff:aggregate-to-view", TO_VIEW, skiff_view_rules()),
     ]
@@ -34,15 +34,17 @@ pub(super) fn roles() -> Vec<RoleSpec> {
 /// when the cluster first starts.
 fn initial_aggregated_rules(label: &str) -> Vec<Rule> {
     match label {
-        TO_ADMIN => [initial_aggregated_rules(TO_EDIT), admin_rules()].concat(),
-        TO_EDIT => [skiff_edit_rules(), edit_rules(), initial_aggregated_rules(TO_VIEW)].concat(),
-        _ => [skiff_view_rules(), view_rules()].concat(),
+        TO_ADMIN => [initial_aggregated_rules(TO_EDIT), rules_of_admin_role()].concat(),
+        TO_EDIT => {
+            [skiff_edit_rules(), rules_of_edit_role(), initial_aggregated_rules(TO_VIEW)].concat()
+        }
+        _ => [skiff_view_rules(), rules_of_view_role()].concat(),
     }
 }
 
 const WRITE: &str = "create delete deletecollection patch update";
 
-fn admin_rules() -> Vec<Rule> {
+fn rules_of_admin_role() -> Vec<Rule> {
     vec![
         rule("create", "authorization.k8s.io", "localsubjectaccessreviews"),
         rule(
@@ -58,7 +60,7 @@ fn admin_rules() -> Vec<Rule> {
 /// As in Kubernetes since 1.22, the role cannot write Endpoints and EndpointSlices. With that
 /// permission, a user could direct a Service to pods of other namespaces (CVE-2021-25740). Existing
 /// clusters in which the role has this permission keep it.
-fn edit_rules() -> Vec<Rule> {
+fn rules_of_edit_role() -> Vec<Rule> {
     let streams = "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy";
     vec![
         rule("get list watch", "core", streams),
@@ -97,7 +99,7 @@ fn edit_rules() -> Vec<Rule> {
     ]
 }
 
-fn view_rules() -> Vec<Rule> {
+fn rules_of_view_role() -> Vec<Rule> {
     vec![
         rule(
             READ,

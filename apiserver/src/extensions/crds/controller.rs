@@ -47,7 +47,7 @@ pub(crate) async fn run(kinds: Arc<KindRegistry>, client: Client) {
                     running.push(clean_up_crd(&kinds, &client, key.clone(), definition.clone()));
                 }
             } else if !definition.established || !definition.has_all_names {
-                failed |= accept_free_names(&kinds, &client, key).await.is_err();
+                failed |= accept_crd_names_without_conflict(&kinds, &client, key).await.is_err();
             }
         }
         tokio::select! {
@@ -73,7 +73,7 @@ enum CleanUpError {
 }
 
 /// Accepts the requested names of a CRD that have become free, and writes the CRD's new status.
-async fn accept_free_names(
+async fn accept_crd_names_without_conflict(
     kinds: &KindRegistry,
     client: &Client,
     key: &Key,

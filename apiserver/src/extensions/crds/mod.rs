@@ -38,7 +38,7 @@ pub(crate) const PLURAL: &str = "customresourcedefinitions";
 /// store.
 pub(crate) struct KindRegistry {
     store: Store,
-    state: Mutex<RefreshState>,
+    state: Mutex<CrdReloadState>,
     current: watch::Sender<ServedKinds>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct ServedKinds {
 }
 
 #[derive(Default)]
-struct RefreshState {
+struct CrdReloadState {
     seen_revision: Revision,
     entries: Entries,
 }
@@ -78,7 +78,7 @@ impl KindRegistry {
 
     /// Returns the kinds after reading this master's newest state of the store. A client may
     /// already know the CRDs in that state.
-    pub(crate) fn newest(&self) -> ServedKinds {
+    pub(crate) fn newest_served_kinds(&self) -> ServedKinds {
         self.refresh(&self.store.snapshot());
         self.current()
     }

@@ -59,7 +59,7 @@ static SYSTEM_AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> =
 
 /// Extracts the plain name from the TLS library's notation. For example, `DnsName("a.example")`
 /// becomes `a.example`.
-fn plain_certificate_name(name: &str) -> &str {
+fn strip_type_from_certificate_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, inner)| inner.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')
 }
@@ -80,7 +80,7 @@ pub(super) fn describe_handshake_failure(error: &io::Error) -> String {
             "certificate is valid for {}, not {}",
             presented
                 .iter()
-                .map(|name| plain_certificate_name(name))
+                .map(|name| strip_type_from_certificate_name(name))
                 .collect::<Vec<_>>()
                 .join(", "),
             expected.to_str()

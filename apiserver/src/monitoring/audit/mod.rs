@@ -125,7 +125,7 @@ pub(crate) struct AuditContext {
 
 impl AuditContext {
     /// Starts recording a request that is not authenticated yet.
-    pub(crate) fn begin(
+    pub(crate) fn begin_auditing_request(
         audit: &Arc<AuditLog>,
         info: &RequestInfo,
         request: &Request<Body>,
@@ -189,7 +189,7 @@ impl AuditContext {
 
     /// Records the object in the request's body, if the audit policy requires it. Reading consumes
     /// the body, so the function returns an equal body for the handler.
-    pub(crate) async fn record_body(
+    pub(crate) async fn add_request_body_to_audit_event(
         &mut self,
         headers: &HeaderMap,
         body: Body,
@@ -303,7 +303,7 @@ mod tests {
         let audit = Arc::new(AuditLog { policy, log: Mutex::new(Box::new(std::io::sink())) });
         let request = Request::get(uri).body(Body::empty()).unwrap();
         let info = RequestInfo::parse(request.method(), request.uri());
-        let mut context = AuditContext::begin(&audit, &info, &request);
+        let mut context = AuditContext::begin_auditing_request(&audit, &info, &request);
         context.record_request_received(UserInfo::default(), &UserInfo::default(), long_running);
         context
     }

@@ -176,8 +176,11 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             };
         let mut updated = request.clone();
         let status = updated.status.get_or_insert_default();
-        let reserved =
-            reserved_api_server_names(&self.pki, (self.masters)(), is_from_this_machine(request));
+        let reserved = names_forbidden_in_node_certificates(
+            &self.pki,
+            (self.masters)(),
+            is_from_this_machine(request),
+        );
         let joining = joining_node_name(request, &requested);
         let mut step = plan_signing_step(request, requested, &allowed_node_names, &reserved);
         if let Some(node) = joining
@@ -304,7 +307,11 @@ fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
 ///
 /// This master does not know the host names and the additional addresses of the other masters. So
 /// somebody with a join token can get a serving certificate for such a name or address.
-fn reserved_api_server_names(pki: &Pki, masters: Vec<IpAddr>, is_local: bool) -> NamesAndAddresses {
+fn names_forbidden_in_node_certificates(
+    pki: &Pki,
+    masters: Vec<IpAddr>,
+    is_local: bool,
+) -> NamesAndAddresses {
     let leaf = super::serving_certificate_spec(&pki.config, &pki.addresses.lock());
     let host = super::host_name().filter(|_| is_local);
     NamesAndAddresses {

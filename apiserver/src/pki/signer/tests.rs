@@ -183,7 +183,7 @@ fn open_pki_in(dir: &tempfile::TempDir) -> Arc<Pki> {
 fn the_addresses_of_every_master_are_reserved() {
     let dir = tempfile::tempdir().unwrap();
     let other = "192.0.2.11".parse().unwrap();
-    let reserved = reserved_api_server_names(&open_pki_in(&dir), vec![other], false);
+    let reserved = names_forbidden_in_node_certificates(&open_pki_in(&dir), vec![other], false);
     let node_names =
         NamesAndAddresses { addresses: [other].into(), ..NamesAndAddresses::default() };
     let requested = requested_identity("system:node:n1", NODES, &[], &["192.0.2.11"]);
@@ -203,7 +203,8 @@ fn the_host_name_is_only_for_a_node_on_the_master() {
     {
         let mut request = CertificateSigningRequest::default();
         request.metadata.annotations = boot.map(|boot| [(BOOT_ID.into(), boot.into())].into());
-        let reserved = reserved_api_server_names(&pki, Vec::new(), is_from_this_machine(&request));
+        let reserved =
+            names_forbidden_in_node_certificates(&pki, Vec::new(), is_from_this_machine(&request));
         assert_eq!(reserved.dns_names.contains(&host), refused, "{boot:?}");
     }
 }

@@ -33,7 +33,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::authz::grant::WatchGrant;
+use crate::authz::grant::WatchReauthorizer;
 use crate::error::ApiError;
 use crate::extensions::crds::{self, ServedKinds};
 use crate::registry::convert::ApiVersionConverter;
@@ -87,7 +87,11 @@ impl ObjectRegistry {
                 timer: Box::pin(tokio::time::sleep(BOOKMARK_PERIOD)),
                 last_sent_revision: Revision(0),
             },
-            grant: WatchGrant::if_reauthorization_needed(&call.user, &call.info, &self.authorizer),
+            grant: WatchReauthorizer::new_if_node_watches_sensitive_data(
+                &call.user,
+                &call.info,
+                &self.authorizer,
+            ),
             start_error: None,
             has_ended: false,
         };
@@ -216,7 +220,7 @@ struct WatchStream {
     bookmarks: Bookmarks,
     /// The client's permission for this watch, which is checked again before events about changed
     /// objects are sent to the client. It is only set if a node watches Secrets or ConfigMaps.
-    grant: Option<Box<WatchGrant>>,
+    grant: Option<Box<WatchReauthorizer>>,
     /// The error that prevented the watch from starting. The client gets it as the only event.
     start_error: Option<ApiError>,
     /// Whether the stream has produced its last chunk.

@@ -317,7 +317,8 @@ impl ServerState {
         // Some discovery and OpenAPI documents must also list the aggregated APIs, which are added
         // below. Such a document must be fetched in an editable form. So `plain_headers` are
         // request headers that turn off compression and caching.
-        let plain_headers = self.aggregation.headers_for_local_document(path, &parts.headers);
+        let plain_headers =
+            self.aggregation.headers_for_discovery_before_merge(path, &parts.headers);
         let headers = plain_headers.as_ref().unwrap_or(&parts.headers);
 
         // Get the requested OpenAPI or discovery document as this server provides it, without the

@@ -69,7 +69,8 @@ impl ServerState {
         // Read the body of a write, and reserve memory for each chunk as it arrives.
         let mut body_size = 0;
         if !is_read {
-            permits.body_bytes = limits.map(|limits| limits.bodies.empty_permit(user));
+            permits.body_bytes =
+                limits.map(|limits| limits.bodies.new_permit_without_reservation(user));
             let reserve_chunk = |chunk_size: usize| {
                 body_size += chunk_size;
                 self.reserve_capacity(permits.body_bytes.as_mut(), chunk_size)
@@ -78,7 +79,7 @@ impl ServerState {
             body = Body::from(bytes);
         }
         if let Some(audit) = audit {
-            body = audit.record_body(&parts.headers, body).await?;
+            body = audit.add_request_body_to_audit_event(&parts.headers, body).await?;
         }
 
         // Only a few large bodies are processed at the same time, so wait if necessary.
@@ -89,7 +90,7 @@ impl ServerState {
         // Count the request as in flight only now, so that a slow upload does not occupy a slot.
         if let Some(limits) = limits {
             let pool = if is_read { &limits.reading } else { &limits.writing };
-            permits.in_flight = Some(pool.empty_permit(user));
+            permits.in_flight = Some(pool.new_permit_without_reservation(user));
         }
         self.reserve_capacity(permits.in_flight.as_mut(), 1)?;
         Ok((body, permits))

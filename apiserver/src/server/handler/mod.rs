@@ -212,7 +212,10 @@ impl ServerState {
     ) -> Response<Body> {
         // Start the request's audit record, if there is an audit log. The recorder collects
         // warnings for the client and annotations for the audit log.
-        let mut audit = self.audit.as_ref().map(|log| AuditContext::begin(log, &info, &request));
+        let mut audit = self
+            .audit
+            .as_ref()
+            .map(|log| AuditContext::begin_auditing_request(log, &info, &request));
         let recorder = Arc::new(Recorder::default());
         let describe_request = request_description_for_panic(&request);
 
@@ -227,7 +230,7 @@ impl ServerState {
             //
             // Skiff's gateway asks for all Secrets, but may read only those that routes refer to.
             // So a request from the gateway is narrowed to these Secrets before the check.
-            gateway::restrict_to_gateway_subresource(
+            gateway::rewrite_request_to_gateway_subresource(
                 &user,
                 &mut info,
                 parts.uri.query().unwrap_or_default(),

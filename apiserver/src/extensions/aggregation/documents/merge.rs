@@ -52,12 +52,12 @@ pub(super) fn add_groups(list: &mut Value, remotes: &[AggregatedApi]) {
             groups.push(json!({"name": remote.group, "versions": [], "preferredVersion": null}));
             groups.len() - 1
         });
-        add_versions(&mut groups[index], &[remote]);
+        add_aggregated_versions_to_group(&mut groups[index], &[remote]);
     }
 }
 
 /// Adds the versions of aggregated APIs to an `APIGroup`.
-pub(super) fn add_versions(group: &mut Value, remotes: &[&AggregatedApi]) {
+pub(super) fn add_aggregated_versions_to_group(group: &mut Value, remotes: &[&AggregatedApi]) {
     for remote in remotes {
         let version = json!({"groupVersion": remote.group_version(), "version": remote.version});
         if group["preferredVersion"].is_null() {

@@ -27,8 +27,8 @@ use skiff_api::untyped::Place as _;
 use tokio::time::{Instant, timeout};
 
 use self::merge::{
-    add_groups, add_versions, discovery_version_entry, merge_openapi_v2, merge_openapi_v2_protobuf,
-    merge_openapi_v3_index,
+    add_aggregated_versions_to_group, add_groups, discovery_version_entry, merge_openapi_v2,
+    merge_openapi_v2_protobuf, merge_openapi_v3_index,
 };
 use super::FetchError;
 use super::{AggregatedApi, Aggregation, availability, proxy};
@@ -78,7 +78,7 @@ impl Aggregation {
     /// Returns the request headers with which to generate this server's document before aggregated
     /// APIs are added to it. `If-None-Match` and `Accept-Encoding` are removed, so that the
     /// document is complete and uncompressed. Returns `None` if nothing will be added.
-    pub(crate) fn headers_for_local_document(
+    pub(crate) fn headers_for_discovery_before_merge(
         &self,
         path: &str,
         headers: &HeaderMap,
@@ -118,13 +118,13 @@ impl Aggregation {
                 _ if remotes.is_empty() => local_response,
                 Ok(local_response) => {
                     rewrite_json_response(local_response, headers, async |group| {
-                        add_versions(group, &remotes)
+                        add_aggregated_versions_to_group(group, &remotes)
                     })
                     .await
                 }
                 Err(_) => {
                     let mut group = json!({"name": name, "versions": [], "preferredVersion": null});
-                    add_versions(&mut group, &remotes);
+                    add_aggregated_versions_to_group(&mut group, &remotes);
                     group.put(&["kind"], "APIGroup");
                     group.put(&["apiVersion"], "v1");
                     Ok(json_response(StatusCode::OK, Body::from(group.to_string())))
