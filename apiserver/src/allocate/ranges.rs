@@ -11,7 +11,8 @@ use rand::Rng as _;
 
 use crate::config::nth_address;
 
-/// Number of random picks before the range is searched in order.
+/// To find a free cluster IP or node port, the allocator tries this many random candidates. After
+/// that, it searches the range in order.
 const RANDOM_ATTEMPTS: usize = 32;
 
 /// The addresses of a network, without the network and broadcast addresses.

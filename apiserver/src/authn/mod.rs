@@ -39,7 +39,8 @@ pub use crate::compat::authn::*;
 /// connection.
 #[derive(Debug, Clone, Default)]
 pub enum Peer {
-    /// The client has no certificate.
+    /// The client has presented no TLS certificate, so its identity is not known from the
+    /// connection. It may still send a token.
     #[default]
     Unknown,
     /// The client has a valid certificate from the cluster's certificate authority.
@@ -134,12 +135,12 @@ impl Authenticator {
         self.authenticate_at_time(headers, peer, skiff_clock::now())
     }
 
-    /// If this cluster has signed `token`, waits until this master has all writes that the other
-    /// masters have committed. Returns whether the cluster has signed the token, in which case
-    /// authentication is worth retrying.
+    /// Prepares a second try for a token that was rejected. The token may belong to a
+    /// ServiceAccount or pod that has not been replicated to this master yet.
     ///
-    /// A rejected token may belong to a ServiceAccount or pod that has not been replicated to this
-    /// master yet.
+    /// If the token has a valid signature of this cluster, this method waits until this master has
+    /// all committed writes, and returns `true`. The caller should then authenticate again.
+    /// Otherwise it returns `false` at once.
     pub(crate) async fn catch_up_if_token_is_signed(
         &self,
         token: Option<&str>,

@@ -16,8 +16,8 @@ const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
 /// into pods. The API server recognizes such a token by this unusual value.
 const MOUNTED_LIFETIME_SECONDS: i64 = 3607;
 /// The real lifetime of a token that is mounted into a pod: one year, because some applications
-/// read the token only once. The response still reports the short lifetime, so that nodes keep
-/// renewing the token.
+/// read the token only once. The node requests a lifetime of about one hour. The response reports
+/// that requested lifetime, so that the node keeps renewing the token.
 const EXTENDED_LIFETIME_SECONDS: i64 = 365 * 24 * 3600;
 
 /// The pod, Secret or Node that a token is bound to. The token becomes invalid when this object is

@@ -22,7 +22,8 @@ use super::policy_cache::PolicyCache;
 /// How long to wait before a failed write of aggregated rules is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Waits until all aggregated roles are up to date, but no longer than `limit`.
+/// Waits until every aggregated ClusterRole has the rules of the roles that it selects, so that
+/// aggregation has nothing left to write. Stops waiting after `limit`.
 pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
     let mut changes = policy_cache.role_changes();
     let up_to_date = async {
@@ -44,8 +45,8 @@ pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
 /// Keeps the rules of aggregated ClusterRoles up to date. Runs until the store closes.
 pub(crate) async fn run(policy_cache: Arc<PolicyCache>, client: Client) {
     let api: Api<ClusterRole> = Api::all(client);
-    // Use the same field manager name as Kubernetes, because users configure GitOps tools to ignore
-    // the fields of this manager.
+    // Write the ClusterRoles under the same field manager name as Kubernetes' controller. Users
+    // configure their GitOps tools to ignore the fields that this field manager owns.
     let field_manager = Some("clusterrole-aggregation-controller".to_owned());
     let params = PatchParams { field_manager, ..PatchParams::default() };
     let mut changes = policy_cache.role_changes();

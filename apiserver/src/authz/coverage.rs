@@ -10,14 +10,17 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::rbac::Rule;
 
-/// The maximum number of comparisons for one requested rule. When the limit is reached, the rule
-/// counts as not covered.
+/// A user may grant an RBAC rule only if the user already has all its permissions. This is the
+/// maximum number of comparisons for checking one rule. If the check needs more, the user is
+/// treated as lacking the permissions.
 const MAX_STEPS: usize = 5_000_000;
 
-/// The maximum number of uncovered parts that are reported for one requested rule.
+/// If a user tries to grant an RBAC rule without having all its permissions, the error lists the
+/// missing permissions. This is the maximum number of entries for one rule.
 const MAX_REPORTED_PARTS: usize = 100;
 
-/// A sorted list of indexes into the slice of rules that the user owns.
+/// A subset of the RBAC rules that a user already has, as a sorted list of indexes into the slice
+/// of all these rules.
 type RuleIndexes = Vec<usize>;
 
 /// Returns the permissions in the rules `requested` that the rules `owned` do not cover. The result
@@ -27,8 +30,8 @@ pub fn uncovered(owned: &[Rule], requested: &[Rule]) -> Vec<Rule> {
     requested.iter().flat_map(|rule| index.missing_permissions_for_rule(rule)).collect()
 }
 
-/// An index of the rules that a user owns. For each verb, API group, resource, name and URL, it
-/// lists the rules that contain this value.
+/// An index of the RBAC rules that a user already has through role bindings. For each verb, API
+/// group, resource, name and URL, it lists the rules that contain this value.
 #[derive(Default)]
 struct OwnedRulesIndex<'a> {
     verbs: HashMap<&'a str, RuleIndexes>,
@@ -44,16 +47,18 @@ struct OwnedRulesIndex<'a> {
     url_prefix_lengths: BTreeSet<usize>,
 }
 
-/// One list of a requested rule, such as its verbs. The values are grouped into classes by the
-/// owned rules that allow them.
+/// One list in an RBAC rule that a user wants to grant, such as the rule's verbs. The values are
+/// put into groups (classes). Two values are in the same group if exactly the same existing rules
+/// of the user allow them.
 struct ValuesGroupedByAllowingRules<'a> {
-    /// The owned rules that allow every value of this list, for example with `*`.
+    /// The user's existing RBAC rules that allow every value of this list, for example with `*`.
     wildcard_rules: &'a [usize],
     classes: Vec<ValuesAllowedBySameRules>,
 }
 
-/// A group of requested values that are all allowed by the same owned rules. `rules` does not list
-/// the wildcard rules, which allow every value.
+/// A group of values, such as verbs, from an RBAC rule that a user wants to grant. Exactly the same
+/// existing rules of the user allow each of these values. `rules` lists those rules, except for the
+/// wildcard rules, which allow every value.
 struct ValuesAllowedBySameRules {
     values: Vec<String>,
     rules: RuleIndexes,
@@ -155,8 +160,9 @@ impl<'a> OwnedRulesIndex<'a> {
 }
 
 impl<'a> ValuesGroupedByAllowingRules<'a> {
-    /// Groups `values` into classes, for a list in which an owned rule with `*` allows every value.
-    /// `allowed_by` returns the other owned rules that allow a value.
+    /// Groups `values`, such as verbs, by which of the user's existing RBAC rules allow them. Use
+    /// it for lists in which `*` allows every value. `allowed_by` returns the rules that allow a
+    /// value without using `*`.
     fn with_star_wildcard(
         values: &[String],
         owned: &'a HashMap<&str, RuleIndexes>,
@@ -202,9 +208,12 @@ fn group_values_by_allowing_rules(
     classes
 }
 
-/// Checks every combination of one class from each list. Calls `missing` with the values of each
-/// combination that no single owned rule allows. If `steps_left` reaches zero, also reports the
-/// current combination as missing, and stops.
+/// Finds the permissions in an RBAC rule that the user does not have. `lists` contains the rule's
+/// lists, such as its verbs and resources, each divided into groups of values.
+///
+/// The function checks every combination of one group from each list. It calls `missing` for each
+/// combination that no single existing rule of the user allows. If `steps_left` reaches zero, it
+/// also reports the current combination as missing, and stops.
 fn find_missing_permissions<const N: usize>(
     lists: [&ValuesGroupedByAllowingRules<'_>; N],
     steps_left: &mut usize,
@@ -213,11 +222,13 @@ fn find_missing_permissions<const N: usize>(
     if lists.iter().any(|list| list.classes.is_empty()) {
         return;
     }
-    // For each list, the index of its class in the current combination.
+    // The loop tries every way to choose one group of values from each list (verbs, resources and
+    // so on). `current[i]` is the index of the group that is chosen from list `i`.
     let mut current = [0; N];
     loop {
-        // A covering rule must allow the class of every list. So it is enough to try the rules of
-        // the list that has the fewest.
+        // Look for one existing rule of the user that allows the chosen values of all lists. Such a
+        // rule must be among the allowing rules of each list. So search only the list with the
+        // fewest allowing rules.
         let rule_count = |list: &usize| {
             lists[*list].wildcard_rules.len() + lists[*list].classes[current[*list]].rules.len()
         };
@@ -233,11 +244,14 @@ fn find_missing_permissions<const N: usize>(
         });
         *steps_left = steps_left.saturating_sub(steps_used);
         if !allowed || *steps_left == 0 {
-            // Each report uses up steps too, which limits the number of reports.
+            // Subtract a large amount from the remaining comparisons for each missing permission.
+            // This limits the number of missing permissions that are reported to
+            // `MAX_REPORTED_PARTS`.
             *steps_left = steps_left.saturating_sub(MAX_STEPS / MAX_REPORTED_PARTS);
             missing(std::array::from_fn(|list| lists[list].classes[current[list]].values.clone()));
         }
-        // Advance to the next combination, like a counter with one digit for each list.
+        // Choose the next combination of value groups. `current` advances like a counter that has
+        // one digit for each list.
         let next = (0..N).find(|&list| {
             current[list] = (current[list] + 1) % lists[list].classes.len();
             current[list] != 0

@@ -21,9 +21,9 @@ use crate::request::user::UserInfo;
 
 const SUBRESOURCE: &str = "gateway";
 
-/// If the request is one of the known list or watch requests of the gateway or the mesh, turns it
-/// into a request for the subresource `gateway`. That subresource shows only the objects that they
-/// need.
+/// Recognizes the requests with which the gateway and the mesh list or watch Secrets, ConfigMaps
+/// and their own pods. Changes such a request into a request for the subresource `gateway`. That
+/// subresource shows only the objects that the gateway or the mesh needs.
 pub(crate) fn rewrite_request_to_gateway_subresource(
     user: &UserInfo,
     info: &mut RequestInfo,
@@ -50,9 +50,9 @@ pub(crate) fn rewrite_request_to_gateway_subresource(
 /// Returns the reason why the gateway or the mesh is denied an access to Secrets, regardless of its
 /// RBAC roles. Returns `None` for all other accesses.
 ///
-/// The roles alone are not enough. A starting master serves requests for a moment before it has
-/// reset the gateway's role, and a master of an older release adds the wider rules to that role
-/// again.
+/// This check is needed because the gateway's RBAC role can be too wide. Older releases of Skiff
+/// gave the role more permissions, and a master of such a release adds them again. A newer master
+/// resets the role when it starts, but it serves requests for a moment before that.
 pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'static str> {
     match (access.group, access.resource, access.subresource, &*access.user.name) {
         ("", "secrets", "", USER) => {
@@ -63,8 +63,10 @@ pub(super) fn unconditional_denial_reason(access: &Attributes<'_>) -> Option<&'s
     }
 }
 
-/// Whether [`rewrite_request_to_gateway_subresource`] has changed the request. No URL can give the same
-/// result, because in a URL a subresource always follows an object name.
+/// Whether [`rewrite_request_to_gateway_subresource`] has changed the request.
+///
+/// A client cannot fake such a request. It has a subresource but no object name, whereas a URL can
+/// specify a subresource only after an object name.
 pub(crate) fn is_gateway_subresource_request(info: &RequestInfo) -> bool {
     info.subresource == SUBRESOURCE && info.name.is_empty()
 }

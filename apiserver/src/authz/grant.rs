@@ -12,8 +12,8 @@ use crate::error::ApiError;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// The access of a watch that was allowed when the watch began, and that must be authorized again
-/// later.
+/// The data that is needed to authorize an open watch again: its user and its request. The user had
+/// permission when the watch began, but may lose the permission later.
 pub(crate) struct WatchReauthorizer {
     authorizer: Arc<Authorizer>,
     user: UserInfo,
@@ -21,8 +21,8 @@ pub(crate) struct WatchReauthorizer {
 }
 
 impl WatchReauthorizer {
-    /// Returns a grant if the watch must be authorized repeatedly, which is the case if a node
-    /// watches Secrets or ConfigMaps. Returns `None` for all other watches.
+    /// Creates the value that authorizes a watch again while the watch is open. This is needed only
+    /// if a node watches Secrets or ConfigMaps. Returns `None` for all other watches.
     pub(crate) fn new_if_node_watches_sensitive_data(
         user: &UserInfo,
         info: &RequestInfo,

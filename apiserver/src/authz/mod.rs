@@ -126,12 +126,14 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an authorizer that bases its decisions on `policy_cache`.
+    /// Creates an authorizer. It uses the RBAC roles, bindings and pod data in `policy_cache` to
+    /// decide whether requests are allowed.
     pub fn new(policy_cache: Arc<PolicyCache>) -> Self {
         Self { policy_cache }
     }
 
-    /// Returns the cache of roles, bindings and pod references on which the decisions are based.
+    /// Returns the cache that this authorizer uses to decide whether requests are allowed. It
+    /// contains the RBAC roles and bindings, and the objects that pods refer to.
     pub fn policy_cache(&self) -> &Arc<PolicyCache> {
         &self.policy_cache
     }

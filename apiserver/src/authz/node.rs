@@ -56,9 +56,9 @@ pub struct NodeGraph {
     /// Maps the name of each PersistentVolume to its claim and to the Secrets that its CSI driver
     /// needs.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
-    /// Maps the name of each PersistentVolume from Skiff's built-in provisioners to its home node,
-    /// if it has one. Every agent may read these volumes, because agents check the requests that
-    /// they receive against them.
+    /// Maps the name of each PersistentVolume from Skiff's built-in provisioners to the node that
+    /// stores its files, if there is one. Every agent may read these PersistentVolumes, because an
+    /// agent needs them to check the requests about volumes that it receives.
     built_in_volume_homes: HashMap<String, Option<String>>,
 }
 
@@ -73,8 +73,8 @@ struct VolumeSecrets {
 }
 
 impl NodeGraph {
-    /// Updates the graph for a pod, claim or volume that was created or changed. `object` is `None`
-    /// if the object was deleted.
+    /// Updates the record of which objects each node may read, after a pod, a PersistentVolumeClaim
+    /// or a PersistentVolume has changed. `object` is `None` if the object was deleted.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match resource {

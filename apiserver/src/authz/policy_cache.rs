@@ -69,9 +69,11 @@ impl AuthorizationState {
     }
 }
 
-/// Parses only those parts of a stored pod that can refer to other objects. Returns `None` without
-/// parsing if the stored JSON does not contain `"nodeName"`, because a pod without a node gives no
-/// node any access.
+/// Parses only those parts of a stored pod that can refer to other objects, such as Secrets. The
+/// pod's node is allowed to read these objects.
+///
+/// Returns `None` without parsing if the stored JSON does not contain `"nodeName"`. Such a pod has
+/// no node, so it does not affect the permissions of any node.
 fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     memchr::memmem::find(&entry.value, b"\"nodeName\"")?;
     let wanted = |part: &str| match part {

@@ -102,8 +102,8 @@ impl Authorizer {
             json!({
                 "resourceRules": resources,
                 "nonResourceRules": paths,
-                // For a node the list is incomplete. It lacks the permissions from the Node
-                // authorizer, which depend on the node's pods.
+                // If the user is a node, the returned rules are incomplete. They lack the
+                // permissions from the Node authorizer, which depend on the node's pods.
                 "incomplete": is_node,
             }),
         );

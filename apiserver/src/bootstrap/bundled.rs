@@ -50,8 +50,11 @@ pub(crate) async fn ensure_bundled_objects(
     }
 }
 
-/// Returns the transaction that writes the missing and outdated objects in `texts`, and the store
-/// keys of all CRDs in `texts`.
+/// Plans the installation of the objects that are bundled with Skiff, such as CRDs. Each string in
+/// `texts` is the JSON of one object.
+///
+/// Returns a transaction that writes the objects that are missing or outdated in the store. Also
+/// returns the store keys of all CRDs in `texts`.
 fn plan_install_transaction(
     snapshot: &Snapshot,
     kinds: &KindRegistry,
@@ -101,8 +104,9 @@ fn plan_install_transaction(
     Ok((txn, keys))
 }
 
-/// Returns whether another release of Skiff installed the object, and nobody has changed its spec
-/// since then.
+/// Skiff installs some objects itself, such as CRDs. Returns whether the stored object `observed`
+/// was installed by another release of Skiff, and nobody has changed its spec since then. `hash` is
+/// the hash of this release's version of the object.
 fn is_outdated_bundled_object(observed: &Value, hash: &str) -> bool {
     preinstalled_content_hash(observed).is_some_and(|installed| installed != hash)
 }
@@ -125,8 +129,9 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
             "uid": uid,
             "creationTimestamp": created,
             "labels": {BOOTSTRAPPING_LABEL: "skiff"},
-            // Record a field manager. If the object had none, the first server-side apply would
-            // assign all existing fields to one manager.
+            // Add an entry to `managedFields`. If the list were empty, the first server-side apply
+            // would treat all existing fields as owned by another field manager, and changing them
+            // would cause conflicts.
             "managedFields": [{
                 "manager": "skiff", "operation": "Update", "time": now,
                 "apiVersion": desired["apiVersion"], "fieldsType": "FieldsV1",

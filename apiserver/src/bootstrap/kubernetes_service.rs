@@ -38,8 +38,8 @@ pub(crate) async fn maintain_kubernetes_service(
 
 async fn publish_healthy_masters(masters: &Masters, config: &Config, client: Client) {
     loop {
-        // Read the revision before the pass, so that a change during the pass triggers another
-        // pass.
+        // Read the store's revision before writing the Service. The wait below starts from this
+        // revision, so it also notices a change that happens while the Service is being written.
         let seen = masters.store.revision();
         let healthy = masters.healthy_addresses().await;
         let endpoints = masters.as_endpoints(&healthy);
@@ -77,8 +77,9 @@ pub(super) async fn wait_for_change_in_key_ranges(
         watches.push(Box::pin(next_change(range)));
     }
     let (first_result, _, _) = futures::future::select_all(watches).await;
-    // Keep waiting only if the store has stopped. Any other error means that the watch has fallen
-    // too far behind, so a key may have changed.
+    // If the store has stopped, never return. After any other error of the watch, return as if
+    // something had changed. Such an error means that the watch has fallen too far behind, and may
+    // have missed a change in `ranges`.
     if let Err(StoreError::Closed | StoreError::Removed) = first_result {
         // The server's shutdown cancels this task.
         std::future::pending::<()>().await;

@@ -66,10 +66,12 @@ async fn has_default_storage_class(client: &Client) -> Result<bool, kube::Error>
     Ok(default_class(&classes).is_some())
 }
 
-/// Returns whether the volume has the class name `shared`, although Skiff did not provision it.
+/// Returns whether a PersistentVolume has the `storageClassName` `shared`, although Skiff did not
+/// provision it.
 ///
-/// The user then relies on this name to match the volume with claims. If a StorageClass `shared`
-/// existed, these claims would wait for a pod, and might get a new, empty volume.
+/// A user has then created the volume, and uses the class name `shared` only to match it with
+/// claims. Skiff must not create its own StorageClass `shared` in that case. Otherwise the user's
+/// claims would wait for a pod, and might get a new, empty volume.
 fn is_user_volume_with_shared_class(volume: &Value) -> bool {
     volume["spec"]["storageClassName"] == SHARED_CLASS
         && meta::annotation(volume, PROVISIONED_BY) != Some(SHARED_PROVISIONER)

@@ -39,7 +39,8 @@ pub(crate) struct Discovery {
     /// The cached aggregated document of all groups except the core group, together with the
     /// catalogue from which the document was built.
     groups_cache: Mutex<Option<(Arc<Catalogue>, Arc<AggregatedDocument>)>>,
-    /// The aggregated document of the core group.
+    /// The response to `/api` in the aggregated discovery format, which lists all versions and
+    /// resources of the core API group in one document.
     core_group: AggregatedDocument,
     server_address: String,
 }
@@ -132,16 +133,18 @@ impl Discovery {
 pub(crate) enum ListedVersions {
     /// Every version that is served.
     All,
-    /// The versions that Kubernetes has not dropped.
+    /// Only the API versions that current Kubernetes still serves. The old versions that Skiff
+    /// serves for compatibility are left out.
     NotDropped,
 }
 
 impl ListedVersions {
-    /// Chooses the versions to list for the client that sent `headers`.
+    /// Chooses which API versions to list for the client that sent `headers`.
     ///
-    /// client-go before 1.26, which old versions of kubectl and Helm use, looks up the type of a
-    /// manifest only in the list of groups, so it must see all versions. It is recognised by the
-    /// header `Accept: application/json, */*`.
+    /// Old releases of kubectl and Helm use client-go before 1.26. That library can apply a
+    /// manifest only if the manifest's API version is in the list of groups. So such a client must
+    /// see all versions. The server recognises the library by its header
+    /// `Accept: application/json, */*`.
     fn from_accept_header(headers: &HeaderMap) -> Self {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accepts = |media: &str| {
@@ -190,8 +193,8 @@ fn advertised_verbs(resource: &Resource) -> &'static [&'static str] {
 }
 
 /// Returns the resources of `metrics.k8s.io` as `(plural, kind, namespaced)`, or nothing for any
-/// other group or version. These resources are not stored, so the catalogue has no entries for
-/// them.
+/// other group or version. Discovery adds these resources separately. They are not stored, so they
+/// are missing from the server's normal list of resources (the catalogue).
 fn metrics_resources(group: &str, version: &str) -> &'static [(&'static str, &'static str, bool)] {
     if (group, version) == (resource_metrics::GROUP, resource_metrics::VERSION) {
         &resource_metrics::RESOURCES
@@ -250,8 +253,9 @@ fn api_resource_list(catalogue: &Catalogue, group: &str, version: &str) -> Resul
     )
 }
 
-/// Adds a resource's short names and categories to its discovery entry. Dropped versions get
-/// neither, because kubectl prints a warning if a short name matches two kinds.
+/// Adds a resource's short names and categories to its discovery entry. Adds nothing for an old API
+/// version that Kubernetes no longer serves. Otherwise a short name would match two kinds, and
+/// kubectl would print a warning.
 fn add_short_names(resource: &Resource, entry: &mut Value) {
     if resource.is_dropped() {
         return;

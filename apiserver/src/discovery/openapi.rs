@@ -54,7 +54,8 @@ pub(crate) struct OpenApiDocuments {
     /// The hash and the compressed bytes of each document. Only the newest version of a document is
     /// kept.
     cache: Arc<RwLock<HashMap<OpenApiDocumentId, (String, Bytes)>>>,
-    /// This lock is held while a document is generated, so that only one is generated at a time.
+    /// This lock is held while an OpenAPI document is generated, so that only one document is
+    /// generated at a time.
     generating: Arc<Mutex<()>>,
 }
 
@@ -128,9 +129,10 @@ impl OpenApiDocuments {
         }
         let documents = self.clone();
         let hash = hash.to_owned();
-        // Generating a document takes too long for a thread that serves other requests, so it runs
-        // in a blocking task. The task continues even if the client disconnects, so the task must
-        // own the lock.
+        // Generating an OpenAPI document takes too long for a thread that serves other requests, so
+        // it runs in a blocking task. The task continues even if the client disconnects. So the
+        // task must own the guard of `self.generating`, the lock that allows only one such task at
+        // a time.
         let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {
             let generated = document.generate(&catalogue);
             skiff_malloc::trim();
@@ -154,7 +156,8 @@ impl OpenApiDocuments {
 }
 
 impl OpenApiDocumentId {
-    /// Generates the document in compressed form.
+    /// Generates this OpenAPI document for the resources in `catalogue`, and compresses it with
+    /// gzip.
     fn generate(self, catalogue: &Catalogue) -> Option<Bytes> {
         // The `BufWriter` is needed because serde writes a few bytes at a time, and each unbuffered
         // write would run the compressor.

@@ -71,7 +71,9 @@ pub(crate) async fn convert_objects(
     Ok(objects)
 }
 
-/// Returns the first version in the webhook's `conversionReviewVersions` that this server supports.
+/// Chooses the version of `ConversionReview` to send to a conversion webhook. `accepted` is the
+/// webhook's list `conversionReviewVersions`. Returns the first version in that list that this
+/// server supports.
 fn choose_review_version(accepted: &Value) -> Option<&'static str> {
     let known = |version: &Value| ["v1", "v1beta1"].into_iter().find(|known| version == known);
     items(accepted).iter().find_map(known)

@@ -170,7 +170,8 @@ fn common_metrics_fields(kind: &str, object: &Value, stats: &Value) -> Value {
         "apiVersion": format!("{GROUP}/{VERSION}"),
         "metadata": metadata,
         "timestamp": measured_at,
-        // Agents of earlier versions do not report the window, so use a default.
+        // `window` is the length of time over which the CPU usage was measured. Agents of earlier
+        // releases do not report it, so use a default.
         "window": stats["window"].as_str().unwrap_or("1s"),
     })
 }

@@ -18,7 +18,9 @@ use parking_lot::Mutex;
 use crate::authz::node;
 use crate::request::user::{MASTERS, UserInfo};
 
-/// The maximum number of bytes of request bodies that the users of one class may have in memory.
+/// The maximum total size of the request bodies in memory, in bytes. The limit applies separately
+/// to three classes of requests: those of system components, those of other users, and health
+/// checks.
 const MAX_BODY_BYTES_PER_CLASS: usize = 256 << 20;
 
 /// The prefix of the user names of the control plane: the scheduler, the controllers and DNS.
@@ -67,8 +69,9 @@ pub(crate) struct Permit {
 }
 
 impl InFlightLimits {
-    /// Creates limits that allow each class `reading` read requests and `writing` write requests at
-    /// the same time.
+    /// Creates limits that allow `reading` read requests and `writing` write requests at the same
+    /// time. The numbers apply separately to system components, to other users, and to health
+    /// checks.
     pub(crate) fn new(reading: usize, writing: usize) -> Self {
         let new_class_limits = || ReadWriteAndBodyLimits {
             reading: CapacityPool::new(reading, reading.div_ceil(2)),
@@ -82,8 +85,8 @@ impl InFlightLimits {
         }
     }
 
-    /// Returns the limits that apply to a user's request for `path`, or `None` if the user is
-    /// exempt from limits.
+    /// Returns the limits on concurrent requests that apply when `user` requests the URL `path`.
+    /// Returns `None` for the group `system:masters`, which has no limits.
     pub(crate) fn limits_for_request(
         &self,
         user: &UserInfo,
@@ -113,7 +116,8 @@ impl CapacityPool {
         Arc::new(Self { limit, per_user_limit, usage: Mutex::default() })
     }
 
-    /// Creates a permit for `user` that has not reserved any capacity yet.
+    /// Creates a permit with which a request of `user` can reserve a part of this pool, such as a
+    /// number of bytes. The permit reserves nothing until [`Permit::try_reserve`] is called.
     pub(crate) fn new_permit_without_reservation(self: &Arc<Self>, user: &UserInfo) -> Permit {
         Permit { pool: Arc::clone(self), user: user.name.clone(), count: 0 }
     }

@@ -33,17 +33,19 @@ const MIN_DEFAULT_QUOTA_BYTES: u64 = 64 << 20;
 /// watch history and lists contain copies.
 const MEMORY_TO_QUOTA_RATIO: u64 = 8;
 
-/// The store key that records the default quota, if the store is large or the first master has
-/// little memory. The key cannot collide with an object's key, because no API group begins with
-/// `~`.
+/// The store key whose value is the store's size limit for masters without `--store-quota`. The key
+/// is written when the store reaches half of the default limit, or when a new cluster's first
+/// master has little memory. It cannot collide with an object's key, because no API group begins
+/// with `~`.
 const RECORDED_QUOTA_KEY: &str = "/~store/quota";
 
-/// An update that grows the store by at most this many bytes is small, and may use the reserve
-/// above the quota. This is also the maximum size of an ordinary Lease.
+/// An update that grows the store by at most this many bytes counts as small. A small update is
+/// still accepted when the store is slightly over its size limit. A Lease of at most this size also
+/// gets such special treatment.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 
-/// Small writes may use a reserve above the quota. The reserve is a tenth of the quota, but at
-/// least this many bytes.
+/// Small writes are accepted even if the store is slightly over its size limit (its quota). The
+/// allowed excess is a tenth of that limit, but at least this many bytes.
 const MIN_RESERVE_BYTES: u64 = 1 << 20;
 
 pub(crate) struct StoreQuota {
@@ -67,11 +69,11 @@ pub(crate) struct ObjectChange<'a> {
 enum WritePriority {
     /// The write may fill the store up to its quota.
     Ordinary,
-    /// The write may also use the reserve above the quota. This is for small changes, such as
-    /// scaling down or an operator's status update.
+    /// The write may exceed the store's size limit by a small margin. This is for small changes,
+    /// such as scaling down or an operator's status update.
     Small,
-    /// The write is always accepted, because the cluster could not keep running or free space
-    /// without it.
+    /// The write is accepted even if the store is full. The cluster needs such writes to keep
+    /// running, or to finish deletions that make room in the store.
     Essential,
 }
 
@@ -88,7 +90,8 @@ impl StoreQuota {
         self.configured.or_else(|| self.recorded_default_quota()).unwrap_or_else(default_quota)
     }
 
-    /// Returns the default quota that is recorded in the store, if there is one.
+    /// Returns the store's size limit in bytes for masters without `--store-quota`, if a master has
+    /// saved such a limit in the store.
     pub(crate) fn recorded_default_quota(&self) -> Option<u64> {
         serde_json::from_slice(&self.store.snapshot().get(RECORDED_QUOTA_KEY)?.value).ok()
     }
@@ -130,8 +133,8 @@ impl StoreQuota {
                 WritePriority::Essential => true,
             }
         };
-        // If the write does not fit, check the latest state too, because another master may have
-        // just deleted objects.
+        // If the write would exceed the store's quota, check again with the newest state of the
+        // store. Another master may have just deleted objects.
         if fits(self.store.snapshot()) || fits(self.store.snapshot_latest().await?) {
             return Ok(());
         }
@@ -145,9 +148,12 @@ impl StoreQuota {
         Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", message))
     }
 
-    /// Records the default quota once, so that the quota does not keep growing with the store. For
-    /// a store that grows under a quota, this is first called at half of the default, so the
-    /// recorded value is the default itself.
+    /// Saves the current default quota in the store, unless it is already saved or `--store-quota`
+    /// is set.
+    ///
+    /// Until it is saved, the default quota is at least one and a half times the store's size, so
+    /// it would keep growing with the store. This method is first called when the store reaches
+    /// half of the normal default. So it usually saves the normal default.
     async fn ensure_default_quota_saved_in_store(&self) -> Result<(), StoreError> {
         if self.configured.is_some() || self.store.snapshot().get(RECORDED_QUOTA_KEY).is_some() {
             return Ok(());
@@ -173,8 +179,8 @@ impl ObjectChange<'_> {
         let is_lease = kind == ("coordination.k8s.io", "leases") && written <= SMALL_WRITE_BYTES;
         let is_node = node::node_name(self.user).is_some();
         let (is_essential, is_small) = match self.old {
-            // Controllers create objects on behalf of users, so their creations get no higher
-            // priority than a user's.
+            // Decide whether a new object may be created even in a full store. Controllers are
+            // treated like ordinary users here, because they create objects on behalf of users.
             None => (
                 self.user.is_loopback() || (is_node && (is_lease || kind == ("", "nodes"))),
                 is_lease

@@ -51,8 +51,8 @@ impl WatchLimit {
     }
 }
 
-/// Attaches `permit` to the response body, so that the watch counts until the response is complete
-/// or the client disconnects.
+/// Attaches `permit` to the body of a watch's response. The watch then counts against the user's
+/// limit on open watches until the response is complete or the client disconnects.
 pub(crate) fn attach_permit(permit: Permit, response: Response<Body>) -> Response<Body> {
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {

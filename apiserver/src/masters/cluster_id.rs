@@ -19,7 +19,8 @@ use crate::stored::object_keys;
 /// cluster, or [`ANY`]. In the response, it contains the master's [`Stamp`].
 pub const HEADER: HeaderName = HeaderName::from_static("skiff-cluster");
 
-/// The value of [`HEADER`] that a master of any cluster accepts.
+/// A value for the request header `skiff-cluster` ([`HEADER`]). It means that a master of any
+/// cluster may serve the request.
 pub const ANY: &str = "*";
 
 /// Identifies the data that a master serves: its cluster, its Raft group and the revision of its
@@ -28,14 +29,16 @@ pub const ANY: &str = "*";
 pub struct Stamp {
     /// The cluster's id. It stays the same when the cluster is restored from a backup.
     pub cluster: String,
-    /// The id of the Raft group, or zero on etcd. A restore creates a group with a new id.
+    /// The id of the Raft group to which the master belongs, or zero if the store is etcd.
+    /// Restoring a backup creates a Raft group with a new id.
     group: u64,
     revision: u64,
 }
 
 impl Stamp {
-    /// Returns the stamp of a master's store. Returns `None` until the store has bootstrapped a
-    /// cluster or received its data from another master.
+    /// Reads the cluster's id, the Raft group's id and the current revision from a master's store.
+    /// Returns `None` until the store has bootstrapped a cluster or received its data from another
+    /// master.
     pub fn of(store: &Store) -> Option<Self> {
         let snapshot = store.snapshot();
         let entry = snapshot.get(&object_keys::object("", "namespaces", "", "kube-system"))?;
@@ -47,8 +50,9 @@ impl Stamp {
         })
     }
 
-    /// Parses the stamp in the headers of a response. Returns `None` if there is no valid stamp.
-    /// Masters of earlier releases send none.
+    /// Parses the cluster's id, the Raft group's id and the store's revision from the response
+    /// header `skiff-cluster`. Returns `None` if the header is missing or invalid. Masters of
+    /// earlier releases do not send it.
     pub fn read(headers: &HeaderMap) -> Option<Self> {
         let mut words = headers.get(HEADER)?.to_str().ok()?.split(' ');
         Some(Self {
@@ -74,15 +78,15 @@ impl Stamp {
         self.revision
     }
 
-    /// Whether both stamps belong to the same cluster and the same Raft group, so that their
-    /// masters have the same data.
+    /// Whether the two masters that `self` and `other` describe belong to the same cluster and the
+    /// same Raft group, so that they have the same data.
     pub fn shares_store_with(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.group == other.group
     }
 
-    /// Whether the store with this stamp has replaced the store with the stamp `other`. This
-    /// happens after a restore, or when a new Raft group is forced. Both operations move the
-    /// revision far ahead.
+    /// Whether the store that `self` describes has replaced the store that `other` describes. This
+    /// happens after a backup is restored, or when a new Raft group is forced. Both operations
+    /// create a new Raft group in the same cluster, and move the revision far ahead.
     pub fn replaces(&self, other: &Self) -> bool {
         let is_new_group = self.group != other.group && self.group != 0;
         self.cluster == other.cluster && is_new_group && self.revision > other.revision

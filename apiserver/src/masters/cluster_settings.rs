@@ -20,7 +20,8 @@ use crate::stored::object_keys;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Publishes the settings, and publishes them again whenever the masters or the published objects
+/// Writes the cluster-wide settings that nodes need, such as the masters' addresses, to a
+/// ConfigMap. Writes them again whenever the masters change, or the ConfigMap or its RBAC objects
 /// change. This function never returns.
 pub(crate) async fn keep_cluster_settings_published(
     masters: &Masters,
@@ -48,8 +49,8 @@ pub(crate) async fn keep_cluster_settings_published(
     }
 }
 
-/// Reads the published settings from `store`. Returns `None` if there are no valid settings, as in
-/// a new cluster.
+/// Reads the cluster-wide settings for nodes from their ConfigMap in `store`. Returns `None` if
+/// there are no valid settings, as in a new cluster.
 pub fn stored(store: &Store) -> Option<ClusterSettings> {
     let key = object_keys::object("", "configmaps", NAMESPACE, NAME);
     let entry = store.snapshot().get(&key)?;
@@ -57,8 +58,9 @@ pub fn stored(store: &Store) -> Option<ClusterSettings> {
         .and_then(|json| skiff_codec::decode::<ConfigMap>(&json))
         .and_then(|config_map| ClusterSettings::parse(&config_map));
     if let Err(error) = &parsed {
-        // Nodes warn about the same problem. Use their log target, so that the log filters
-        // of earlier releases still match both warnings.
+        // The agent also logs a warning if it cannot parse the cluster's settings. Use the agent's
+        // log target here, so that a log filter from an earlier release matches this warning as
+        // well as the agent's.
         warn!(
             target: "skiff_agent::cluster_settings",
             error = chain(error),
@@ -68,8 +70,9 @@ pub fn stored(store: &Store) -> Option<ClusterSettings> {
     parsed.ok()
 }
 
-/// Waits until the published ConfigMap, Role or RoleBinding is changed or deleted after the
-/// revision `seen`.
+/// Waits until the ConfigMap with the cluster's settings is changed or deleted after the revision
+/// `seen`. A change of the Role or RoleBinding that lets nodes read the ConfigMap also ends the
+/// wait.
 pub async fn changed(store: &Store, seen: Revision) -> Result<(), StoreError> {
     const RBAC: &str = "rbac.authorization.k8s.io";
     let mut changes = Vec::new();

@@ -42,8 +42,8 @@ const REGISTRATION_PREFIX: &str = "/~store/masters/";
 
 /// The pause between two health checks, and before a failed operation is tried again.
 const PAUSE: Duration = Duration::from_secs(2);
-/// The extra time that a health check may take for connecting, in addition to the time-out of its
-/// read.
+/// A health check of another master waits until that master has read from the store. This time is
+/// added to the time-out for that read, to allow for opening the connection.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// The minimum time-out for the read from the store that a health check performs.
@@ -66,8 +66,8 @@ pub(crate) struct Masters {
     pub(crate) pki: Arc<Pki>,
     pub(crate) local_address: SocketAddr,
     pub(crate) own_node: crate::stored::OwnNode,
-    /// Announces the address of a master whose store has replaced the store of this Raft group, for
-    /// example after a restore.
+    /// Announces the address of a master that has started a new Raft group for the same cluster,
+    /// for example by restoring a backup. The data of this master's Raft group is then obsolete.
     pub(crate) successor_tx: watch::Sender<Option<SocketAddr>>,
 }
 
@@ -157,10 +157,11 @@ impl Masters {
         plan_healthy_masters(addresses, &clock_offsets, !self.store.is_etcd())
     }
 
-    /// Converts the masters' addresses into the endpoints that pods use to reach the API. An
-    /// endpoint must not be a loopback address. So if the only master listens on loopback and also
-    /// runs pods, its endpoint is the special offline address, which the node's proxy redirects to
-    /// the master.
+    /// Converts the masters' addresses into the endpoints that pods use to reach the API.
+    ///
+    /// An endpoint must not be a loopback address. So if the only master listens on loopback and
+    /// also runs pods, a fixed placeholder address is used instead (see `Family::offline`). The
+    /// node's proxy redirects that address to the master.
     pub(crate) fn as_endpoints(&self, masters: &[SocketAddr]) -> Vec<SocketAddr> {
         let ip = self.local_address.ip();
         let port = self.local_address.port();
@@ -209,8 +210,9 @@ impl Masters {
         while !self.store.is_etcd() {
             timer.jumped().await;
             timer = WallTimer::start();
-            // Wait before checking. The clocks of all masters may have jumped, and then their
-            // certificates are being renewed.
+            // This machine's clock has just jumped. Wait before comparing it with the other
+            // masters' clocks. If their clocks have jumped too, they need a moment to renew their
+            // TLS certificates.
             sleep(PAUSE).await;
             if is_local_clock_outlier(&self.check_masters(&self.voter_addresses()).await) {
                 tracing::warn!(
@@ -251,8 +253,11 @@ impl Masters {
         }
     }
 
-    /// Keeps this master registered on etcd. If two masters have the same address, each writes the
-    /// registration only once, so they do not overwrite each other forever.
+    /// If the store is etcd, writes this master's address into the list of masters there, and
+    /// writes it again if it is deleted.
+    ///
+    /// If another master overwrites the entry, it is not written again. Otherwise two masters with
+    /// the same address would overwrite each other's entry forever.
     pub(crate) async fn keep_master_registered_in_etcd(&self) {
         let key = format!("{REGISTRATION_PREFIX}{}", self.local_address);
         let mut is_written = false;
@@ -278,8 +283,9 @@ impl Masters {
 
 /// Returns the masters that are ready, and whose clock is not too far behind the median clock.
 ///
-/// If a Raft leader finds no other ready master, it returns all masters. The leader still has their
-/// votes, so the problem may be its own clock.
+/// There is one exception: if this master is the Raft leader and finds no other ready master, all
+/// masters are returned. The others must be running, because they keep this master as their leader.
+/// So the checks may have failed only because this master's own clock is wrong.
 fn plan_healthy_masters<T>(
     masters: Vec<T>,
     clock_offsets: &[Option<i64>],

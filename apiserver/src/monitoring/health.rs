@@ -39,7 +39,8 @@ pub(crate) struct HealthState {
     pub(crate) stalled: Notify,
 }
 
-/// The result of the most recent reads with which the readiness check tested the store.
+/// The readiness check tests the store by reading from it. This type records when such a read last
+/// succeeded, or since when the reads have been failing.
 #[derive(Debug, Clone, Copy)]
 enum LastStoreRead {
     SucceededAt(Instant),
@@ -121,8 +122,11 @@ impl HealthState {
         }
     }
 
-    /// Returns whether the store can be read. Runs `read`, unless another read has just succeeded.
-    /// Also notifies `stalled` if reads have been failing for too long at the same revision.
+    /// Returns whether the store can be read. Awaits the test read `read`, unless another read has
+    /// just succeeded.
+    ///
+    /// The store counts as stalled if reads have been failing for a long time, and its `revision`
+    /// has not changed in that time. This method then wakes the tasks that wait on `self.stalled`.
     async fn can_read(&self, revision: Revision, read: impl Future<Output = bool>) -> bool {
         let reads = || self.reads.lock();
         if matches!(*reads(), Some(LastStoreRead::SucceededAt(read_time)) if read_time.elapsed() < READ_CACHE_DURATION)

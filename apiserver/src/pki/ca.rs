@@ -39,8 +39,12 @@ const NAME_PREFIX: &str = "skiff-ca@";
 /// A leaf certificate becomes valid this long before it is issued. So the certificate also works on
 /// machines whose clock is behind, and after a clock that was ahead is corrected.
 const BACKDATE: Duration = DAY;
-/// A short-lived certificate becomes valid this long before it is issued. The time is short because
-/// clients renew a certificate after a fraction of its whole validity, which includes this time.
+/// A short-lived certificate becomes valid this long before it is issued, in case a clock is
+/// behind.
+///
+/// This time must be short. Clients renew a certificate when a fraction of its validity period has
+/// passed. If the period started long before the certificate was issued, they would renew it too
+/// early.
 const SHORT_BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// A certificate counts as short-lived if its validity is shorter than this duration.
 const SHORT_LIVED: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -66,7 +70,8 @@ pub struct Leaf {
     pub organizations: Vec<String>,
     /// DNS names of a server, sorted.
     pub dns_names: Vec<String>,
-    /// Addresses of a server, sorted.
+    /// The IP addresses for which a TLS server certificate is valid, sorted. The list is empty in a
+    /// client certificate.
     pub addresses: Vec<IpAddr>,
     /// Whether the certificate is for a TLS server or for a TLS client.
     pub usage: Usage,
@@ -98,7 +103,8 @@ impl Leaf {
     }
 }
 
-/// A certificate and its private key, both in PEM format.
+/// A certificate that a certificate authority has issued, together with its private key. Both are
+/// in PEM format.
 #[derive(Clone)]
 pub struct Issued {
     /// The certificate, in PEM format.
@@ -197,9 +203,10 @@ impl CertificateAuthority {
         is_generated_by_skiff && !(latest.not_before..renewal_time).contains(&now)
     }
 
-    /// Appends a new CA certificate with the same key and name, and saves the result to `path`. The
-    /// new certificate's validity starts far in the past, so that it is also valid if the clock
-    /// turns out to be ahead.
+    /// Appends a new CA certificate with the same key and name, and saves the result to `path`.
+    ///
+    /// The new certificate's validity starts far in the past. So if this machine's clock is wrongly
+    /// set to the future, the certificate is still valid after the clock is corrected.
     fn renew(&mut self, path: &Path, now: Timestamp) -> Result<(), PkiError> {
         let name = subject(&parse(&self.certificate)?)?.common_name;
         let added =

@@ -45,8 +45,9 @@ pub fn read_key_history(dir: &Path) -> Result<Vec<[u8; 32]>, PkiError> {
     text.split_whitespace().map(|line| parse_stored_key(&path, line)).collect()
 }
 
-/// Appends the current key and then the `new` key to the history file, unless they are already
-/// listed. The current key remains in use.
+/// Adds the encryption key `new` to the file `sealing.history`, which lists all encryption keys
+/// that this master has had. The current encryption key is added first. A key that is already
+/// listed is not added again. The current key remains in use.
 pub(crate) fn add_key_to_history(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
     let mut keys = read_key_history(dir)?;
     for key in read_encryption_key(dir)?.iter().chain([new]) {
@@ -73,8 +74,8 @@ pub(crate) fn switch_current_key(dir: &Path, id: &str) -> Result<Option<[u8; 32]
     Ok(Some(key))
 }
 
-/// Returns whether the key with the fingerprint `id` comes before the current key in the history,
-/// which means that it has been replaced.
+/// Returns whether the encryption key with the fingerprint `id` has been replaced by a newer key.
+/// That is the case if the file `sealing.history` lists it before the current key.
 pub(crate) fn is_replaced_key(dir: &Path, id: &str) -> Result<bool, PkiError> {
     let current = read_encryption_key(dir)?;
     let keys_since_id =

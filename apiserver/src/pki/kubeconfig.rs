@@ -29,7 +29,7 @@ pub struct Kubeconfig {
     pub identity: Issued,
 }
 
-/// An error in a kubeconfig.
+/// The reason why the text of a kubeconfig file cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
     /// The file is not YAML.
@@ -89,8 +89,11 @@ pub fn read(path: &Path) -> io::Result<Value> {
     Err(io::Error::other("the file is not a kubeconfig"))
 }
 
-/// Returns whether a kubeconfig's `cluster` entry trusts the CA in `ca_pem`. Only the first
-/// certificate is compared, because each master appends its own renewed certificates.
+/// Returns whether a kubeconfig's `cluster` entry trusts the CA in `ca_pem`.
+///
+/// A CA's PEM text contains its original certificate, followed by any renewed certificates. Each
+/// master renews on its own, so the renewed certificates can differ. Therefore only the original
+/// certificate is compared.
 pub fn trusts(cluster: &Value, ca_pem: &str) -> bool {
     let entry_ca = cluster["certificate-authority-data"].as_str().and_then(skiff_json::base64);
     let entry_ca = entry_ca.and_then(|pem| String::from_utf8(pem).ok()).unwrap_or_default();

@@ -45,8 +45,8 @@ pub enum Login<'a> {
     Admin(&'a Issued),
     /// The name and the token of an account. The account's context becomes the current context.
     Account(&'a str, &'a str),
-    /// An administrator's certificate, as in `Admin`. The given name is used for the cluster, the
-    /// user and the context.
+    /// A name and an administrator's certificate. The name is used for the kubeconfig's cluster,
+    /// user and context. That context becomes the current context.
     Named(&'a str, &'a Issued),
 }
 
@@ -57,8 +57,9 @@ struct ClusterUserAndContextNames {
 }
 
 impl Entries<'_> {
-    /// Merges the entries into the kubeconfig at `path`, and returns the file's new content. If
-    /// `path` is a symbolic link, the link's target is updated.
+    /// Adds this cluster and its credentials to the kubeconfig file at `path`, or updates them
+    /// there. Returns the file's new content. If `path` is a symbolic link, the link's target is
+    /// updated.
     pub fn merge_into(&self, path: &Path) -> io::Result<Value> {
         let path = if path.is_symlink() { path.canonicalize()? } else { path.to_owned() };
         let observed = read(&path)?;
@@ -80,8 +81,8 @@ impl Entries<'_> {
         Ok(desired)
     }
 
-    /// Returns a copy of the kubeconfig `observed` in which these entries are added or updated.
-    /// `observed` is null if there is no kubeconfig yet.
+    /// Returns a copy of the kubeconfig `observed` in which the cluster, the user and the context
+    /// for `self` are added or updated. `observed` is null if there is no kubeconfig yet.
     pub fn merge(&self, observed: &Value) -> io::Result<Value> {
         let ClusterUserAndContextNames { cluster, user, context } =
             self.choose_entry_names(observed);
@@ -116,8 +117,9 @@ impl Entries<'_> {
         }
 
         let sets_current_context = !self.is_renewal() || self.lacks_working_context(observed);
-        // Do not create the context at every renewal, because the user may have renamed or deleted
-        // it.
+        // Add a kubeconfig context for this cluster and user only if it becomes the current
+        // context, or if the user entry is new. An automatic renewal of the certificate must not
+        // add the context again, because the user may have renamed or deleted it.
         if sets_current_context || USERS.get(observed, &user).is_none() {
             let fields = ensure_entry(&mut file, CONTEXTS, &context)?;
             fields.entry("cluster").or_insert(cluster.into());
@@ -184,8 +186,9 @@ impl Entries<'_> {
         }
     }
 
-    /// Returns whether each of the `names` is either unused in the kubeconfig, or belongs to an
-    /// entry from an earlier merge for this cluster.
+    /// Returns whether Skiff may write the cluster, user and context with these `names` into the
+    /// kubeconfig. Each name must be either unused, or belong to an entry that Skiff wrote for the
+    /// same cluster before.
     fn are_names_available(&self, file: &Value, names: &ClusterUserAndContextNames) -> bool {
         let is_our_user = |user: &Value| match self.login {
             Login::Renewal(identity) | Login::Admin(identity) | Login::Named(_, identity) => {

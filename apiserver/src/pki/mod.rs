@@ -55,8 +55,8 @@ use tls::CurrentCertificate;
 /// because certificates are renewed months before they expire.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
-/// The name of a file in the data directory. The file contains the URL at which commands on this
-/// machine reach the master's API.
+/// The name of the file, in the data directory, that contains the URL of this master's API server.
+/// Skiff's commands on the same machine read the file to find the API server.
 pub const URL_FILE: &str = "api-url";
 
 /// An error with keys or certificates.

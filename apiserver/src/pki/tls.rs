@@ -38,7 +38,8 @@ impl CurrentCertificate {
         Ok(Self(RwLock::new(Arc::new(parse_certified_key(issued)?))))
     }
 
-    /// Uses `issued` for later handshakes.
+    /// Replaces the certificate and its private key with those in `issued`. Later TLS handshakes
+    /// use the new certificate.
     pub fn replace(&self, issued: &Issued) -> Result<(), PkiError> {
         let key = Arc::new(parse_certified_key(issued)?);
         *self.0.write() = key;

@@ -59,8 +59,9 @@ pub(crate) async fn ensure_default_roles_and_bindings(
             }
         }
     }
-    // Create the missing objects first, because a repair may remove a rule that has moved to a new
-    // role.
+    // Create the missing roles and bindings before updating the existing ones. An upgrade of Skiff
+    // may move a rule from an existing role to a new role, and in this order no user loses the
+    // permission in between.
     write_roles_and_bindings(client, Method::POST, missing).await?;
     write_roles_and_bindings(client, Method::PUT, changed).await
 }
@@ -115,8 +116,9 @@ fn is_autoupdate_disabled(observed: &Value) -> bool {
     observed["metadata"]["annotations"][AUTOUPDATE_ANNOTATION] == "false"
 }
 
-/// Returns a copy of the `observed` role in which missing rules are added and retired rules are
-/// removed. Returns `None` if the role needs no repair.
+/// Returns a repaired copy of the `observed` default role, or `None` if the role needs no repair.
+/// The repair adds the missing default rules. It also removes the rules that only earlier releases
+/// of Skiff had in this role.
 fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
     // Every node can get the tokens of the gateway and the mesh. So their roles are reset to
     // exactly the desired rules, and added rules are removed.
@@ -157,7 +159,8 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
         return None;
     }
     let mut repaired = observed.clone();
-    // Remove an added aggregation rule, because aggregation would overwrite the repaired rules.
+    // This default role is not aggregated. If a user has given it an `aggregationRule`, remove that
+    // field. Otherwise aggregation would overwrite the rules that are set below.
     if let Some(fields) = repaired.as_object_mut() {
         fields.remove("aggregationRule");
     }

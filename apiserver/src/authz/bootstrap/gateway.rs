@@ -18,8 +18,8 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(read, "core", "namespaces"),
         rule("list watch", "core", "configmaps/gateway pods/gateway secrets/gateway"),
         rule(read, "networking.k8s.io", "ingressclasses ingresses"),
-        // The gateway reads Nodes to learn the cluster's own addresses. A route may not forward to
-        // these addresses without a grant.
+        // The gateway reads Nodes to learn the cluster's own IP addresses. A route may forward
+        // traffic to these addresses only with an explicit permission.
         rule("list watch", "core", "nodes"),
         rule("patch", "networking.k8s.io", "ingresses/status"),
         rule(read, &groups, "*"),

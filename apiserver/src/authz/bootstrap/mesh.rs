@@ -1,5 +1,6 @@
-//! Defines the role of the mesh's pods. Every node can get the token of these pods, so their
-//! permissions are restricted in the same way as the gateway's.
+//! Defines the RBAC role of the mesh's pods. Every node can get the token of these pods, so their
+//! permissions are restricted further. The module `authz::gateway` restricts their reads, and the
+//! admission plug-in GatewayRestriction restricts their writes.
 
 use skiff_api::gateway::{GROUP, POLICY_GROUP};
 use skiff_api::mesh::NAME;

@@ -47,8 +47,9 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
             ],
         ),
         role("system:public-info-viewer", vec![path_rule("get", health)]),
-        // All users may request these paths, because their handlers check the user's permissions
-        // for each kind themselves.
+        // The following role lets all authenticated users request the URLs of the dashboard and of
+        // traces. This is safe, because the handlers check the user's permissions for each kind of
+        // object that they read.
         role(
             "skiff:dashboard",
             vec![path_rule(

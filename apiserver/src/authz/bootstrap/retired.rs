@@ -8,7 +8,8 @@ use super::spec::rule;
 use super::{controllers, user_roles};
 use crate::authz::rbac::Rule;
 
-/// The retired rules. Each row has the role's name, the verbs, the API groups and the resources.
+/// The RBAC rules that earlier releases of Skiff added to default roles, and that must now be
+/// removed. Each row has the role's name, the verbs, the API groups and the resources.
 #[rustfmt::skip]
 const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:controller:attachdetach-controller", "create delete get list patch watch", "storage.k8s.io", "volumeattachments"],
@@ -24,7 +25,8 @@ const RETIRED_RULES: &[[&str; 4]] = &[
 /// Returns the rules that earlier releases added to `role` and that must now be removed from it.
 pub(super) fn retired_rules_of(role: &str) -> Vec<Rule> {
     match role {
-        // The retired rules of these three roles are now in separate roles named `skiff:…`.
+        // Earlier releases added Skiff's own rules to the following three Kubernetes roles. Those
+        // rules are now in separate roles named `skiff:…`.
         "system:kube-controller-manager" => controllers::skiff_controller_rules(),
         "system:aggregate-to-edit" => user_roles::skiff_edit_rules(),
         "system:aggregate-to-view" => user_roles::skiff_view_rules(),

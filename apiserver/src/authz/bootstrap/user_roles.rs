@@ -140,7 +140,8 @@ fn rules_of_view_role() -> Vec<Rule> {
 /// Returns the rules that let the role `edit` write the kinds that Skiff adds to Kubernetes.
 pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     vec![
-        // Gateways and ListenerSets are left out, because they occupy ports on the nodes.
+        // The role `edit` may write routes, but not Gateways and ListenerSets, because those
+        // objects occupy ports on the nodes.
         rule(
             WRITE,
             "gateway.networking.k8s.io",

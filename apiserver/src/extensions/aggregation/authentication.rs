@@ -1,5 +1,7 @@
-//! Builds the ConfigMap `kube-system/extension-apiserver-authentication`. It tells aggregated API
-//! servers which certificates and headers to trust.
+//! Builds the ConfigMap `kube-system/extension-apiserver-authentication`.
+//!
+//! Aggregated API servers, which add APIs to the cluster, read this ConfigMap. It tells them which
+//! client certificates to trust, and which HTTP headers identify the user of a forwarded request.
 
 use serde_json::{Value, json};
 

@@ -28,14 +28,16 @@ use crate::stored::Objects;
 use crate::stored::object::timestamp;
 use crate::stored::object_keys;
 
-/// The time between two checks of an available server. Kubernetes uses the same value.
+/// The time between two health checks of an aggregated API server, as long as the checks succeed.
+/// Kubernetes uses the same value.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);
 
 /// The delay before a failed check is repeated. It doubles with each further failure, up to
 /// [`CHECK_PERIOD`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The delay between a change of an object and the checks that this change triggers.
+/// When an APIService or its Service changes, the aggregated API servers are checked again. The
+/// checks start after this delay, so that several related changes cause only one round of checks.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// The time-out for checking one aggregated API server.
@@ -83,8 +85,9 @@ pub(crate) async fn maintain_available_conditions(aggregation: &Aggregation, cli
     }
 }
 
-/// Checks every APIService, and writes its condition if that has changed. Returns the addresses of
-/// the aggregated servers, and whether any check or write has failed.
+/// Checks whether each APIService is available, and writes its condition `Available` if the result
+/// has changed. Returns the addresses of the aggregated API servers, and whether any check or write
+/// has failed.
 async fn check_all_api_services(
     aggregation: &Aggregation,
     client: &Client,
@@ -164,13 +167,15 @@ async fn probe_server(
     Ok(response.status())
 }
 
-/// Returns the user as which the aggregator sends its own requests, such as availability checks.
+/// Returns the identity that this API server uses for its own requests to aggregated API servers,
+/// such as checks of their availability.
 pub(super) fn aggregator_user() -> UserInfo {
     UserInfo::new("system:kube-aggregator", ["system:masters"])
 }
 
-/// Returns the condition's reason and message if the server's Service has no usable endpoint.
-/// Returns `None` if nothing is missing.
+/// Checks that the Service of an aggregated API server has a usable endpoint. If it has none,
+/// returns the reason and the message for the APIService's condition `Available`. Otherwise returns
+/// `None`.
 fn missing_endpoints_reason(
     objects: &Objects,
     address: &ServerAddress,

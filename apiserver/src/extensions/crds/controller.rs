@@ -72,7 +72,9 @@ enum CleanUpError {
     Store(#[from] StoreError),
 }
 
-/// Accepts the requested names of a CRD that have become free, and writes the CRD's new status.
+/// A CRD cannot be served while another CRD uses one of its names, such as its plural or its kind.
+/// This function checks the CRD's names again, accepts those that are no longer in use, and writes
+/// the CRD's new status.
 async fn accept_crd_names_without_conflict(
     kinds: &KindRegistry,
     client: &Client,
@@ -87,8 +89,8 @@ async fn accept_crd_names_without_conflict(
     write_crd_status(client, &stored, status).await
 }
 
-/// Writes the status of a CRD. The write takes effect only if the CRD has not changed since
-/// `stored` was read.
+/// Replaces the `status` of the CustomResourceDefinition `stored`. The write takes effect only if
+/// the CRD has not changed since `stored` was read.
 async fn write_crd_status(
     client: &Client,
     stored: &Value,
@@ -183,8 +185,8 @@ async fn try_clean_up_crd(
     let path = format!("{}/status", crd_url_path(&definition.name));
     match send_json_request(client, Method::PATCH, &path, Some(&patch)).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-        // Return a conflict as an error too, so that the clean-up is retried. Nothing else would
-        // retry it.
+        // Return all other errors, including a 409 Conflict, so that the caller tries again to
+        // remove the CRD's finalizer. Nothing else would retry that.
         written => Ok(written.map(drop)?),
     }
 }

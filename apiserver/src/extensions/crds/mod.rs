@@ -76,8 +76,9 @@ impl KindRegistry {
         self.current.borrow().clone()
     }
 
-    /// Returns the kinds after reading this master's newest state of the store. A client may
-    /// already know the CRDs in that state.
+    /// Reads the newest CRDs from this master's store, and then returns the kinds that are served.
+    /// Unlike [`Self::current`], the result includes a CRD that was created a moment ago, which a
+    /// client may already want to use.
     pub(crate) fn newest_served_kinds(&self) -> ServedKinds {
         self.refresh(&self.store.snapshot());
         self.current()

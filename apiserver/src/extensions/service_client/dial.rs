@@ -28,13 +28,16 @@ use crate::stream::proxy::{DialError, ProxyTarget, is_proxyable, service_targets
 
 /// The time-out for connecting to an endpoint if there are further endpoints to try.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time-out for connecting to the last endpoint or to a host, and for the TLS handshake.
+/// The time-out for the TLS handshake, and for connecting if there is no other address left to try.
+/// That is the case for a host from a URL, and for the last of a Service's endpoints.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of endpoints that are tried for one connection.
 const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 
-/// The reason why a connection could not be opened. The text says which hop has failed.
+/// The reason why a connection to a webhook or an aggregated API server could not be opened. The
+/// text says which step has failed, such as finding an endpoint, reaching the pod or the TLS
+/// handshake.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct ConnectError(String);
@@ -90,7 +93,8 @@ impl Dialer {
         Ok(targets)
     }
 
-    /// Whether the endpoint's pod runs on this master's machine.
+    /// Whether `target`, an endpoint of a Service, is a pod that runs on the same machine as this
+    /// master.
     fn is_local_endpoint(&self, target: &ProxyTarget) -> bool {
         let node =
             target.pod.as_ref().and_then(|(node, _)| self.objects.get("", "nodes", "", node));

@@ -110,7 +110,8 @@ pub(crate) enum InvalidWebhookResponse {
     Json(#[from] serde_json::Error),
     #[error("expected response.uid={expected:?}, got {got:?}")]
     Uid { expected: String, got: String },
-    /// The response violates another rule. The text uses the wording of Kubernetes.
+    /// The response is valid JSON, but its content is not allowed, for example because a required
+    /// field is missing. The text uses the wording of Kubernetes.
     #[error("{0}")]
     Rule(String),
 }
@@ -317,8 +318,8 @@ fn describe_error_response(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// Describes the root cause of a failed request. The text comes from the hop that failed to
-/// connect, or else from the HTTP library.
+/// Describes the root cause of a failed request. If the connection could not be opened, the text
+/// says which step of connecting has failed. Otherwise it is the error of the HTTP library.
 fn describe_root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {

@@ -1,5 +1,7 @@
-//! Left out: the annotations that Kubernetes adds when a stale or legacy token is used, or when a
-//! token is issued.
+//! Builds the JSON events of the audit log from the data that is collected about a request.
+//!
+//! Unlike in Kubernetes, an event gets no annotation when a stale or legacy token is used, or when
+//! a token is issued.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -149,8 +149,8 @@ impl AuditContext {
         let audit = Arc::clone(audit);
         let mut context =
             Self { audit, event, level: Level::None, omit_stages: Vec::new(), long_running: false };
-        // Apply the policy for an unknown user first. This decision remains in effect if
-        // authentication fails.
+        // The user is not authenticated yet, so choose the audit level that the audit policy gives
+        // to an unknown user. This level remains in effect if authentication fails.
         context.apply_policy(&UserInfo::default());
         context
     }
@@ -222,12 +222,13 @@ impl AuditContext {
         let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if self.long_running && !failed && !upgraded {
             self.write_event_if_enabled(Stage::ResponseStarted);
-            // Write the last event when the body is dropped, which happens after the body has been
-            // sent or the client has disconnected.
+            // Write the audit event `ResponseComplete` only when the response body is dropped. That
+            // happens after the body has been sent, or when the client has disconnected.
             return response.map(|body| {
                 let end = WriteFinalEventOnDrop(self);
                 Body::new(body.map_frame(move |frame| {
-                    // The closure owns `end`, so that it is dropped with the body.
+                    // Move the guard `end` into this closure, so that the guard is dropped together
+                    // with the body. Dropping it writes the request's last audit event.
                     let _owned = &end;
                     frame
                 }))
@@ -252,7 +253,8 @@ impl AuditContext {
         response
     }
 
-    /// Records the body of a response, and returns an equal response.
+    /// Adds the body of a response to the audit event. Reading consumes the body, so this method
+    /// returns a new response with the same content for the client.
     async fn record_response_body(&mut self, response: Response<Body>) -> Response<Body> {
         let (parts, body) = response.into_parts();
         let bytes = match body.collect().await {
@@ -278,7 +280,8 @@ impl AuditContext {
     }
 }
 
-/// Writes the last audit event of a long-running request when the response body is dropped.
+/// A guard that is attached to the response body of a watch or stream. When the body is dropped,
+/// the guard writes the request's `ResponseComplete` event to the audit log.
 struct WriteFinalEventOnDrop(AuditContext);
 
 impl Drop for WriteFinalEventOnDrop {

@@ -35,7 +35,8 @@ impl Level {
 /// A point in the processing of a request at which an audit event can be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum Stage {
-    /// The request has arrived and is not served yet.
+    /// The stage at which the API server has received the request, but has not started to handle
+    /// it.
     RequestReceived,
     /// The response headers of a watch or stream have been sent, but the body has not.
     ResponseStarted,

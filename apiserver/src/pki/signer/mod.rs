@@ -292,8 +292,11 @@ fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
     }
 }
 
-/// Returns whether the signing request has this machine's boot ID. The ID is hard to forge, because
-/// it is random, and the API shows it only if this machine is a node.
+/// Returns whether the signing request comes from this machine, that is, whether it contains this
+/// machine's Linux boot ID.
+///
+/// Other machines cannot easily forge the ID, because it is random. The API reveals it only in the
+/// status of a Node, so only after this machine has become a node.
 fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
     let request_boot_id =
         request.metadata.annotations.as_ref().and_then(|annotations| annotations.get(BOOT_ID));

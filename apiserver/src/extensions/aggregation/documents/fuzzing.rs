@@ -8,8 +8,11 @@ use super::merge::{
 };
 use crate::extensions::aggregation::AggregatedApi;
 
-/// Merges `answer` into this server's documents, as if the aggregated server of `a.example/v1` had
-/// sent it for each type of document. Asserts that the merged documents are still valid.
+/// A fuzz target for merging the documents of an aggregated API server into this server's
+/// documents.
+///
+/// The bytes in `answer` are used as that server's response for each type of discovery and OpenAPI
+/// document. The function asserts that the merged documents are still valid.
 pub fn aggregated_answer(answer: &[u8]) {
     let service = json!({"spec": {"group": "a.example", "version": "v1", "service": {}}});
     let remote = AggregatedApi::from_api_service(&service).expect("it names a service");

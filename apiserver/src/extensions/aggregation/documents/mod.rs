@@ -75,9 +75,11 @@ impl<'a> MergedDocument<'a> {
 }
 
 impl Aggregation {
-    /// Returns the request headers with which to generate this server's document before aggregated
-    /// APIs are added to it. `If-None-Match` and `Accept-Encoding` are removed, so that the
-    /// document is complete and uncompressed. Returns `None` if nothing will be added.
+    /// For some discovery and OpenAPI requests, this server first generates its own document, and
+    /// then adds the aggregated APIs. This method returns the request headers for the first step.
+    ///
+    /// It removes `If-None-Match` and `Accept-Encoding`, so that the generated document is complete
+    /// and uncompressed. Returns `None` if no aggregated API will be added.
     pub(crate) fn headers_for_discovery_before_merge(
         &self,
         path: &str,
@@ -102,7 +104,8 @@ impl Aggregation {
         self.find_aggregated_api(group, version)
     }
 
-    /// Adds the aggregated APIs to a document of this server.
+    /// Adds the aggregated APIs to `local_response`, which is this server's own discovery or
+    /// OpenAPI document for the URL `path`.
     pub(crate) async fn add_aggregated_apis(
         &self,
         path: &str,
@@ -220,8 +223,11 @@ impl Aggregation {
         }
     }
 
-    /// Fetches the document at `path` for each of the aggregated APIs. An entry is `None` if the
-    /// document is not available, or if it would repeat a server's OpenAPI v2 document.
+    /// Fetches the OpenAPI document at the URL `path` from the server of each aggregated API. An
+    /// entry of the result is `None` if the document is not available.
+    ///
+    /// Several APIs can share one server, and the server's OpenAPI v2 document covers all of them.
+    /// So that document is returned only for the first of these APIs.
     async fn fetch_from_all_servers(
         &self,
         remotes: &[AggregatedApi],
@@ -231,8 +237,9 @@ impl Aggregation {
         join_all(remotes.iter().enumerate().map(async |(index, remote)| {
             let is_repeated_server =
                 remotes[..index].iter().any(|other| other.server == remote.server);
-            // A server's OpenAPI v2 document is needed only once. Its OpenAPI v3 index is needed
-            // for each group version.
+            // Several group versions can share one server. Its OpenAPI v2 document covers all of
+            // them, so it must be merged only once. Its OpenAPI v3 index is returned for each group
+            // version, because the caller copies one entry of the index at a time.
             match remote.available && !(is_repeated_server && path == "/openapi/v2") {
                 true => self.fetch_cached(remote, path, media).await,
                 false => None,
