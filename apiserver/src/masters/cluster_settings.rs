@@ -44,7 +44,11 @@ pub(crate) async fn keep_cluster_settings_published(
         };
         // Try again, because a lost quorum may come back. If it does not, this master's term as
         // leader ends, which stops this task.
-        warn!(error, "cannot keep the cluster's settings published, will try again");
+        warn!(
+            error,
+            "cannot keep the cluster's settings published, will try again; nodes read these \
+             settings from a ConfigMap, which may be out of date"
+        );
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

@@ -61,7 +61,7 @@ struct ReadinessInputs {
 enum NotReadyReason {
     #[error("no leader")]
     NoLeader,
-    #[error("no response to a read request")]
+    #[error("no response to a read request that this master sent to its store")]
     NoResponse,
     #[error("not finished")]
     Bootstrapping,
