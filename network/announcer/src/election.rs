@@ -36,12 +36,12 @@ const REANNOUNCE_INTERVAL_BEATS: u64 = 10;
 #[derive(Debug)]
 pub(crate) struct Election {
     own_mac: Mac,
-    roles: BTreeMap<IpAddr, Role>,
+    roles: BTreeMap<IpAddr, ElectionRole>,
     next_heartbeat: Instant,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Role {
+enum ElectionRole {
     Candidate {
         takeover_at: Instant,
     },
@@ -67,7 +67,11 @@ impl Election {
     }
 
     /// Sets the addresses for which this node is a candidate.
-    pub(crate) fn set_candidate_addresses(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) {
+    pub(crate) fn set_announceable_addresses(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        now: Instant,
+    ) {
         self.roles.retain(|address, _| addresses.contains(address));
         for &address in addresses {
             self.roles
@@ -77,7 +81,7 @@ impl Election {
     }
 
     pub(crate) fn is_holder_of(&self, address: IpAddr) -> bool {
-        matches!(self.roles.get(&address), Some(Role::Holder { .. }))
+        matches!(self.roles.get(&address), Some(ElectionRole::Holder { .. }))
     }
 
     /// Handles a heartbeat in which the node `from` claims `addresses`. Returns the packets that
@@ -91,7 +95,7 @@ impl Election {
         let mut output = PacketsToSend::default();
         for &address in addresses.iter().filter(|_| from != self.own_mac) {
             let Some(role) = self.roles.get_mut(&address) else { continue };
-            if let Role::Holder { beats } = role {
+            if let ElectionRole::Holder { beats } = role {
                 if election_rank(self.own_mac, address) < election_rank(from, address) {
                     *beats = 0;
                     continue;
@@ -107,9 +111,9 @@ impl Election {
 
     /// Returns the time at which `tick` must be called next, or `None` if there are no addresses.
     pub(crate) fn next_tick_time(&self) -> Option<Instant> {
-        let deadline = |role: &Role| match role {
-            Role::Candidate { takeover_at: takeover } => *takeover,
-            Role::Holder { .. } => self.next_heartbeat,
+        let deadline = |role: &ElectionRole| match role {
+            ElectionRole::Candidate { takeover_at: takeover } => *takeover,
+            ElectionRole::Holder { .. } => self.next_heartbeat,
         };
         self.roles.values().map(deadline).min()
     }
@@ -119,10 +123,11 @@ impl Election {
     pub(crate) fn tick(&mut self, now: Instant) -> PacketsToSend {
         let mut output = PacketsToSend::default();
         for (&address, role) in &mut self.roles {
-            if matches!(role, Role::Candidate { takeover_at: takeover } if *takeover <= now) {
-                *role = Role::Holder { beats: 0 };
+            if matches!(role, ElectionRole::Candidate { takeover_at: takeover } if *takeover <= now)
+            {
+                *role = ElectionRole::Holder { beats: 0 };
             }
-            if let Role::Holder { beats } = role {
+            if let ElectionRole::Holder { beats } = role {
                 output.held.push(address);
                 let should_announce = *beats < INITIAL_ANNOUNCEMENTS
                     || beats.is_multiple_of(REANNOUNCE_INTERVAL_BEATS);
@@ -135,9 +140,11 @@ impl Election {
     }
 }
 
-fn new_candidate_role(own_mac: Mac, address: IpAddr, now: Instant) -> Role {
+fn new_candidate_role(own_mac: Mac, address: IpAddr, now: Instant) -> ElectionRole {
     let skew = Duration::from_millis(election_rank(own_mac, address)[0].into());
-    Role::Candidate { takeover_at: skiff_clock::after(now, TAKEOVER_TIMEOUT.saturating_add(skew)) }
+    ElectionRole::Candidate {
+        takeover_at: skiff_clock::after(now, TAKEOVER_TIMEOUT.saturating_add(skew)),
+    }
 }
 
 /// Ranks a node in the election for `address`, where the lowest rank wins. The rank is a hash, so
@@ -182,7 +189,7 @@ mod tests {
         let mut now = Instant::now();
         let start = |mac, now| {
             let mut node = Election::new(mac, now);
-            node.set_candidate_addresses(&[ADDRESS].into(), now);
+            node.set_announceable_addresses(&[ADDRESS].into(), now);
             node
         };
         let mut macs = [[2; 6], [4; 6], [6; 6]];

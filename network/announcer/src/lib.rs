@@ -50,11 +50,11 @@ pub async fn run(
         cancel.cancelled().await;
         return Ok(());
     }
-    let (duties_tx, duties_rx) = watch::channel(view::LoadBalancerDuties::default());
+    let (duties_tx, duties_rx) = watch::channel(view::LoadBalancerPortsAndAddresses::default());
     // The three loops run concurrently, so that a slow API server never delays a heartbeat.
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
-        () = view::watch_and_publish_duties(&node_name, client.clone(), duties_tx) => Ok(()),
+        () = view::watch_load_balancer_services(&node_name, client.clone(), duties_tx) => Ok(()),
         () = ports::reconcile_port_reservations(&node_name, client, duties_rx.clone()) => Ok(()),
         result = speaker::announce_addresses(duties_rx) => result.context("cannot watch the node's network interfaces"),
     }

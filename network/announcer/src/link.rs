@@ -21,7 +21,7 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 ///
 /// The sockets are raw sockets. They have the type `UdpSocket`, because they use the same system
 /// calls as UDP sockets.
-pub(crate) struct Link {
+pub(crate) struct AnnouncingInterface {
     interface_index: u32,
     mac: Mac,
     election: Election,
@@ -35,7 +35,7 @@ pub(crate) struct Link {
     held: Vec<IpAddr>,
 }
 
-impl Link {
+impl AnnouncingInterface {
     pub(crate) fn open(interface: &LinkAddr) -> io::Result<Self> {
         let mac = interface.addr().unwrap_or_default();
         Ok(Self {
@@ -51,11 +51,11 @@ impl Link {
     }
 
     /// Sets the addresses for which this node is a candidate.
-    pub(crate) fn set_candidate_addresses(
+    pub(crate) fn set_announceable_addresses(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
     ) -> io::Result<()> {
-        self.election.set_candidate_addresses(addresses, Instant::now());
+        self.election.set_announceable_addresses(addresses, Instant::now());
         let group = |address: &IpAddr| match address {
             IpAddr::V4(_) => None,
             IpAddr::V6(address) => Some(packets::solicited_node_group(*address)),

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::view::LoadBalancerDuties;
+use crate::view::LoadBalancerPortsAndAddresses;
 
 /// The maximum number of reserved ports on one node. Each port needs a file descriptor, and space
 /// in the Node's annotation.
@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 pub(crate) async fn reconcile_port_reservations(
     node_name: &str,
     client: Client,
-    mut duties_rx: watch::Receiver<LoadBalancerDuties>,
+    mut duties_rx: watch::Receiver<LoadBalancerPortsAndAddresses>,
 ) {
     let nodes = Api::<Node>::all(client);
     let mut reservations = Reservations::default();
@@ -47,7 +47,7 @@ pub(crate) async fn reconcile_port_reservations(
             () = skiff_clock::sleep_until(retry_at) => {}
         }
         let duties = duties_rx.borrow_and_update().clone();
-        let report = reservations.ensure_reserved(&duties.frontends);
+        let report = reservations.ensure_ports_reserved(&duties.frontends);
         let mut is_done = reservations.busy.is_empty();
         if report != duties.reported_ports {
             let report = (!report.is_empty()).then_some(report);
@@ -71,7 +71,7 @@ struct Reservations {
 impl Reservations {
     /// Reserves the desired ports and releases all other ports. Returns the text of the Node's
     /// annotation, which lists the reserved and the unavailable ports.
-    fn ensure_reserved(&mut self, desired: &BTreeSet<Frontend>) -> String {
+    fn ensure_ports_reserved(&mut self, desired: &BTreeSet<Frontend>) -> String {
         self.reserved_sockets.retain(|frontend, _| desired.contains(frontend));
         let missing: Vec<_> = desired
             .iter()
@@ -137,11 +137,14 @@ mod tests {
         let socket = server.local_addr().unwrap();
         let desired = BTreeSet::from([Frontend { socket, protocol: "TCP".into() }]);
         let mut reservations = Reservations::default();
-        assert_eq!(reservations.ensure_reserved(&desired), format!("{socket}/TCP unavailable"));
+        assert_eq!(
+            reservations.ensure_ports_reserved(&desired),
+            format!("{socket}/TCP unavailable")
+        );
         drop(server);
-        assert_eq!(reservations.ensure_reserved(&desired), format!("{socket}/TCP"));
+        assert_eq!(reservations.ensure_ports_reserved(&desired), format!("{socket}/TCP"));
         assert_eq!(TcpListener::bind(socket).unwrap_err().kind(), io::ErrorKind::AddrInUse);
-        assert_eq!(reservations.ensure_reserved(&BTreeSet::new()), "");
+        assert_eq!(reservations.ensure_ports_reserved(&BTreeSet::new()), "");
         TcpListener::bind(socket).unwrap();
     }
 }

@@ -16,22 +16,22 @@ use skiff_hostnet::notices::{Interest, RouteNotices};
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::link::Link;
-use crate::view::LoadBalancerDuties;
+use crate::link::AnnouncingInterface;
+use crate::view::LoadBalancerPortsAndAddresses;
 
 /// Takes part in the elections for the addresses in `duties_rx`, and announces the addresses that
 /// this node wins. While there are no addresses, no socket is open and no timer runs.
 pub(crate) async fn announce_addresses(
-    mut duties_rx: watch::Receiver<LoadBalancerDuties>,
+    mut duties_rx: watch::Receiver<LoadBalancerPortsAndAddresses>,
 ) -> io::Result<()> {
-    let mut links: HashMap<LinkAddr, Link> = HashMap::new();
+    let mut links: HashMap<LinkAddr, AnnouncingInterface> = HashMap::new();
     let mut notices: Option<RouteNotices> = None;
     loop {
         let notice = async { Some(notices.as_mut()?.changed().await) };
         let serve = async {
             links
                 .values_mut()
-                .map(Link::handle_next_event)
+                .map(AnnouncingInterface::handle_next_event)
                 .collect::<FuturesUnordered<_>>()
                 .next()
                 .await
@@ -57,9 +57,10 @@ pub(crate) async fn announce_addresses(
         for (interface, addresses) in group_by_interface(&addresses)? {
             let link = match previous_links.remove(&interface) {
                 Some(link) => Ok(link),
-                None => Link::open(&interface),
+                None => AnnouncingInterface::open(&interface),
             };
-            match link.and_then(|mut link| link.set_candidate_addresses(&addresses).map(|()| link))
+            match link
+                .and_then(|mut link| link.set_announceable_addresses(&addresses).map(|()| link))
             {
                 Ok(link) => drop(links.insert(interface, link)),
                 Err(error) => warn!(%error, ?addresses, "cannot announce load balancers"),

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 /// The ports that this node must reserve, and the addresses that it may announce.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LoadBalancerDuties {
+pub(crate) struct LoadBalancerPortsAndAddresses {
     /// Ports to reserve on the node's own addresses.
     pub(crate) frontends: BTreeSet<Frontend>,
     /// The current value of the Node's annotation that lists the reserved ports.
@@ -29,10 +29,10 @@ pub(crate) struct LoadBalancerDuties {
 
 /// Watches the Services, their endpoints and the Node, and sends this node's ports and addresses to
 /// `duties_tx` whenever they change. Never returns.
-pub(crate) async fn watch_and_publish_duties(
+pub(crate) async fn watch_load_balancer_services(
     node_name: &str,
     client: Client,
-    duties_tx: watch::Sender<LoadBalancerDuties>,
+    duties_tx: watch::Sender<LoadBalancerPortsAndAddresses>,
 ) {
     let mut service_watch = watch_by_field_selector::<Service>(&client, "spec.type=LoadBalancer");
     let mut node_watch =
@@ -61,17 +61,16 @@ pub(crate) async fn watch_and_publish_duties(
         let Some(nodes) = nodes.objects() else { continue };
         if services
             .values()
-            .any(|service| is_local(service) && uses_address_source(service, FROM_POOL))
+            .any(|service| is_local(service) && gets_load_balancer_address_from(service, FROM_POOL))
         {
             slices.get_or_insert_with(|| (watch_by_field_selector(&client, ""), Cache::default()));
         } else {
             slices = None;
         }
         let local_services = slices.iter().flat_map(|(_, cache)| cache.values());
-        let duties = nodes
-            .values()
-            .next()
-            .map(|node| plan_duties(node, services, &local_services.collect()));
+        let duties = nodes.values().next().map(|node| {
+            plan_load_balancer_ports_and_addresses(node, services, &local_services.collect())
+        });
         let duties = duties.unwrap_or_default();
         if *duties_tx.borrow() != duties {
             duties_tx.send_replace(duties);
@@ -81,24 +80,24 @@ pub(crate) async fn watch_and_publish_duties(
 
 /// Decides which ports `node` reserves and for which addresses it is a candidate. `local_services`
 /// are the Services that have a ready endpoint on the node.
-fn plan_duties(
+fn plan_load_balancer_ports_and_addresses(
     node: &Node,
     services: &BTreeMap<Key, Service>,
     local_services: &BTreeSet<&Key>,
-) -> LoadBalancerDuties {
-    let mut duties = LoadBalancerDuties {
+) -> LoadBalancerPortsAndAddresses {
+    let mut duties = LoadBalancerPortsAndAddresses {
         reported_ports: reserved(node).to_owned(),
-        ..LoadBalancerDuties::default()
+        ..LoadBalancerPortsAndAddresses::default()
     };
     if is_excluded(node) {
         return duties;
     }
     let node_ips = node_addresses(node);
     for (key, service) in services {
-        if uses_address_source(service, FROM_NODES) {
+        if gets_load_balancer_address_from(service, FROM_NODES) {
             let accepted_ips = node_ips.iter().filter(|address| accepts(service, **address));
             duties.frontends.extend(accepted_ips.flat_map(|address| frontends(service, *address)));
-        } else if uses_address_source(service, FROM_POOL)
+        } else if gets_load_balancer_address_from(service, FROM_POOL)
             && (!is_local(service) || local_services.contains(key))
         {
             duties.addresses.extend(assigned(service));
@@ -107,7 +106,7 @@ fn plan_duties(
     duties
 }
 
-fn uses_address_source(service: &Service, source: &str) -> bool {
+fn gets_load_balancer_address_from(service: &Service, source: &str) -> bool {
     condition(service).is_some_and(|condition| condition.reason == source)
 }
 

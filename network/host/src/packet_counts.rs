@@ -55,7 +55,7 @@ pub async fn read() -> Result<Vec<Json>, NftError> {
     }
     let flows = match nft::observe(&["list", "table", TABLE.family, TABLE.name]).await? {
         Some(listing) => parse_flow_counts(&listing),
-        None => nft::apply(plan_counting_table()).await.map(|()| Vec::new())?,
+        None => nft::apply(plan_packet_counter_table()).await.map(|()| Vec::new())?,
     };
     *cached = Some((Instant::now(), flows.clone()));
     Ok(flows)
@@ -83,7 +83,7 @@ pub async fn remove() -> Result<(), NftError> {
     nft::apply(vec![TABLE.itself("delete")]).await
 }
 
-fn plan_counting_table() -> Vec<Json> {
+fn plan_packet_counter_table() -> Vec<Json> {
     let hooks = ["postrouting", "input"];
     // Unlike `add`, `create` fails if the table exists. So two concurrent transactions cannot both
     // add the rules.

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 /// The maximum number of passes in the journal. When it is full, the oldest pass is dropped.
 const MAX_RECORDED_PASSES: usize = 128;
 
-static JOURNAL: LazyLock<watch::Sender<Journal>> = LazyLock::new(watch::Sender::default);
+static JOURNAL: LazyLock<watch::Sender<RuleLoadHistory>> = LazyLock::new(watch::Sender::default);
 
 /// The newest revisions of Services and of EndpointSlices that the proxy's rules include.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Revisions {
 }
 
 #[derive(Default)]
-struct Journal {
+struct RuleLoadHistory {
     passes: VecDeque<(Revisions, Instant)>,
     has_failed: bool,
 }

@@ -12,7 +12,8 @@ use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
 
 use super::NetworkError;
 use super::netlink::{
-    Link, delete_link, delete_link_group, find_link, is_no_such_interface, to_network_error,
+    NetworkInterface, delete_link, delete_link_group, find_link, is_no_such_interface,
+    to_network_error,
 };
 
 /// The number of the interface group into which veth pairs are moved for deletion. The bytes spell
@@ -23,7 +24,7 @@ const DELETION_GROUP: u32 = 0x736b_6966;
 #[derive(Debug, Default)]
 pub(super) struct DeleteBatch {
     /// The veth pairs that the next batch will delete.
-    waiting: Mutex<Vec<Link>>,
+    waiting: Mutex<Vec<NetworkInterface>>,
     /// Held while a batch is being deleted, so that only one batch runs at a time.
     deletion_lock: tokio::sync::Mutex<()>,
 }
@@ -33,7 +34,7 @@ impl DeleteBatch {
     pub(super) async fn delete_veth_pair(
         &self,
         handle: &Handle,
-        link: Link,
+        link: NetworkInterface,
     ) -> Result<(), NetworkError> {
         // Join the queue, and wait until the running batch has finished.
         let name = link.name.clone();
@@ -61,7 +62,10 @@ impl DeleteBatch {
 }
 
 /// Moves the interfaces into one interface group, and deletes that group with a single request.
-async fn delete_links_as_group(handle: &Handle, links: &[Link]) -> Result<(), NetworkError> {
+async fn delete_links_as_group(
+    handle: &Handle,
+    links: &[NetworkInterface],
+) -> Result<(), NetworkError> {
     for link in links {
         let join_group = LinkMessageBuilder::<LinkUnspec>::new()
             .index(link.index)

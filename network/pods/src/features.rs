@@ -91,7 +91,7 @@ pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     let test_thread = std::thread::Builder::new().spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(test_all_modules(cluster))
+        runtime.block_on(find_missing_kernel_modules(cluster))
     });
     test_thread?
         .join()
@@ -100,13 +100,13 @@ pub fn missing_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
 
 /// Tries to use each kernel module in the current network namespace. Returns the names of the
 /// modules that are missing.
-async fn test_all_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
+async fn find_missing_kernel_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
     let mut missing = Vec::new();
 
     // Test each nftables module by loading a rule that needs the module.
     for test in &MODULE_TESTS {
         let script: String =
-            cluster.families().map(|family| test_table_script(test, family)).collect();
+            cluster.families().map(|family| build_module_test_script(test, family)).collect();
         match nft::apply_script(&script).await {
             Err(NftError::Refused { .. }) => missing.push(test.module),
             result => result.map_err(io::Error::other)?,
@@ -128,7 +128,7 @@ async fn test_all_modules(cluster: Cidrs) -> io::Result<Vec<&'static str>> {
 }
 
 /// Returns an `nft` script that creates a table with the rule of `test`.
-fn test_table_script(test: &ModuleTest, family: Family) -> String {
+fn build_module_test_script(test: &ModuleTest, family: Family) -> String {
     let ModuleTest { module, chain_type, rule } = test;
     let family = if module.ends_with("_inet") { "inet" } else { family.nft() };
     format!("table {family} {module} {{ chain c {{ type {chain_type} priority 0; {rule}; }}; }}\n")

@@ -35,7 +35,7 @@ pub(super) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(route::POD
 
 /// A network interface, with the attributes that the agent uses. Netlink calls an interface a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Link {
+pub(super) struct NetworkInterface {
     /// The number by which the kernel identifies the interface within its network namespace.
     pub(super) index: u32,
     pub(super) name: String,
@@ -117,7 +117,10 @@ fn enter_namespace(namespace: &File, setting: Option<&Setting>) -> io::Result<()
 }
 
 /// Returns the network interface with this name, or `None` if there is no such interface.
-pub(super) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link>, NetworkError> {
+pub(super) async fn find_link(
+    handle: &Handle,
+    name: &str,
+) -> Result<Option<NetworkInterface>, NetworkError> {
     let mut responses = Box::pin(handle.link().get().match_name(name).execute());
     match responses.try_next().await {
         Ok(message) => Ok(message.map(link_from_message)),
@@ -127,13 +130,16 @@ pub(super) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link
 }
 
 /// Returns all network interfaces in the handle's network namespace.
-pub(super) async fn list_links(handle: &Handle) -> Result<Vec<Link>, NetworkError> {
+pub(super) async fn list_links(handle: &Handle) -> Result<Vec<NetworkInterface>, NetworkError> {
     let links = handle.link().get().execute().map_ok(link_from_message).try_collect().await;
     links.map_err(to_network_error("list interfaces"))
 }
 
 /// Deletes a network interface. Succeeds also if the interface no longer exists.
-pub(super) async fn delete_link(handle: &Handle, link: &Link) -> Result<(), NetworkError> {
+pub(super) async fn delete_link(
+    handle: &Handle,
+    link: &NetworkInterface,
+) -> Result<(), NetworkError> {
     match handle.link().del(link.index).execute().await {
         Err(err) if is_no_such_interface(&err) => Ok(()),
         result => result.map_err(to_network_error(&format!("delete interface {}", link.name))),
@@ -152,8 +158,8 @@ pub(super) async fn delete_link_group(handle: &Handle, group: u32) -> Result<(),
 }
 
 /// Extracts the attributes that the agent uses from the kernel's description of an interface.
-fn link_from_message(message: LinkMessage) -> Link {
-    let mut link = Link {
+fn link_from_message(message: LinkMessage) -> NetworkInterface {
+    let mut link = NetworkInterface {
         index: message.header.index,
         name: String::new(),
         mac: Vec::new(),

@@ -75,7 +75,7 @@ const MAX_CONCURRENT_ATTEMPTS: usize = 32;
 
 /// Returns the last address of a podCIDR. Other nodes send datagrams to this address to test
 /// whether the network carries the packets of pods. No pod gets this address.
-pub(super) fn probe_address(pod_cidr: IpNet) -> IpAddr {
+pub(super) fn address_to_probe(pod_cidr: IpNet) -> IpAddr {
     pod_cidr.broadcast()
 }
 
@@ -89,7 +89,7 @@ pub(super) struct PeerToProbe {
 }
 
 /// The state of the network path to one other node.
-struct PeerPath {
+struct NodeConnectivity {
     /// The probe address in the peer's podCIDR. It is `None` if this node uses the tunnel to the
     /// peer in any case.
     probe_address: Option<IpAddr>,
@@ -114,7 +114,7 @@ pub(super) struct Prober {
     /// The socket that receives the probes of other nodes. It is opened when there is a first peer.
     socket: Option<UdpSocket>,
     /// The state of the path to each peer, by the peer's InternalIP.
-    paths: BTreeMap<IpAddr, PeerPath>,
+    paths: BTreeMap<IpAddr, NodeConnectivity>,
     /// The probes that are running. A probe that was cancelled returns `None`.
     running_probes: FuturesUnordered<BoxFuture<'static, Option<ProbeResult>>>,
     /// Limits the number of probe attempts that run at the same time. Further attempts wait.
@@ -146,7 +146,7 @@ impl Prober {
 
     /// Replaces the list of nodes to probe, and starts a probe for each new node. The keys of
     /// `peers` are the nodes' InternalIPs. Fails if the probe port cannot be opened.
-    pub(super) async fn set_peers(
+    pub(super) async fn set_nodes_to_probe(
         &mut self,
         peers: BTreeMap<IpAddr, PeerToProbe>,
     ) -> io::Result<()> {
@@ -158,7 +158,7 @@ impl Prober {
         // Add the new peers before opening the socket, so that the results of earlier probes
         // apply even if another process uses the port.
         for (&peer_ip, peer) in &peers {
-            self.paths.entry(peer_ip).or_insert(PeerPath {
+            self.paths.entry(peer_ip).or_insert(NodeConnectivity {
                 probe_address: peer.probe_address,
                 we_need_tunnel: peer.has_failed_before,
                 peer_needs_tunnel: false,
@@ -176,8 +176,8 @@ impl Prober {
         for (peer_ip, peer) in peers {
             let is_new = self.paths.get(&peer_ip).is_some_and(|path| path.probe_guard.is_none());
             if is_new {
-                let requests_verdict = peer.probe_address.is_some();
-                self.start_probe(peer_ip, requests_verdict);
+                let requests_peer_result = peer.probe_address.is_some();
+                self.start_connectivity_probe(peer_ip, requests_peer_result);
             }
         }
         Ok(())
@@ -185,7 +185,7 @@ impl Prober {
 
     /// Runs this node's probes and responds to the probes of other nodes, until the set of peers
     /// that need the tunnel changes. This method is cancel-safe.
-    pub(super) async fn run_until_change(&mut self) {
+    pub(super) async fn run_until_tunnel_peers_change(&mut self) {
         let before = self.peers_needing_tunnel();
         while self.peers_needing_tunnel() == before {
             // Without a socket, no probe has been started, so nothing can change.
@@ -216,7 +216,7 @@ impl Prober {
     /// Acknowledges a datagram from a peer, and records the peer's verdict if the datagram contains
     /// one. Datagrams from unknown senders are ignored.
     fn handle_datagram(&mut self, datagram: [u8; 3], sender: SocketAddr) {
-        let [kind, needs_tunnel, requests_verdict] = datagram;
+        let [kind, needs_tunnel, requests_peer_result] = datagram;
         if kind != TEST && kind != VERDICT {
             return;
         }
@@ -228,22 +228,22 @@ impl Prober {
 
         if kind == VERDICT {
             path.peer_needs_tunnel = needs_tunnel != 0;
-            if requests_verdict != 0 {
+            if requests_peer_result != 0 {
                 // The peer has just sent its verdict, so do not request that verdict again.
-                self.start_probe(sender.ip(), false);
+                self.start_connectivity_probe(sender.ip(), false);
             }
         }
     }
 
-    /// Starts to probe a peer, and cancels any earlier probe of that peer. If `requests_verdict` is
+    /// Starts to probe a peer, and cancels any earlier probe of that peer. If `requests_peer_result` is
     /// true, the peer is asked to send its own verdict in return.
-    fn start_probe(&mut self, peer_ip: IpAddr, requests_verdict: bool) {
+    fn start_connectivity_probe(&mut self, peer_ip: IpAddr, requests_peer_result: bool) {
         let Some(path) = self.paths.get_mut(&peer_ip) else { return };
-        let probe = Probe {
+        let probe = NodeConnectivityProbe {
             node_ip: self.node_ip,
             peer_ip,
             probe_address: path.probe_address,
-            requests_verdict,
+            requests_peer_result,
         };
         let retries = probe.retry_until_acknowledged(Arc::clone(&self.attempt_permits));
 
@@ -256,22 +256,22 @@ impl Prober {
 }
 
 /// One test of the network path from this node to a peer.
-struct Probe {
+struct NodeConnectivityProbe {
     node_ip: IpAddr,
     peer_ip: IpAddr,
     /// The address to test in the peer's podCIDR. `None` if the tunnel is needed in any case.
     probe_address: Option<IpAddr>,
     /// Whether the peer is asked to send the result of its own test in return.
-    requests_verdict: bool,
+    requests_peer_result: bool,
 }
 
-impl Probe {
+impl NodeConnectivityProbe {
     /// Repeats the probe with a growing delay, until the peer has acknowledged this node's verdict.
     async fn retry_until_acknowledged(self, attempt_permits: Arc<Semaphore>) -> ProbeResult {
         let mut delay = FIRST_RETRY_DELAY;
         loop {
             let permit = attempt_permits.acquire().await;
-            if let Ok(needs_tunnel) = self.test_and_send_verdict().await {
+            if let Ok(needs_tunnel) = self.test_connectivity_and_send_result().await {
                 return ProbeResult { peer_ip: self.peer_ip, needs_tunnel };
             }
 
@@ -284,7 +284,7 @@ impl Probe {
 
     /// Tests the path once, and sends the verdict to the peer. Returns whether the tunnel is
     /// needed. Fails if the peer does not respond on its node address.
-    async fn test_and_send_verdict(&self) -> io::Result<bool> {
+    async fn test_connectivity_and_send_result(&self) -> io::Result<bool> {
         let node_socket = UdpSocket::bind((self.node_ip, 0)).await?;
         let pod_socket = UdpSocket::bind((self.node_ip, 0)).await?;
         node_socket.connect((self.peer_ip, PROBE_PORT)).await?;
@@ -294,7 +294,7 @@ impl Probe {
             None => true,
         };
 
-        let verdict = [VERDICT, u8::from(needs_tunnel), u8::from(self.requests_verdict)];
+        let verdict = [VERDICT, u8::from(needs_tunnel), u8::from(self.requests_peer_result)];
         send_and_await_acknowledgement(&node_socket, &verdict).await?;
         Ok(needs_tunnel)
     }
@@ -346,7 +346,7 @@ mod tests {
         let _other_socket = UdpSocket::bind((node_ip, PROBE_PORT)).await;
         let mut prober = Prober::new(node_ip);
         let peer = PeerToProbe { probe_address: Some(target), has_failed_before: true };
-        prober.set_peers([(peer_ip, peer)].into()).await.unwrap_err();
+        prober.set_nodes_to_probe([(peer_ip, peer)].into()).await.unwrap_err();
         assert_eq!(prober.peers_needing_tunnel(), BTreeMap::from([(peer_ip, Some(target))]));
     }
 }

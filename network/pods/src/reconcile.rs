@@ -40,11 +40,11 @@ use tracing::warn;
 use super::TABLE;
 use super::firewall::ensure_accept_rules;
 use super::netlink::{
-    InterfaceAddress, Link, ROUTE_PROTOCOL, list_addresses, list_all_routes, list_links,
-    list_pod_network_routes,
+    InterfaceAddress, NetworkInterface, ROUTE_PROTOCOL, list_addresses, list_all_routes,
+    list_links, list_pod_network_routes,
 };
 use super::nodes::NodeCache;
-use super::probe::{PROBE_PORT, PeerToProbe, Prober, probe_address};
+use super::probe::{PROBE_PORT, PeerToProbe, Prober, address_to_probe};
 use super::routes::{NextHop, Peer, apply_route_step, plan_next_hops, plan_routes};
 use super::rules::{plan_node_set_update, plan_table};
 use super::stack::IpFamilyStack;
@@ -88,7 +88,7 @@ impl RepairSchedule {
 
     /// Schedules a pass because something has changed. Returns `true` if this is the first change
     /// of a burst, unless repairs are currently delayed by a back-off.
-    fn schedule_after_change(&mut self) -> bool {
+    fn schedule_repair_after_change(&mut self) -> bool {
         let now = Instant::now();
         let end_of_burst = after(now, BURST_DELAY);
         let pass_time = self.back_off.next(now).max(end_of_burst);
@@ -107,13 +107,13 @@ impl RepairSchedule {
 
     /// If a pass is due, removes it from the schedule and returns `true`. The caller must then run
     /// the pass.
-    fn take_due_pass(&mut self) -> bool {
+    fn take_due_repair(&mut self) -> bool {
         self.next_pass.take_if(|scheduled| *scheduled <= Instant::now()).is_some()
     }
 
     /// Records the outcome of a pass, and schedules a retry if the pass failed. `Ok(true)` means
     /// that the pass had to repair something.
-    fn record_outcome(&mut self, outcome: Result<bool, NetworkError>) {
+    fn record_repair_result(&mut self, outcome: Result<bool, NetworkError>) {
         match outcome {
             Ok(has_repaired) => {
                 self.retry_delay = FIRST_RETRY_DELAY;
@@ -192,7 +192,7 @@ impl PodNetwork {
         for family in self.config.cluster_cidr.families() {
             let listing = nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?;
             if listing.is_none() {
-                table_repair.schedule_after_change();
+                table_repair.schedule_repair_after_change();
             }
         }
 
@@ -206,10 +206,10 @@ impl PodNetwork {
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
                 change = nodes.next() => nodes_changed = node_cache.apply_change(change),
-                () = routing.prober.run_until_change() => nodes_changed = true,
+                () = routing.prober.run_until_tunnel_peers_change() => nodes_changed = true,
                 notice = route_notices.changed() => {
                     notice.map_err(socket_error)?;
-                    let starts_burst = route_repair.schedule_after_change();
+                    let starts_burst = route_repair.schedule_repair_after_change();
                     if starts_burst {
                         self.restore_catch_all_routes().await;
                     }
@@ -217,10 +217,10 @@ impl PodNetwork {
                 notice = table_notices.changed() => {
                     let changed_tables = notice.map_err(socket_error)?;
                     if changed_tables.own {
-                        table_repair.schedule_after_change();
+                        table_repair.schedule_repair_after_change();
                     }
                     if changed_tables.others {
-                        firewall_repair.schedule_after_change();
+                        firewall_repair.schedule_repair_after_change();
                     }
                 }
                 () = skiff_clock::sleep_until(first_pass_time) => {}
@@ -230,29 +230,29 @@ impl PodNetwork {
             // so that they do not cause a back-off.
             if nodes_changed {
                 let outcome = self.sync_routes(&node_cache, &mut routing).await;
-                route_repair.record_outcome(outcome.map(|_| false));
+                route_repair.record_repair_result(outcome.map(|_| false));
 
                 // As soon as there is a second node, pod traffic may pass through this node.
                 if !accepts_transit && node_cache.peers().len() > 1 {
                     accepts_transit = true;
                     let outcome =
                         ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
-                    firewall_repair.record_outcome(outcome.map(|_| false));
+                    firewall_repair.record_repair_result(outcome.map(|_| false));
                 }
             }
 
             // Run the repair passes that are due.
-            if route_repair.take_due_pass() {
+            if route_repair.take_due_repair() {
                 let outcome = self.sync_routes(&node_cache, &mut routing).await;
-                route_repair.record_outcome(outcome);
+                route_repair.record_repair_result(outcome);
             }
-            if table_repair.take_due_pass() {
+            if table_repair.take_due_repair() {
                 let outcome = self.reload_nftables_tables().await;
-                table_repair.record_outcome(outcome);
+                table_repair.record_repair_result(outcome);
             }
-            if firewall_repair.take_due_pass() {
+            if firewall_repair.take_due_repair() {
                 let outcome = ensure_accept_rules(self.config.cluster_cidr, accepts_transit).await;
-                firewall_repair.record_outcome(outcome);
+                firewall_repair.record_repair_result(outcome);
             }
         }
     }
@@ -297,7 +297,7 @@ impl PodNetwork {
         for stack in &self.stacks {
             let family_outcome =
                 self.sync_ip_family(stack, node_cache, &local_addresses, routing).await;
-            outcome = combine_outcomes(outcome, family_outcome);
+            outcome = combine_repair_results(outcome, family_outcome);
         }
         outcome
     }
@@ -319,7 +319,7 @@ impl PodNetwork {
         let node_ips = self.config.node_ips;
         let node_ip = node_ips.get(stack.family).unwrap_or(node_ips.primary());
         let has_node_ip = local_addresses.iter().any(|address| address.net.addr() == node_ip);
-        self.ensure_substitute_address(stack, has_node_ip, local_addresses).await?;
+        self.ensure_fallback_node_address(stack, has_node_ip, local_addresses).await?;
 
         // Update the addresses on which host ports are open. This fails if the nftables table is
         // missing for a moment. That must not delay the routes, so the error is returned last.
@@ -340,7 +340,7 @@ impl PodNetwork {
 
     /// Gives the node a substitute address if it has no usable InternalIP in this IP family.
     /// `has_node_ip` says whether the InternalIP is on an interface that is up.
-    async fn ensure_substitute_address(
+    async fn ensure_fallback_node_address(
         &self,
         stack: &IpFamilyStack,
         has_node_ip: bool,
@@ -418,7 +418,7 @@ impl PodNetwork {
         &self,
         desired: &BTreeMap<IpNet, NextHop>,
         local_addresses: &[InterfaceAddress],
-    ) -> Result<Option<Link>, NetworkError> {
+    ) -> Result<Option<NetworkInterface>, NetworkError> {
         let is_needed = desired.values().any(|next_hop| matches!(next_hop, NextHop::Tunnel(_)));
         if !is_needed {
             return Ok(None);
@@ -472,8 +472,8 @@ impl PodNetwork {
             warn_if_address_is_shared(node_ips.primary(), &peers);
             let unprobed_next_hops = plan_next_hops(family, &peers, node_ips, local_addresses);
             let ProbePlan { peers_to_probe, probe_routes } =
-                plan_probes(unprobed_next_hops, observed);
-            if let Err(error) = prober.set_peers(peers_to_probe).await {
+                plan_node_connectivity_probes(unprobed_next_hops, observed);
+            if let Err(error) = prober.set_nodes_to_probe(peers_to_probe).await {
                 warn!(
                     %error,
                     port = PROBE_PORT,
@@ -508,7 +508,7 @@ impl PodNetwork {
 
     /// Restores the veth pairs of attached pods that were deleted or have lost their route. Returns
     /// whether any pair needed a repair.
-    async fn repair_veth_pairs(&self, links: &[Link]) -> Result<bool, NetworkError> {
+    async fn repair_veth_pairs(&self, links: &[NetworkInterface]) -> Result<bool, NetworkError> {
         // Usually nothing is broken. Check that first, without blocking `attach` and `detach`.
         if self.find_unrouted_veth_pairs(links).await?.is_empty()
             && self.find_deleted_veth_pairs(links).is_empty()
@@ -527,14 +527,14 @@ impl PodNetwork {
             self.find_unrouted_veth_pairs(&links).await?
         {
             let result = repair_veth_pair(&self.netlink, key, node_end, pod_ips).await;
-            outcome = combine_outcomes(outcome, result.map(|()| true));
+            outcome = combine_repair_results(outcome, result.map(|()| true));
         }
         for DeletedVethPair { uid, namespace, pod_ips } in self.find_deleted_veth_pairs(&links) {
             warn!(pod = uid, "the pod's interface was deleted, creating it again");
             let pair = VethPair::for_pod(&uid);
             let result =
                 ensure_veth_pair(&self.netlink, &pair, &uid, namespace, pod_ips, self.mtu).await;
-            outcome = combine_outcomes(outcome, result.map(|()| true));
+            outcome = combine_repair_results(outcome, result.map(|()| true));
         }
         outcome
     }
@@ -543,7 +543,7 @@ impl PodNetwork {
     /// addresses.
     async fn find_unrouted_veth_pairs<'a>(
         &self,
-        links: &'a [Link],
+        links: &'a [NetworkInterface],
     ) -> Result<Vec<UnroutedVethPair<'a>>, NetworkError> {
         let mut routed_networks: Vec<IpNet> = Vec::new();
         for stack in &self.stacks {
@@ -565,7 +565,7 @@ impl PodNetwork {
 
     /// Returns the attached pods whose sandbox is still running, but whose veth pair is missing
     /// from `links`.
-    fn find_deleted_veth_pairs(&self, links: &[Link]) -> Vec<DeletedVethPair> {
+    fn find_deleted_veth_pairs(&self, links: &[NetworkInterface]) -> Vec<DeletedVethPair> {
         let attached_pods = self.attached_pods.lock();
         let mut deleted = Vec::new();
         for (uid, namespace) in attached_pods.iter() {
@@ -586,7 +586,7 @@ impl PodNetwork {
 /// A pod's veth pair that exists, but lacks the route from the node to the pod.
 struct UnroutedVethPair<'a> {
     /// The end of the veth pair that is in the node's network namespace.
-    node_end: &'a Link,
+    node_end: &'a NetworkInterface,
     /// The key of the veth pair, which identifies the pod.
     key: &'a str,
     pod_ips: Ips,
@@ -611,7 +611,10 @@ struct ProbePlan {
 
 /// Decides how each other node is probed. `next_hops` contains the next hop that each podCIDR
 /// would have without probes, and `observed` contains the pod network's existing routes.
-fn plan_probes(next_hops: BTreeMap<IpNet, NextHop>, observed: &[RouteMessage]) -> ProbePlan {
+fn plan_node_connectivity_probes(
+    next_hops: BTreeMap<IpNet, NextHop>,
+    observed: &[RouteMessage],
+) -> ProbePlan {
     let mut peers_to_probe = BTreeMap::new();
     let mut probe_routes = BTreeMap::new();
     for (pod_cidr, next_hop) in next_hops {
@@ -622,7 +625,7 @@ fn plan_probes(next_hops: BTreeMap<IpNet, NextHop>, observed: &[RouteMessage]) -
                 peers_to_probe.insert(end.node_ip, peer);
             }
             NextHop::Direct { address: peer_ip, .. } => {
-                let target_ip = probe_address(pod_cidr);
+                let target_ip = address_to_probe(pod_cidr);
                 let target_net = IpNet::from(target_ip);
 
                 // A route to the probe address is added only after a failed probe. So this route
@@ -680,7 +683,7 @@ fn warn_if_address_is_shared(node_ip: IpAddr, peers: &BTreeSet<Peer>) {
 
 /// Combines the outcomes of two repair steps. The earlier error wins. If neither step failed, the
 /// result says whether either step had to repair something.
-fn combine_outcomes(
+fn combine_repair_results(
     earlier: Result<bool, NetworkError>,
     later: Result<bool, NetworkError>,
 ) -> Result<bool, NetworkError> {

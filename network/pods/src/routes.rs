@@ -33,7 +33,7 @@ use skiff_hostnet::route::{destination, gateway, output_interface};
 use skiff_ip::{Cidrs, Family, Ips};
 
 use super::NetworkError;
-use super::netlink::{InterfaceAddress, Link, delete_route, ensure_route, route_to};
+use super::netlink::{InterfaceAddress, NetworkInterface, delete_route, ensure_route, route_to};
 use super::tunnel::{TUNNEL_INTERFACE, TunnelEnd, ensure_remote_tunnel_end};
 
 /// If a Node has this label with the value `true`, all pod traffic between that node and other
@@ -216,7 +216,7 @@ fn is_desired_route(
 pub(super) async fn apply_route_step(
     handle: &Handle,
     step: RouteStep,
-    tunnel: Option<&Link>,
+    tunnel: Option<&NetworkInterface>,
 ) -> Result<(), NetworkError> {
     match step {
         RouteStep::Delete(route) => delete_route(handle, route).await,

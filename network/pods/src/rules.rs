@@ -70,7 +70,7 @@ use skiff_ip::Family;
 
 use super::TABLE;
 use super::host_ports::{self, HostPortsByPod};
-use super::probe::{PROBE_PORT, probe_address};
+use super::probe::{PROBE_PORT, address_to_probe};
 use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
 
 /// All data from which the pod network's nftables table of one IP family is built.
@@ -105,8 +105,8 @@ pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
 
     // Probes and VXLAN packets travel between nodes only in the primary IP family.
     if Family::of(desired.node_ip) == family {
-        commands.extend(plan_probe_chain(table, desired));
-        commands.extend(plan_tunnel_protection(desired));
+        commands.extend(plan_connectivity_probe_redirect(table, desired));
+        commands.extend(plan_rules_against_forged_vxlan(desired));
     }
     commands.extend(plan_mss_clamp(table));
 
@@ -117,7 +117,7 @@ pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     }
 
     // Fill the sets of addresses, and add the rules for host ports.
-    commands.extend(plan_node_set_elements(table, &desired.direct_node_ips));
+    commands.extend(plan_adding_node_ips_to_set(table, &desired.direct_node_ips));
     commands.extend(LocalSets::plan_add(table, family));
     commands.extend(desired.local_sets.plan_fill(table));
     commands.extend(host_ports::plan_host_port_chains(family, &desired.forwards));
@@ -156,10 +156,10 @@ fn plan_masquerading(table: Table<'_>, desired: &DesiredTable) -> [Value; 4] {
 
 /// Returns the commands that add the chain `probe`. Other nodes send their probes to the last
 /// address of this node's podCIDR, and the chain redirects the probes to the agent.
-fn plan_probe_chain(table: Table<'_>, desired: &DesiredTable) -> [Value; 2] {
+fn plan_connectivity_probe_redirect(table: Table<'_>, desired: &DesiredTable) -> [Value; 2] {
     let family = Family::of(desired.pod_cidr);
     let redirect = vec![
-        matches(ip(family, "daddr"), "==", probe_address(desired.pod_cidr).to_string()),
+        matches(ip(family, "daddr"), "==", address_to_probe(desired.pod_cidr).to_string()),
         matches(header("udp", "dport"), "==", PROBE_PORT),
         dnat((desired.node_ip, PROBE_PORT).into()),
     ];
@@ -182,7 +182,7 @@ fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
 
 /// Returns the commands that add the chains `tunnel-guard` and `tunnel-input`, which drop VXLAN
 /// packets that may be forged.
-fn plan_tunnel_protection(desired: &DesiredTable) -> Vec<Value> {
+fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.node_ip);
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
@@ -233,13 +233,13 @@ fn plan_vxlan_drop_chain(
 pub(super) fn plan_node_set_update(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
     let table = Table::of(family, TABLE);
     let mut commands = vec![table.named("flush", "set", "nodes")];
-    commands.extend(plan_node_set_elements(table, nodes));
+    commands.extend(plan_adding_node_ips_to_set(table, nodes));
     commands
 }
 
 /// Returns the command that adds these addresses to the set `nodes`, or `None` if there are no
 /// addresses.
-fn plan_node_set_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
+fn plan_adding_node_ips_to_set(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
     if nodes.is_empty() {
         return None;
     }
@@ -249,7 +249,7 @@ fn plan_node_set_elements(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<
 
 /// Reads the original kernel settings from a JSON listing of the pod network's nftables table. The
 /// settings are stored as comments in the chain `saved`.
-pub(super) fn saved_settings_in_listing(listing: &Value) -> Vec<Setting> {
+pub(super) fn parse_sysctls_saved_in_nft_table(listing: &Value) -> Vec<Setting> {
     let mut settings = Vec::new();
     for object in objects(listing) {
         if let Some(rule) = object.get("rule")
@@ -279,7 +279,7 @@ mod tests {
             {"rule": {"chain": "postrouting", "comment": "net.ipv4.tcp_syncookies=0"}},
         ]));
         let saved: Vec<_> =
-            saved_settings_in_listing(&table).iter().map(Setting::to_string).collect();
+            parse_sysctls_saved_in_nft_table(&table).iter().map(Setting::to_string).collect();
         assert_eq!(saved, ["net.ipv4.ip_forward=0"]);
     }
 }

@@ -34,7 +34,7 @@ use super::host_ports::{
     valid_udp_destinations,
 };
 use super::netlink::{list_all_routes, list_links, list_pod_network_routes};
-use super::rules::{DesiredTable, plan_table, saved_settings_in_listing};
+use super::rules::{DesiredTable, parse_sysctls_saved_in_nft_table, plan_table};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
@@ -85,7 +85,8 @@ impl IpFamilyStack {
         let routes = list_all_routes(handle, family).await?;
         let local_sets = LocalSets::of(&routes);
         let table =
-            ensure_table_and_settings(config, pod_cidr, cluster_cidr, &adopted, local_sets).await?;
+            ensure_nftables_table_and_sysctls(config, pod_cidr, cluster_cidr, &adopted, local_sets)
+                .await?;
 
         Ok(Self {
             family,
@@ -180,7 +181,7 @@ impl IpFamilyStack {
 /// Loads the pod network's nftables table, and changes the kernel settings that pods need. Returns
 /// the content of the table. The `adopted` pods keep the host ports that they had before the agent
 /// restarted.
-async fn ensure_table_and_settings(
+async fn ensure_nftables_table_and_sysctls(
     config: &Config,
     pod_cidr: IpNet,
     cluster_cidr: IpNet,
@@ -233,7 +234,7 @@ async fn ensure_table_and_settings(
 /// The listing of the nftables table takes precedence, because the file may be older.
 fn read_original_settings(listing: Option<&Value>, settings_file: &Path) -> Option<Vec<Setting>> {
     match listing {
-        Some(listing) => Some(saved_settings_in_listing(listing)),
+        Some(listing) => Some(parse_sysctls_saved_in_nft_table(listing)),
         None => noted_former(settings_file),
     }
 }

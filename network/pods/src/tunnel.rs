@@ -29,7 +29,7 @@ use skiff_hostnet::route::is_link_local;
 use skiff_ip::{Cidrs, Family};
 
 use super::netlink::{
-    InterfaceAddress, Link, delete_link, ensure_address, ensure_neighbour, find_link,
+    InterfaceAddress, NetworkInterface, delete_link, ensure_address, ensure_neighbour, find_link,
     to_network_error,
 };
 use super::{NetworkError, sysctl};
@@ -102,7 +102,7 @@ pub(super) async fn ensure_tunnel(
     pod_cidr: Cidrs,
     uplink_mtu: u32,
     local_addresses: &[InterfaceAddress],
-) -> Result<Link, NetworkError> {
+) -> Result<NetworkInterface, NetworkError> {
     let mac = TunnelEnd::new(node_ip, pod_cidr).mac;
     let mtu = tunnel_mtu(node_ip, pod_cidr, uplink_mtu);
 
@@ -177,7 +177,7 @@ async fn ensure_interface(
     create_message: LinkMessage,
     networks: Cidrs,
     local_addresses: &[InterfaceAddress],
-) -> Result<Link, NetworkError> {
+) -> Result<NetworkInterface, NetworkError> {
     let mut link = find_link(handle, name).await?;
     if link.is_none() {
         let request = handle.link().add(create_message);
@@ -211,7 +211,7 @@ async fn ensure_interface(
 /// Tells the tunnel to which other node it must send the packets for `pod_cidr`.
 pub(super) async fn ensure_remote_tunnel_end(
     handle: &Handle,
-    tunnel: &Link,
+    tunnel: &NetworkInterface,
     end: TunnelEnd,
     pod_cidr: IpNet,
 ) -> Result<(), NetworkError> {

@@ -34,7 +34,7 @@ use sha2::{Digest, Sha256};
 use skiff_ip::{Family, Ips};
 
 use super::netlink::{
-    Link, connect_netlink_in_namespace, delete_link, ensure_address, ensure_neighbour,
+    NetworkInterface, connect_netlink_in_namespace, delete_link, ensure_address, ensure_neighbour,
     ensure_route, find_link, is_no_such_interface, route_to, to_network_error,
 };
 use super::{NetworkError, sysctl};
@@ -155,7 +155,7 @@ pub(super) fn addresses_in_alias(alias: &str) -> Option<Ips> {
 pub(super) async fn repair_veth_pair(
     node_handle: &Handle,
     key: &str,
-    node_end: &Link,
+    node_end: &NetworkInterface,
     pod_ips: Ips,
 ) -> Result<(), NetworkError> {
     let Some(pair) = VethPair::from_key(key) else { return Ok(()) };
@@ -205,12 +205,16 @@ pub(super) async fn ensure_veth_pair(
     let Some(pod_end) = pod_end else { return Err(vanished()) };
 
     // Bring both ends up, and add the addresses and routes.
-    configure_node_end(node_handle, pair, pod_uid, &node_end, pod_ips).await?;
-    configure_pod_end(&pod_handle, pair, &pod_end, pod_ips).await
+    configure_node_side_of_veth(node_handle, pair, pod_uid, &node_end, pod_ips).await?;
+    configure_pod_side_of_veth(&pod_handle, pair, &pod_end, pod_ips).await
 }
 
 /// Returns whether both interfaces exist, and are the two ends of the veth pair `pair`.
-fn are_ends_connected(pair: &VethPair, node_end: Option<&Link>, pod_end: Option<&Link>) -> bool {
+fn are_ends_connected(
+    pair: &VethPair,
+    node_end: Option<&NetworkInterface>,
+    pod_end: Option<&NetworkInterface>,
+) -> bool {
     let Some(node_end) = node_end else { return false };
     let Some(pod_end) = pod_end else { return false };
     node_end.peer == Some(pod_end.index)
@@ -245,11 +249,11 @@ async fn create_veth_pair(
 }
 
 /// Brings the node's end of a veth pair up, and adds the node's routes to the pod.
-async fn configure_node_end(
+async fn configure_node_side_of_veth(
     node_handle: &Handle,
     pair: &VethPair,
     pod_uid: &str,
-    node_end: &Link,
+    node_end: &NetworkInterface,
     pod_ips: Ips,
 ) -> Result<(), NetworkError> {
     if pod_ips.get(Family::V6).is_some() {
@@ -274,7 +278,7 @@ async fn configure_node_end(
 async fn ensure_routes_to_pod(
     node_handle: &Handle,
     pair: &VethPair,
-    node_end: &Link,
+    node_end: &NetworkInterface,
     pod_ips: Ips,
 ) -> Result<(), NetworkError> {
     for ip in pod_ips.iter() {
@@ -291,10 +295,10 @@ async fn ensure_routes_to_pod(
 
 /// Sets up the network inside the pod: brings the interfaces up, and adds the pod's addresses and
 /// default routes.
-async fn configure_pod_end(
+async fn configure_pod_side_of_veth(
     pod_handle: &Handle,
     pair: &VethPair,
-    pod_end: &Link,
+    pod_end: &NetworkInterface,
     pod_ips: Ips,
 ) -> Result<(), NetworkError> {
     for index in [LOOPBACK_INDEX, pod_end.index] {
@@ -376,7 +380,7 @@ mod tests {
     #[test]
     fn attached_means_that_both_ends_are_peers() {
         let pair = VethPair::for_pod("a");
-        let node = Link {
+        let node = NetworkInterface {
             index: 7,
             name: pair.name.clone(),
             mac: pair.node_mac.to_vec(),
@@ -386,7 +390,7 @@ mod tests {
             peer: Some(2),
             tunnel_local: None,
         };
-        let pod = Link {
+        let pod = NetworkInterface {
             index: 2,
             name: "eth0".into(),
             mac: pair.pod_mac.to_vec(),
@@ -396,7 +400,7 @@ mod tests {
             peer: Some(7),
             tunnel_local: None,
         };
-        let other = Link { peer: Some(9), ..pod.clone() };
+        let other = NetworkInterface { peer: Some(9), ..pod.clone() };
         assert!(are_ends_connected(&pair, Some(&node), Some(&pod)));
         assert!(
             !are_ends_connected(&pair, Some(&node), Some(&other)),

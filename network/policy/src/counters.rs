@@ -36,7 +36,7 @@ pub async fn counters() -> Result<Counters, NftError> {
             add(name.to_owned(), packets);
         }
     }
-    for (name, _, protocol) in cache::flow_sets() {
+    for (name, _, protocol) in cache::connection_cache_sets() {
         let set = nft::observe(&["list", "set", "inet", TABLE_NAME, &name]).await?;
         let flows = set
             .iter()

@@ -41,12 +41,12 @@ impl View {
     /// Decides whether the pod's policies allow a connection, in the same way as the nftables
     /// rules.
     pub fn decide(&self, connection: &Connection<'_>) -> Verdict {
-        self.decide_by(&self.policies_selecting(connection.pod), connection)
+        self.check_connection_against_policies(&self.policies_selecting(connection.pod), connection)
     }
 
     /// Decides whether `policies` allow a connection. They must be the policies that select the
     /// connection's pod.
-    pub(crate) fn decide_by(
+    pub(crate) fn check_connection_against_policies(
         &self,
         policies: &[(&Name, &Policy)],
         connection: &Connection<'_>,

@@ -33,11 +33,11 @@ pub struct GateError(pub(crate) String);
 #[derive(Clone)]
 pub struct Gate {
     pub(crate) client: Client,
-    pub(crate) requests_tx: mpsc::Sender<GateRequest>,
+    pub(crate) requests_tx: mpsc::Sender<PodAttachmentChange>,
     pub(crate) failures_rx: watch::Receiver<Option<String>>,
 }
 
-pub(crate) enum GateRequest {
+pub(crate) enum PodAttachmentChange {
     Attach(Pod, Option<WaitingPod>),
     Detach(String),
 }
@@ -51,13 +51,13 @@ pub(crate) struct WaitingPod {
 impl Gate {
     /// Waits until the pod's NetworkPolicies are enforced, so that its interface may be created.
     pub async fn before_attach(&self, pod: &core::Pod) -> Result<(), GateError> {
-        let Some(pod) = reduce_pod_without_status(pod) else { return Ok(()) };
+        let Some(pod) = read_pod_ignoring_status(pod) else { return Ok(()) };
         let revision =
             match timeout(LIST_TIMEOUT, self.fetch_newest_policy_revision(&pod.name.namespace))
                 .await
             {
                 Ok(Ok(None)) => {
-                    self.send_request(GateRequest::Attach(pod, None)).await;
+                    self.send_to_policy_loop(PodAttachmentChange::Attach(pod, None)).await;
                     return Ok(());
                 }
                 Ok(Ok(Some(revision))) => revision,
@@ -73,7 +73,7 @@ impl Gate {
     /// Returns when the check for forged source addresses knows the addresses too, so that the
     /// pod's first packet is not dropped.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
-        let Some(mut pod) = reduce_pod_without_status(pod) else { return };
+        let Some(mut pod) = read_pod_ignoring_status(pod) else { return };
         pod.addresses = addresses.into();
         // Ignore errors. Even if the main loop cannot load the policies, it still updates the
         // source addresses that the pod may use.
@@ -82,7 +82,7 @@ impl Gate {
 
     /// Reports that a pod's interface was deleted, so that the pod's rules can be removed.
     pub async fn detached(&self, uid: &str) {
-        self.send_request(GateRequest::Detach(uid.to_owned())).await;
+        self.send_to_policy_loop(PodAttachmentChange::Detach(uid.to_owned())).await;
     }
 
     /// Returns a channel that contains the error message while the kernel rejects the NetworkPolicy
@@ -95,7 +95,11 @@ impl Gate {
     /// including all policies up to `revision`.
     async fn attach_and_wait_for_rules(&self, pod: Pod, revision: u64) -> Result<(), GateError> {
         let (loaded_tx, loaded_rx) = oneshot::channel();
-        self.send_request(GateRequest::Attach(pod, Some(WaitingPod { revision, loaded_tx }))).await;
+        self.send_to_policy_loop(PodAttachmentChange::Attach(
+            pod,
+            Some(WaitingPod { revision, loaded_tx }),
+        ))
+        .await;
         match timeout(LOAD_TIMEOUT, loaded_rx).await {
             Ok(Ok(loaded)) => loaded,
             Ok(Err(_)) => Err(GateError("the agent is stopping".into())),
@@ -103,7 +107,7 @@ impl Gate {
         }
     }
 
-    async fn send_request(&self, request: GateRequest) {
+    async fn send_to_policy_loop(&self, request: PodAttachmentChange) {
         // Sending fails only if the main loop has stopped, which means that the agent is stopping
         // too.
         let _ = self.requests_tx.send(request).await;
@@ -142,7 +146,7 @@ struct Metadata {
     resource_version: String,
 }
 
-fn reduce_pod_without_status(pod: &core::Pod) -> Option<Pod> {
+fn read_pod_ignoring_status(pod: &core::Pod) -> Option<Pod> {
     // Leave out the pod's status, because it may still describe an earlier sandbox.
     let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
     let mut pod = Pod::read(&object)?;

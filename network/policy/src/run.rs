@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::gate::{Gate, GateError, GateRequest, WaitingPod};
+use crate::gate::{Gate, GateError, PodAttachmentChange, WaitingPod};
 use crate::rules::Node;
 use crate::table::{self, Table};
 use crate::view::View;
@@ -84,7 +84,7 @@ struct PolicyEnforcer {
 impl PolicyEnforcer {
     async fn run(
         mut self,
-        mut requests_rx: mpsc::Receiver<GateRequest>,
+        mut requests_rx: mpsc::Receiver<PodAttachmentChange>,
         cancel: CancellationToken,
     ) -> io::Result<()> {
         self.kernel_failure = self.table.check_kernel_support().await.err().map(|err| chain(&err));
@@ -99,9 +99,9 @@ impl PolicyEnforcer {
                 () = cancel.cancelled() => return Ok(()),
                 () = self.watches.apply_next_batch(&mut self.view) => {}
                 1.. = requests_rx.recv_many(&mut requests, REQUEST_QUEUE_CAPACITY) => {
-                    requests.drain(..).for_each(|request| self.handle_gate_request(request));
+                    requests.drain(..).for_each(|request| self.handle_pod_attachment_change(request));
                 }
-                Some(touched) = notice => self.handle_table_notice(touched?).await?,
+                Some(touched) = notice => self.handle_external_nftables_change(touched?).await?,
                 Some(changed) = rerouted => {
                     changed?;
                     self.drain_route_notices();
@@ -115,23 +115,23 @@ impl PolicyEnforcer {
                 // has never enforced policies, so let the waiting pods start.
                 self.waiters.drain(..).for_each(|waiter| drop(waiter.loaded_tx.send(Ok(()))));
             } else if self.watches.are_all_synced() && self.not_before.is_none() {
-                self.load_rules_and_release_pods().await?;
+                self.load_rules_and_notify_waiting_pods().await?;
             } else {
                 self.table.sync_allowed_sources().await;
             }
         }
     }
 
-    fn handle_gate_request(&mut self, request: GateRequest) {
+    fn handle_pod_attachment_change(&mut self, request: PodAttachmentChange) {
         match request {
-            GateRequest::Attach(pod, waiter) => {
+            PodAttachmentChange::Attach(pod, waiter) => {
                 // Read the routes again, because the pod's route may be new even if its addresses
                 // are not.
                 self.table.mark_routes_changed();
                 self.view.attach_local_pod(pod);
                 self.waiters.extend(waiter);
             }
-            GateRequest::Detach(uid) => self.view.detach_local_pod(&uid),
+            PodAttachmentChange::Detach(uid) => self.view.detach_local_pod(&uid),
         }
     }
 
@@ -145,7 +145,7 @@ impl PolicyEnforcer {
         self.table.mark_routes_changed();
     }
 
-    async fn handle_table_notice(&mut self, touched: Touched) -> io::Result<()> {
+    async fn handle_external_nftables_change(&mut self, touched: Touched) -> io::Result<()> {
         // Ignore changes of other tables. Also ignore the change if a delayed pass is already
         // scheduled, because that pass replaces the whole table anyway.
         if !touched.own || self.not_before.is_some() {
@@ -156,7 +156,7 @@ impl PolicyEnforcer {
         // Any large transaction overflows the socket, even one by Skiff. The socket then reports
         // all tables as changed. So after an overflow, check whether the table is really damaged.
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
-        if is_certain || table::has_rules().await != self.view.has_policies() {
+        if is_certain || table::policy_table_has_rules().await != self.view.has_policies() {
             self.table.force_full_reload();
             warn!(
                 "another program changed the nftables rules for NetworkPolicies, so Skiff loads \
@@ -181,14 +181,15 @@ impl PolicyEnforcer {
         }
     }
 
-    async fn load_rules_and_release_pods(&mut self) -> io::Result<()> {
+    async fn load_rules_and_notify_waiting_pods(&mut self) -> io::Result<()> {
         if self.table_notices.is_none() {
             self.table_notices = Some(TableNotices::subscribe(table::TABLE_NAME)?);
         }
         if !self.view.has_policies() {
             self.route_notices = None;
         } else if self.route_notices.is_none() {
-            self.route_notices = Some(RouteNotices::subscribe(interest_in_all_routes())?);
+            self.route_notices =
+                Some(RouteNotices::subscribe(notification_filter_for_all_routes())?);
         }
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
         if let Err(error) = &loaded {
@@ -214,7 +215,7 @@ impl PolicyEnforcer {
 ///
 /// Newly added routes with the subscriber's protocol number are not reported. So the number is 0,
 /// which no route has.
-fn interest_in_all_routes() -> Interest {
+fn notification_filter_for_all_routes() -> Interest {
     let networks = Family::ALL.map(|family| IpNet::new_assert(family.unspecified(), 0)).into();
     Interest { protocol: 0, networks, comes_and_goes: |_| true }
 }

@@ -23,7 +23,7 @@ const BASE_TABLE_SCRIPT: &str = include_str!("rules/base.nft");
 pub struct Table {
     node: Node,
     groups: PodGroupCache,
-    observed: ObservedTable,
+    observed: ObservedPolicyTable,
     /// The source addresses that the table in the kernel currently allows each pod to use.
     sources: AllowedSources,
     /// Whether the routes to pods may have changed since `sources` was read.
@@ -31,7 +31,7 @@ pub struct Table {
 }
 
 #[derive(Debug, Default)]
-enum ObservedTable {
+enum ObservedPolicyTable {
     /// The table's content is not known. An earlier agent may have left it behind, or another
     /// process may have changed it.
     #[default]
@@ -47,7 +47,7 @@ impl Table {
         Self {
             node,
             groups: PodGroupCache::default(),
-            observed: ObservedTable::Unknown,
+            observed: ObservedPolicyTable::Unknown,
             sources: AllowedSources::default(),
             routes_changed: false,
         }
@@ -59,10 +59,10 @@ impl Table {
         let changes = std::mem::take(&mut view.changes);
         if !view.has_policies() {
             self.groups = PodGroupCache::default();
-            if !matches!(std::mem::take(&mut self.observed), ObservedTable::Absent) {
+            if !matches!(std::mem::take(&mut self.observed), ObservedPolicyTable::Absent) {
                 teardown().await?;
             }
-            self.observed = ObservedTable::Absent;
+            self.observed = ObservedPolicyTable::Absent;
             return Ok(());
         }
         let local_pods_changed =
@@ -72,12 +72,15 @@ impl Table {
             || local_pods_changed;
         self.routes_changed |= local_pods_changed;
         let (mut script, desired) = match std::mem::take(&mut self.observed) {
-            ObservedTable::Loaded(observed) if !is_affected => (String::new(), observed),
-            ObservedTable::Loaded(observed) => {
+            ObservedPolicyTable::Loaded(observed) if !is_affected => (String::new(), observed),
+            ObservedPolicyTable::Loaded(observed) => {
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
                 let cache = match only_adds_set_members(&desired, &observed) {
                     true => String::new(),
-                    false => cache::plan_delete_cache() + &cache::plan_add_cache(),
+                    false => {
+                        cache::plan_connection_cache_deletion()
+                            + &cache::plan_connection_cache_creation()
+                    }
                 };
                 (plan_ruleset_changes(cache, &desired, &observed), desired)
             }
@@ -85,7 +88,14 @@ impl Table {
                 self.sources = AllowedSources::default();
                 self.routes_changed = true;
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
-                (plan_ruleset_changes(plan_base_table(), &desired, &Ruleset::default()), desired)
+                (
+                    plan_ruleset_changes(
+                        plan_table_without_policies(),
+                        &desired,
+                        &Ruleset::default(),
+                    ),
+                    desired,
+                )
             }
         };
         if self.routes_changed {
@@ -94,7 +104,7 @@ impl Table {
             self.sources = sources;
         }
         nft::apply_script(&script).await?;
-        self.observed = ObservedTable::Loaded(desired);
+        self.observed = ObservedPolicyTable::Loaded(desired);
         self.routes_changed = false;
         Ok(())
     }
@@ -106,13 +116,13 @@ impl Table {
     /// all packets of new pods, because their source addresses would look forged.
     pub(crate) async fn sync_allowed_sources(&mut self) {
         if std::mem::take(&mut self.routes_changed)
-            && !matches!(self.observed, ObservedTable::Absent)
+            && !matches!(self.observed, ObservedPolicyTable::Absent)
         {
             self.force_full_reload();
             if let Ok(sources) = AllowedSources::observe().await {
                 // Ignore errors. The script fails if there is no table, or if the table comes from
                 // an older Skiff release that had no sets of source addresses.
-                let _ = nft::apply_script(&sources.plan_replacement()).await;
+                let _ = nft::apply_script(&sources.plan_replacing_allowed_sources()).await;
             }
         }
     }
@@ -120,7 +130,7 @@ impl Table {
     /// Checks that the kernel supports all nftables features that the policy table needs, without
     /// changing anything.
     pub(crate) async fn check_kernel_support(&self) -> Result<(), NftError> {
-        nft::check_script(&plan_base_table()).await
+        nft::check_script(&plan_table_without_policies()).await
     }
 
     /// Makes the next sync read the routes to the pods again.
@@ -130,14 +140,14 @@ impl Table {
 
     /// Makes the next sync replace the whole table.
     pub(crate) fn force_full_reload(&mut self) {
-        self.observed = ObservedTable::Unknown;
+        self.observed = ObservedPolicyTable::Unknown;
     }
 }
 
 /// Returns the commands that replace the table with a new table that has only the base chains and
 /// an empty flow cache.
-fn plan_base_table() -> String {
-    [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_add_cache()].concat()
+fn plan_table_without_policies() -> String {
+    [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_connection_cache_creation()].concat()
 }
 
 /// Removes the table, if it exists.
@@ -149,7 +159,7 @@ pub async fn teardown() -> Result<(), NftError> {
 
 /// Returns whether the policy table exists and has rules, which means that it was neither deleted
 /// nor flushed.
-pub(crate) async fn has_rules() -> bool {
+pub(crate) async fn policy_table_has_rules() -> bool {
     let chain = nft::observe(&["list", "chain", "inet", TABLE_NAME, "deny"]).await;
     chain.iter().flatten().flat_map(nft::objects).any(|object| object["rule"].is_object())
 }

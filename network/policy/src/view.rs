@@ -110,7 +110,7 @@ impl View {
 
     /// Removes the cached objects of `kind` that are not in `listed`, which is a new complete list
     /// from the API server.
-    pub(crate) fn remove_unlisted(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
+    pub(crate) fn remove_objects_missing_from_list(&mut self, kind: Kind, listed: &BTreeSet<Name>) {
         let unscoped = |name: &str| Name { name: name.into(), ..Name::default() };
         match kind {
             Kind::Policy => self.policies.retain(|name, _| listed.contains(name)),

@@ -54,7 +54,7 @@ impl Watches {
                 .get_or_insert_with(|| PEER_KINDS.map(|kind| start_watch(&self.client, kind)));
         } else if self.peers.take().is_some() {
             for kind in PEER_KINDS {
-                view.remove_unlisted(kind, &BTreeSet::new());
+                view.remove_objects_missing_from_list(kind, &BTreeSet::new());
                 self.refused.remove(&kind);
             }
         }
@@ -107,7 +107,7 @@ impl Watches {
             }
             Change::Delete(object) => view.remove(kind, &Name::of(&object)),
             Change::Listed(names) => {
-                view.remove_unlisted(kind, &names);
+                view.remove_objects_missing_from_list(kind, &names);
                 self.refused.remove(&kind);
                 if names.len() > LIST_PAGE_SIZE as usize {
                     drop(names);

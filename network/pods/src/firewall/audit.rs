@@ -14,8 +14,8 @@ use tokio::process::Command;
 use super::walk::TableSimulator;
 use super::{
     Packet, accepts_outgoing_traffic, chain_and_statements, desired_accept_rules,
-    find_kill_switches, iptables, legacy_table_names, observe_foreign_tables, rules_of,
-    table_handles_family, table_has_flag, table_of_listing, vpn,
+    find_kill_switches, iptables, legacy_table_names, observe_foreign_tables,
+    parse_table_family_and_name, rules_of, table_handles_family, table_has_flag, vpn,
 };
 
 /// The nftables chain priority at which the service proxy translates destination addresses (DNAT).
@@ -24,12 +24,12 @@ const DNAT_PRIORITY: i64 = -100;
 /// A snapshot of the host's firewall: all tables that can drop packets, except Skiff's own.
 #[derive(Debug)]
 pub struct Firewall {
-    tables: Vec<ForeignTable>,
+    tables: Vec<HostFirewallTable>,
     cluster: Cidrs,
 }
 
 #[derive(Debug)]
-struct ForeignTable {
+struct HostFirewallTable {
     listing: Value,
     /// The same table, translated from the output of `iptables-nft-save`. It is JSON null if that
     /// command does not show the table.
@@ -82,7 +82,7 @@ impl Firewall {
             // extensions in rules are then treated as unknown matches.
             iptables_listings.extend(read_iptables_tables(family, "nft").await.unwrap_or_default());
             if !legacy_table_names(family)?.is_empty() {
-                let legacy = |listing| ForeignTable {
+                let legacy = |listing| HostFirewallTable {
                     listing,
                     iptables_listing: Value::Null,
                     is_legacy: true,
@@ -93,14 +93,14 @@ impl Firewall {
         }
         let listings = observe_foreign_tables(can_drop_packets, &["list", "table"]).await;
         for listing in listings.map_err(io::Error::other)? {
-            let table = table_of_listing(&listing);
+            let table = parse_table_family_and_name(&listing);
             let is_same_table = |other: &&Value| {
-                let other = table_of_listing(other);
+                let other = parse_table_family_and_name(other);
                 other.family == table.family && other.name == table.name
             };
             let iptables_listing =
                 iptables_listings.iter().find(is_same_table).cloned().unwrap_or_default();
-            tables.push(ForeignTable { listing, iptables_listing, is_legacy: false });
+            tables.push(HostFirewallTable { listing, iptables_listing, is_legacy: false });
         }
         tables.retain(|table| !table_has_flag(&table.listing, "dormant"));
         Ok(Self { tables, cluster })
@@ -118,16 +118,16 @@ impl Firewall {
             let has_switch = find_kill_switches(table)
                 .keys()
                 .any(|chain| obstacle.trail.iter().any(|entered| entered == chain));
-            let in_output =
-                vpn::output_chains_with_kill_switch(table).contains(&obstacle.chain.as_str());
-            (table_of_listing(table).family, table_of_listing(table).name)
+            let in_output = vpn::output_chains_blocking_non_vpn_traffic(table)
+                .contains(&obstacle.chain.as_str());
+            (parse_table_family_and_name(table).family, parse_table_family_and_name(table).name)
                 == (&obstacle.family, &obstacle.table)
                 && (has_switch || in_output || vpn::is_vpn_client_table(table))
         })
     }
 }
 
-impl ForeignTable {
+impl HostFirewallTable {
     fn obstacles(&self, packet: &Packet, cluster: Cidrs) -> Vec<Obstacle> {
         let mut accepts = desired_accept_rules(&self.listing, cluster, true);
         if self.is_legacy || table_has_flag(&self.listing, "owner") {
@@ -149,13 +149,13 @@ impl ForeignTable {
         rules.sort_by_key(|(position, _)| *position);
         let chains = TableSimulator::new(&self.listing, rules.into_iter().map(|(_, rule)| rule));
         let bases = objects(&self.listing).map(|object| &object["chain"]);
-        let table = table_of_listing(&self.listing);
+        let table = parse_table_family_and_name(&self.listing);
         let obstacles = bases
             .filter(|base| packet_enters_chain(packet, table.family, base))
             .filter_map(|base| {
                 let outcome = chains.simulate_packet(base, packet);
                 Some(Obstacle {
-                    tool: self.tool_for_chain(base),
+                    tool: self.tool_that_edits_firewall_chain(base),
                     family: table.family.to_owned(),
                     table: table.name.to_owned(),
                     chain: base["name"].as_str()?.to_owned(),
@@ -187,7 +187,7 @@ impl ForeignTable {
         rules
     }
 
-    fn tool_for_chain(&self, base: &Value) -> Tool {
+    fn tool_that_edits_firewall_chain(&self, base: &Value) -> Tool {
         if self.is_legacy {
             Tool::IptablesLegacy
         } else if table_has_flag(&self.listing, "owner") {
@@ -302,7 +302,7 @@ mod tests {
     fn drop_certainty(packet: &Packet, policy: &str, rules: &str) -> Option<bool> {
         let saved = format!("*filter\n:INPUT {policy} [0:0];{rules}\nCOMMIT").replace(';', "\n-A ");
         let listing = iptables::translate_to_nft_listings(&saved, packet.family()).remove(0);
-        let table = ForeignTable { listing, iptables_listing: Value::Null, is_legacy: true };
+        let table = HostFirewallTable { listing, iptables_listing: Value::Null, is_legacy: true };
         let obstacles = table.obstacles(packet, "10.244.0.0/16".parse().unwrap());
         obstacles.first().map(|obstacle| obstacle.is_certain)
     }

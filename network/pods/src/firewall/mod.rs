@@ -111,13 +111,14 @@ pub(super) async fn ensure_accept_rules(
         |family| legacy_table_names(family).is_ok_and(|names| names.contains("filter"));
     let mut has_unmanaged_rules = cluster.families().any(has_legacy_filter);
     let tables = observe_filter_tables(&Vec::from_iter(cluster.families())).await?;
-    let is_reloading =
-        tables.iter().any(|table| table_of_listing(table).name == FIREWALLD_RELOAD_TABLE);
+    let is_reloading = tables
+        .iter()
+        .any(|table| parse_table_family_and_name(table).name == FIREWALLD_RELOAD_TABLE);
     for table in tables {
         let is_owned = table_has_flag(&table, "owner");
         has_unmanaged_rules |=
             is_owned || vpn::is_vpn_client_table(&table) || !find_kill_switches(&table).is_empty();
-        has_unmanaged_rules |= !vpn::output_chains_with_kill_switch(&table).is_empty();
+        has_unmanaged_rules |= !vpn::output_chains_blocking_non_vpn_traffic(&table).is_empty();
         if !is_owned {
             commands.extend(plan_accept_rules(&table, cluster, transit));
         }
@@ -233,7 +234,8 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     let mut commands = plan_remove_skiff_rules(table);
     if desired.contains_key(MARKED_PACKETS_CHAIN) {
         commands.retain(|command| command["delete"]["chain"].is_null());
-        first_commands.push(table_of_listing(table).add_chain(MARKED_PACKETS_CHAIN, None));
+        first_commands
+            .push(parse_table_family_and_name(table).add_chain(MARKED_PACKETS_CHAIN, None));
     }
     for (chain, rules) in desired {
         for statements in rules.into_iter().rev() {
@@ -243,10 +245,11 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
                 let index =
                     rules_of(table).take(*position).filter(|rule| rule["chain"] == chain).count();
                 let rule = json!({"chain": chain, "index": index, "expr": statements, "comment": RULE_COMMENT});
-                first_commands.push(table_of_listing(table).command("add", "rule", rule));
+                first_commands
+                    .push(parse_table_family_and_name(table).command("add", "rule", rule));
             } else {
                 let rule = json!({"chain": chain, "expr": statements, "comment": RULE_COMMENT});
-                commands.push(table_of_listing(table).command("insert", "rule", rule));
+                commands.push(parse_table_family_and_name(table).command("insert", "rule", rule));
             }
         }
     }
@@ -261,14 +264,15 @@ fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
     });
     // Packets may return from Docker's chain before they reach a kill switch in it. So if that
     // chain has a kill switch, the jump to the chain counts as a kill switch too.
-    let docker_chain_has_switch =
-        rules_of(table).any(|rule| rule["chain"] == DOCKER_USER && vpn::is_kill_switch(rule));
+    let docker_chain_has_switch = rules_of(table)
+        .any(|rule| rule["chain"] == DOCKER_USER && vpn::blocks_non_vpn_traffic(rule));
     let jumps_to_docker = |rule| {
         chain_and_statements(rule)
             .is_some_and(|(_, statements)| statements.contains(&jump(DOCKER_USER)))
     };
-    let is_switch =
-        |rule| vpn::is_kill_switch(rule) || docker_chain_has_switch && jumps_to_docker(rule);
+    let is_switch = |rule| {
+        vpn::blocks_non_vpn_traffic(rule) || docker_chain_has_switch && jumps_to_docker(rule)
+    };
     let last_switch_in = |name: &Value| {
         let rules = rules_of(table).enumerate();
         rules.filter(|(_, rule)| rule["chain"] == *name && is_switch(rule)).last()
@@ -301,7 +305,7 @@ fn desired_accept_rules(
     }
     let chains = || objects(table).filter_map(|object| object.get("chain"));
     let is_pod_interface = |side: &str| matches(meta(side), "==", "skiff*");
-    let table_family = table_of_listing(table).family;
+    let table_family = parse_table_family_and_name(table).family;
     let networks =
         || cluster.iter().filter(|net| table_handles_family(table_family, Family::of(*net)));
     let within = |side, net| matches(ip(Family::of(net), side), "==", prefix(net));
@@ -385,15 +389,15 @@ fn chain_and_statements(rule: &Value) -> Option<(&str, &[Value])> {
 
 fn plan_remove_skiff_rules(table: &Value) -> Vec<Value> {
     let delete = |(handle, rule): (u64, &Value)| {
-        table_of_listing(table).command(
+        parse_table_family_and_name(table).command(
             "delete",
             "rule",
             json!({"chain": rule["chain"], "handle": handle}),
         )
     };
     let chain = objects(table).find(|object| object["chain"]["name"] == MARKED_PACKETS_CHAIN);
-    let chain =
-        chain.map(|_| table_of_listing(table).named("delete", "chain", MARKED_PACKETS_CHAIN));
+    let chain = chain
+        .map(|_| parse_table_family_and_name(table).named("delete", "chain", MARKED_PACKETS_CHAIN));
     skiff_rules_with_handles(table).map(delete).chain(chain).collect()
 }
 
@@ -414,7 +418,7 @@ fn is_skiff_rule(rule: &Value) -> bool {
     rule["comment"] == RULE_COMMENT || rule["chain"] == MARKED_PACKETS_CHAIN || jumps
 }
 
-fn table_of_listing(listing: &Value) -> Table<'_> {
+fn parse_table_family_and_name(listing: &Value) -> Table<'_> {
     let table = objects(listing).find_map(|object| object.get("table")).unwrap_or(&Value::Null);
     let [family, name] = ["family", "name"].map(|key| table[key].as_str().unwrap_or_default());
     Table { family, name }

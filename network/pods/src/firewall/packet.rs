@@ -130,12 +130,12 @@ impl Packet {
     /// Returns the value of an nftables expression for this packet, or `None` if it is unknown.
     pub(super) fn evaluate_expression(&self, expression: &Value) -> Option<FieldValue<'_>> {
         let (kind, body) = expression.as_object()?.iter().next()?;
-        let state = number_for_name(match self.protocol {
+        let state = protocol_or_flag_number(match self.protocol {
             "icmpv6" => "untracked",
             _ if self.is_reply => "established",
             _ => "new",
         });
-        let status = if self.is_translated { number_for_name("dnat") } else { 0 };
+        let status = if self.is_translated { protocol_or_flag_number("dnat") } else { 0 };
         Some(match (kind.as_str(), body["key"].as_str().unwrap_or_default()) {
             ("meta", "iifname" | "iif") => {
                 FieldValue::Name(self.input.as_deref().unwrap_or_default())
@@ -143,7 +143,7 @@ impl Packet {
             ("meta", "oifname" | "oif") => {
                 FieldValue::Name(self.output.as_deref().unwrap_or_default())
             }
-            ("meta", "l4proto") => FieldValue::Number(number_for_name(self.protocol)),
+            ("meta", "l4proto") => FieldValue::Number(protocol_or_flag_number(self.protocol)),
             ("meta", "nfproto") => FieldValue::Name(self.family().pick("ipv4", "ipv6")),
             ("meta", "protocol") => FieldValue::Name(self.family().nft()),
             ("meta", "pkttype") => FieldValue::Name("host"),
@@ -186,13 +186,13 @@ impl Packet {
             "daddr" => FieldValue::Address(self.destination.ip()),
             "sport" => FieldValue::Number(self.source.port().into()),
             "dport" | "type" => FieldValue::Number(self.destination.port().into()),
-            "protocol" | "nexthdr" => FieldValue::Number(number_for_name(self.protocol)),
+            "protocol" | "nexthdr" => FieldValue::Number(protocol_or_flag_number(self.protocol)),
             "frag-off" | "code" => FieldValue::Number(0),
             "hoplimit" if self.protocol == "icmpv6" => FieldValue::Number(255),
             "flags" if self.is_reply => {
-                FieldValue::Number(number_for_name("syn") | number_for_name("ack"))
+                FieldValue::Number(protocol_or_flag_number("syn") | protocol_or_flag_number("ack"))
             }
-            "flags" => FieldValue::Number(number_for_name("syn")),
+            "flags" => FieldValue::Number(protocol_or_flag_number("syn")),
             _ => return None,
         })
     }
@@ -251,13 +251,13 @@ fn any_true_or_unknown(results: impl Iterator<Item = Option<bool>>) -> Option<bo
 
 /// Returns the number for a name such as `tcp` or `syn`. Returns 0 for the names of protocols and
 /// flags that a simulated packet never has.
-fn number_for_name(name: &str) -> u64 {
+fn protocol_or_flag_number(name: &str) -> u64 {
     NAMED_NUMBERS.iter().find(|(known, _)| *known == name).map_or(0, |(_, number)| *number)
 }
 
 fn parse_number_or_flags(value: &Value) -> Option<u64> {
     match value.get("|").unwrap_or(value) {
-        Value::String(name) => Some(name.parse().unwrap_or_else(|_| number_for_name(name))),
+        Value::String(name) => Some(name.parse().unwrap_or_else(|_| protocol_or_flag_number(name))),
         Value::Array(flags) => {
             flags.iter().try_fold(0, |all, flag| Some(all | parse_number_or_flags(flag)?))
         }

@@ -14,7 +14,7 @@ use skiff_hostnet::nft::objects;
 use super::walk::TableSimulator;
 use super::{
     DOCKER_USER, Packet, chain_and_statements, forward_or_input_hook, is_drop_or_reject,
-    is_skiff_rule, rules_of, saved, table_of_listing,
+    is_skiff_rule, parse_table_family_and_name, rules_of, saved,
 };
 
 /// Words that appear in the names of VPN clients' tables and chains, separated by spaces.
@@ -27,7 +27,7 @@ const UPLINK_PREFIXES: [&str; 8] = ["en", "eth", "wl", "ww", "ppp", "bond", "br0
 
 /// Returns whether a VPN client created this table, or has taken control of it.
 pub(super) fn is_vpn_client_table(table: &Value) -> bool {
-    let name = table_of_listing(table).name;
+    let name = parse_table_family_and_name(table).name;
     let chains = || objects(table).filter_map(|object| object.get("chain"));
     let has_chain = |start| chains().any(|chain| str_or_empty(&chain["name"]).starts_with(start));
     if name == "firewalld" || has_chain("ufw") {
@@ -66,16 +66,16 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
         chains().any(|chain| forward_or_input_hook(chain).is_some())
             && (has_exception || !foreign_rules().any(opens_tcp_port))
     };
-    is_client && !saved::is_defined_by_administrator(table_of_listing(table))
+    is_client && !saved::is_defined_by_administrator(parse_table_family_and_name(table))
 }
 
 /// Returns whether a forwarding rule is a VPN kill switch. Such a rule jumps to a VPN client's
 /// chain, or blocks outgoing packets whichever interface they come from. Examples are
 /// `oifname != "wg0" drop` and `iptables -A FORWARD -o eth0 -j DROP`.
-pub(super) fn is_kill_switch(rule: &Value) -> bool {
+pub(super) fn blocks_non_vpn_traffic(rule: &Value) -> bool {
     let Some((chain, [.., last_statement])) = chain_and_statements(rule) else { return false };
     let output_conditions =
-        || conditions_of(rule).filter(|condition| is_interface_match(condition, "oif"));
+        || conditions_of(rule).filter(|condition| is_condition_on_interface(condition, "oif"));
     let selects_an_output = output_conditions().any(|condition| condition["op"] == "==");
     let exempts_an_output = output_conditions().any(|condition| condition["op"] == "!=");
 
@@ -83,8 +83,8 @@ pub(super) fn is_kill_switch(rule: &Value) -> bool {
     // leave through its tunnel.
     let jumps_to_client =
         is_vpn_name(str_or_empty(&last_statement["jump"]["target"])) && !selects_an_output;
-    let covers_uplink =
-        ["FORWARD", DOCKER_USER].contains(&chain) && matches_all_uplink_traffic(rule);
+    let covers_uplink = ["FORWARD", DOCKER_USER].contains(&chain)
+        && matches_all_packets_to_physical_interface(rule);
     let blocks_output = is_drop_or_reject(last_statement) && (covers_uplink || exempts_an_output);
     let applies_to_all_inputs = interfaces_in_rule(rule, "iif").next().is_none();
     (jumps_to_client || blocks_output) && applies_to_all_inputs
@@ -93,7 +93,7 @@ pub(super) fn is_kill_switch(rule: &Value) -> bool {
 /// Returns the names of the output and postrouting chains that seem to contain a VPN kill switch.
 /// Such a chain has a rule that refers to a tunnel, jumps to a VPN client's chain, or blocks an
 /// uplink. The kill switch may also block the node's probes and its replies to pods.
-pub(super) fn output_chains_with_kill_switch(table: &Value) -> Vec<&str> {
+pub(super) fn output_chains_blocking_non_vpn_traffic(table: &Value) -> Vec<&str> {
     let is_switch = |rule: &Value| {
         let last_statement =
             chain_and_statements(rule).and_then(|(_, statements)| statements.last());
@@ -102,8 +102,8 @@ pub(super) fn output_chains_with_kill_switch(table: &Value) -> Vec<&str> {
         });
         let jumps_to_client = last_statement
             .is_some_and(|statement| is_vpn_name(str_or_empty(&statement["jump"]["target"])));
-        let blocks_uplink =
-            last_statement.is_some_and(is_drop_or_reject) && matches_all_uplink_traffic(rule);
+        let blocks_uplink = last_statement.is_some_and(is_drop_or_reject)
+            && matches_all_packets_to_physical_interface(rule);
         is_for_tunnel || jumps_to_client || blocks_uplink
     };
     // ufw puts the user's output rules into a separate chain, such as `ufw-user-output`. Treat
@@ -127,16 +127,16 @@ pub(super) fn filters_output(chain: &Value) -> bool {
 
 /// Returns whether a rule matches all packets that leave through an uplink such as `eth0`. The rule
 /// may make exceptions with `!=`, but must have no other conditions.
-fn matches_all_uplink_traffic(rule: &Value) -> bool {
+fn matches_all_packets_to_physical_interface(rule: &Value) -> bool {
     interfaces_in_rule(rule, "oif").any(|link| starts_with_any(link, &UPLINK_PREFIXES))
         && conditions_of(rule)
-            .all(|condition| is_interface_match(condition, "oif") || condition["op"] == "!=")
+            .all(|condition| is_condition_on_interface(condition, "oif") || condition["op"] == "!=")
 }
 
 /// Checks whether `table` blocks an ordinary process's web traffic on every uplink. If so, returns
 /// the chains through which the blocked packet passes. Otherwise returns an empty list.
 fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
-    let mut web_packet = Packet::to_the_web(table_of_listing(table).family == "ip6");
+    let mut web_packet = Packet::to_the_web(parse_table_family_and_name(table).family == "ip6");
     // Skip rules that apply only to a specific user or packet mark, because the packet of an
     // ordinary process does not match them.
     let applies_to_ordinary_packet = |condition: &Value| {
@@ -157,7 +157,8 @@ fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
         let dropped =
             outputs.map(|chain| simulator.simulate_packet(chain, &web_packet)).find(|outcome| {
                 !outcome.may_pass
-                    || outcome.dropped_in.is_some() && table_of_listing(table).name != "filter"
+                    || outcome.dropped_in.is_some()
+                        && parse_table_family_and_name(table).name != "filter"
             });
         let Some(outcome) = dropped else { return Vec::new() };
         trail = outcome.trail;
@@ -190,7 +191,7 @@ fn conditions_of(rule: &Value) -> impl Iterator<Item = &Value> {
     rule["expr"].as_array().into_iter().flatten().filter_map(|statement| statement.get("match"))
 }
 
-fn is_interface_match(condition: &Value, side: &str) -> bool {
+fn is_condition_on_interface(condition: &Value, side: &str) -> bool {
     str_or_empty(&condition["left"]["meta"]["key"]).starts_with(side)
 }
 
@@ -198,7 +199,7 @@ fn is_interface_match(condition: &Value, side: &str) -> bool {
 /// interfaces, or `oif` for output interfaces.
 fn interfaces_in_rule<'a>(rule: &'a Value, side: &str) -> impl Iterator<Item = &'a str> {
     let named = conditions_of(rule)
-        .filter(move |condition| is_interface_match(condition, side))
+        .filter(move |condition| is_condition_on_interface(condition, side))
         .map(|condition| &condition["right"]);
     named
         .flat_map(|operand| {
@@ -216,7 +217,7 @@ mod tests {
     use skiff_ip::Family;
 
     use super::super::iptables;
-    use super::output_chains_with_kill_switch;
+    use super::output_chains_blocking_non_vpn_traffic;
 
     #[test]
     fn a_kill_switch_in_the_output_chain_is_found() {
@@ -233,7 +234,11 @@ mod tests {
         for (rule, expected_count) in cases {
             let saved = format!("*mangle\n:OUTPUT ACCEPT\n:POSTROUTING ACCEPT\n-A {rule}\nCOMMIT");
             let table = iptables::translate_to_nft_listings(&saved, Family::ALL[0]).remove(0);
-            assert_eq!(output_chains_with_kill_switch(&table).len(), expected_count, "{rule}");
+            assert_eq!(
+                output_chains_blocking_non_vpn_traffic(&table).len(),
+                expected_count,
+                "{rule}"
+            );
         }
     }
 }

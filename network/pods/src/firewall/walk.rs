@@ -57,7 +57,7 @@ impl<'a> TableSimulator<'a> {
     pub(super) fn simulate_packet(&self, base: &Value, packet: &Packet) -> PacketOutcome {
         let mut outcome = PacketOutcome::default();
         let name = base["name"].as_str().unwrap_or_default();
-        let may_reach_policy = self.walk_chain(name, packet, 0, &mut outcome);
+        let may_reach_policy = self.simulate_firewall_chain(name, packet, 0, &mut outcome);
         if may_reach_policy {
             if base["policy"] == "drop" {
                 outcome.dropped_in = Some(name.to_owned());
@@ -70,7 +70,7 @@ impl<'a> TableSimulator<'a> {
 
     /// Follows `packet` through one chain, and records in `outcome` whether it may be accepted or
     /// dropped. Returns whether the packet may return from the chain without a final verdict.
-    fn walk_chain(
+    fn simulate_firewall_chain(
         &self,
         chain: &str,
         packet: &Packet,
@@ -88,10 +88,10 @@ impl<'a> TableSimulator<'a> {
                 "accept" => outcome.may_pass = true,
                 "return" => may_return = true,
                 "jump" if depth < MAX_JUMP_DEPTH => {
-                    may_continue |= self.walk_chain(target, packet, depth + 1, outcome)
+                    may_continue |= self.simulate_firewall_chain(target, packet, depth + 1, outcome)
                 }
                 "goto" if depth < MAX_JUMP_DEPTH => {
-                    may_return |= self.walk_chain(target, packet, depth + 1, outcome)
+                    may_return |= self.simulate_firewall_chain(target, packet, depth + 1, outcome)
                 }
                 _ => outcome.dropped_in = Some(chain.to_owned()),
             }

@@ -35,7 +35,7 @@ const MAX_FLOWS_PER_SET: usize = 8192;
 
 /// Returns the name, the IP family and the protocol of each set in the cache. Each protocol has its
 /// own set, because `nft` cannot list a key with more than five parts.
-pub(crate) fn flow_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
+pub(crate) fn connection_cache_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
     Family::ALL.into_iter().flat_map(|family| {
         [Protocol::Tcp, Protocol::Udp].map(|protocol| {
             (format!("cache-{}-{}", family.nft(), protocol.nft_keyword()), family, protocol)
@@ -44,9 +44,9 @@ pub(crate) fn flow_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
 }
 
 /// Returns the `nft` commands that create an empty flow cache.
-pub(crate) fn plan_add_cache() -> String {
+pub(crate) fn plan_connection_cache_creation() -> String {
     let mut script = String::new();
-    for (set, family, protocol) in flow_sets() {
+    for (set, family, protocol) in connection_cache_sets() {
         let ip = family.nft();
         let address = family.nft_address();
         let l4 = protocol.nft_keyword();
@@ -79,10 +79,10 @@ pub(crate) fn plan_add_cache() -> String {
 }
 
 /// Returns the `nft` commands that remove the flow cache.
-pub(crate) fn plan_delete_cache() -> String {
+pub(crate) fn plan_connection_cache_deletion() -> String {
     let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
     chains
         .into_iter()
-        .chain(flow_sets().map(|(set, ..)| format!("delete set {TABLE} {set}\n")))
+        .chain(connection_cache_sets().map(|(set, ..)| format!("delete set {TABLE} {set}\n")))
         .collect()
 }

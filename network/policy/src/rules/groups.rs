@@ -26,12 +26,12 @@ pub(crate) struct AddressSet {
 
 #[derive(Debug, Default)]
 pub(crate) struct PodGroupCache {
-    entries: HashMap<PodGroup, CachedGroup>,
+    entries: HashMap<PodGroup, CachedPodGroup>,
     last_id: u64,
 }
 
 #[derive(Debug, Default)]
-struct CachedGroup {
+struct CachedPodGroup {
     id: u64,
     /// The group's nftables sets with their names. There is one set for each IP family in which the
     /// group has addresses.
@@ -59,17 +59,17 @@ impl PodGroupCache {
 
     /// Returns the IP family and the name of each nftables set for `group`. Computes the sets first
     /// if they are missing or outdated.
-    pub(super) fn set_names_for_group(
+    pub(super) fn nft_set_names_for_pod_group(
         &mut self,
         view: &View,
         group: &PodGroup,
     ) -> impl Iterator<Item = (Family, &str)> {
         let entry = self.entries.entry(group.clone()).or_insert_with(|| {
             self.last_id += 1;
-            CachedGroup { id: self.last_id, ..CachedGroup::default() }
+            CachedPodGroup { id: self.last_id, ..CachedPodGroup::default() }
         });
         if !entry.is_current {
-            entry.recompute_sets(view, group);
+            entry.recompute_pod_address_sets(view, group);
         }
         entry.is_used = true;
         entry.sets.iter().map(|(family, name, _)| (*family, &**name))
@@ -77,15 +77,15 @@ impl PodGroupCache {
 
     /// Returns the sets that the current plan has used, and removes all other groups from the
     /// cache. Call this once at the end of planning a ruleset.
-    pub(super) fn finish_plan(&mut self) -> SetsByName {
+    pub(super) fn collect_used_sets_and_prune_cache(&mut self) -> SetsByName {
         self.entries.retain(|_, entry| std::mem::take(&mut entry.is_used));
         let sets = self.entries.values().flat_map(|entry| &entry.sets);
         sets.map(|(_, name, set)| (Arc::clone(name), Arc::clone(set))).collect()
     }
 }
 
-impl CachedGroup {
-    fn recompute_sets(&mut self, view: &View, group: &PodGroup) {
+impl CachedPodGroup {
+    fn recompute_pod_address_sets(&mut self, view: &View, group: &PodGroup) {
         let mut by_family = BTreeMap::<Family, BTreeSet<_>>::new();
         for pod in view.pods().filter(|pod| view.is_group_member(group, pod)) {
             for &address in &pod.addresses {

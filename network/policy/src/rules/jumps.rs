@@ -18,7 +18,7 @@ const MAX_PORTS_IN_MAP: usize = 8;
 
 /// Returns the nftables rules that jump to the chains of `policies`. Each item of `policies` is the
 /// name of a policy's chain, and the policy's rules.
-pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
+pub(super) fn plan_jumps_to_policy_chains(policies: &[(String, &[Rule])]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut chains_by_port = BTreeMap::new();
     for (chain, rules) in policies {
@@ -27,7 +27,7 @@ pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
             .as_ref()
             .is_none_or(|ports| ports.iter().any(|port| chains_by_port.contains_key(port)))
         {
-            lines.extend(plan_port_look_ups(&std::mem::take(&mut chains_by_port)));
+            lines.extend(plan_rules_that_jump_by_port(&std::mem::take(&mut chains_by_port)));
         }
         match ports {
             Some(ports) => {
@@ -36,7 +36,7 @@ pub(super) fn plan_jumps(policies: &[(String, &[Rule])]) -> Vec<String> {
             None => lines.push(format!("jump {chain}")),
         }
     }
-    lines.extend(plan_port_look_ups(&chains_by_port));
+    lines.extend(plan_rules_that_jump_by_port(&chains_by_port));
     lines
 }
 
@@ -64,7 +64,7 @@ fn single_port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
 /// Each protocol gets its own rule, because `nft` must know the protocol to know the type of the
 /// port. If the protocol were part of the map's key, `nft` would list the key without the port, and
 /// a saved ruleset could not be loaded.
-fn plan_port_look_ups(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
+fn plan_rules_that_jump_by_port(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
     let entries: Vec<_> =
         chains.iter().map(|(&(l4, port), chain)| (l4.nft_keyword(), port, *chain)).collect();
     let rules = entries.chunk_by(|entry, next| entry.0 == next.0).map(|entries| {
@@ -93,7 +93,7 @@ mod tests {
         });
         let policies: Vec<_> =
             ('a'..).zip(&rules).map(|(name, rules)| (name.into(), &rules[..])).collect();
-        let lines = plan_jumps(&policies);
+        let lines = plan_jumps_to_policy_chains(&policies);
         assert!(lines[0].ends_with("vmap { 80 : jump a, 81 : jump b }"));
         assert_eq!(lines[1..], ["meta l4proto tcp jump c", "jump d"]);
     }

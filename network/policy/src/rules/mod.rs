@@ -103,7 +103,7 @@ pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut PodGroupCache)
             }
         }
     }
-    Ruleset { sets: planner.groups.finish_plan(), ..planner.ruleset }
+    Ruleset { sets: planner.groups.collect_used_sets_and_prune_cache(), ..planner.ruleset }
 }
 
 struct RulesetPlanner<'a> {
@@ -130,12 +130,12 @@ impl RulesetPlanner<'_> {
                 self.add_policy_chain(chain, name, direction, rules);
             }
         }
-        for jump in jumps::plan_jumps(&chains) {
+        for jump in jumps::plan_jumps_to_policy_chains(&chains) {
             lines.extend([jump, format!("{IS_ALLOWED} goto clear")]);
         }
         // A pod may always connect to itself, even through a Service.
         lines.push(format!("iifname \"{interface}\" oifname \"{interface}\" return"));
-        lines.push(count_and_deny_statement(&pod.name, direction));
+        lines.push(nft_statement_to_deny_packet(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
         self.ruleset.chains.insert(chain.clone(), lines.join("\n"));
         self.ruleset.pods.insert((direction, interface), chain);
@@ -156,12 +156,12 @@ impl RulesetPlanner<'_> {
         let dns = Pod::cluster_dns();
         let query =
             Connection { pod, direction, peer_address, peer: Some(&dns), protocol, port: 53 };
-        let verdict = match self.view.decide_by(policies, &query) {
+        let verdict = match self.view.check_connection_against_policies(policies, &query) {
             Verdict::Allowed(policy, index) => {
-                count_and_allow_statement(&policy, direction, index, "return")
+                nft_statement_to_allow_packet(&policy, direction, index, "return")
             }
             Verdict::Denied(_) | Verdict::NotIsolated => {
-                count_and_deny_statement(&pod.name, direction)
+                nft_statement_to_deny_packet(&pod.name, direction)
             }
         };
         format!(
@@ -190,7 +190,7 @@ impl RulesetPlanner<'_> {
                 .ports
                 .as_ref()
                 .map_or_else(match_everything, |ports| self.plan_port_matches(ports));
-            let allow = count_and_allow_statement(name, direction, index, "goto allow");
+            let allow = nft_statement_to_allow_packet(name, direction, index, "goto allow");
             let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
             // If a rule has several ports, match them in a separate chain. The number of nftables
             // rules is then the sum of peers and ports instead of their product. Named ports also
@@ -217,9 +217,10 @@ impl RulesetPlanner<'_> {
         let peer = |family: Family| format!("ct {conntrack_direction} {} saddr", family.nft());
         let mut matches = Vec::new();
         if let Some(group) = &peers.pods {
-            let sets = self.groups.set_names_for_group(self.view, group);
+            let sets = self.groups.nft_set_names_for_pod_group(self.view, group);
             matches.extend(sets.map(|(family, set)| format!("{} @{set}", peer(family))));
-            if direction == Direction::Ingress && self.view.is_group_member(group, &Pod::gateway())
+            if direction == Direction::Ingress
+                && self.view.is_group_member(group, &Pod::imaginary_gateway_pod())
             {
                 matches.extend(gateway::plan_gateway_matches(&self.view.gateway_addresses()));
             }
@@ -267,7 +268,7 @@ impl RulesetPlanner<'_> {
                 }
                 PolicyPort::Named(name) => {
                     let group = PodGroup::WithPort(*protocol, name.clone());
-                    matches.extend(self.groups.set_names_for_group(self.view, &group).map(
+                    matches.extend(self.groups.nft_set_names_for_pod_group(self.view, &group).map(
                         |(family, set)| {
                             let ip = family.nft();
                             format!(
@@ -282,7 +283,7 @@ impl RulesetPlanner<'_> {
     }
 }
 
-fn count_and_allow_statement(
+fn nft_statement_to_allow_packet(
     policy: &Name,
     direction: Direction,
     index: usize,
@@ -291,7 +292,7 @@ fn count_and_allow_statement(
     format!("counter {verdict} comment \"{}\"", rule_counter(policy, direction, index))
 }
 
-fn count_and_deny_statement(pod: &Name, direction: Direction) -> String {
+fn nft_statement_to_deny_packet(pod: &Name, direction: Direction) -> String {
     format!("counter goto deny comment \"{}\"", denied_counter(pod, direction))
 }
 

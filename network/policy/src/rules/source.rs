@@ -82,7 +82,7 @@ impl AllowedSources {
 
     /// Returns the `nft` commands that replace the allowed source addresses in the kernel with
     /// `self`. The commands work even if the kernel's current addresses are not known.
-    pub(crate) fn plan_replacement(&self) -> String {
+    pub(crate) fn plan_replacing_allowed_sources(&self) -> String {
         let empty = format!(
             "flush set {TABLE} senders-ip\nflush set {TABLE} senders-ip6\n\
              flush chain {TABLE} routed-sources\nadd rule {TABLE} routed-sources drop\n"
