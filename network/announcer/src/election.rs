@@ -20,11 +20,12 @@ use tokio::time::Instant;
 use crate::packets::Mac;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
-/// A candidate takes over an address if it receives no heartbeat for this long. Each candidate adds
-/// up to 255 ms, depending on its rank, so that the candidates do not take over together.
+/// Only one node announces each load balancer address, and that node sends heartbeats. If another
+/// node receives no heartbeat for this long, it takes over the address. Each node waits up to 255
+/// ms longer, depending on a hash, so that the nodes do not all take over at once.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a node announces an address right after it takes over. The announcement is repeated
-/// because packets can be lost.
+/// The number of times that a node announces a load balancer address right after it has become
+/// responsible for that address. One announcement is not enough, because packets can be lost.
 const INITIAL_ANNOUNCEMENTS: u64 = 3;
 /// A node regularly announces its addresses again. This is the interval in heartbeats.
 ///
@@ -32,7 +33,8 @@ const INITIAL_ANNOUNCEMENTS: u64 = 3;
 /// node's MAC address without this node noticing.
 const REANNOUNCE_INTERVAL_BEATS: u64 = 10;
 
-/// This node's state in the elections for all addresses on one link.
+/// The nodes on one Ethernet network elect one node to announce each load balancer address. This
+/// type is the local node's state in those elections.
 #[derive(Debug)]
 pub(crate) struct Election {
     own_mac: Mac,
@@ -52,10 +54,12 @@ enum ElectionRole {
     },
 }
 
-/// The packets that this node must send after a step of the election.
+/// The packets that this node must send to take part in electing the node that announces each load
+/// balancer address.
 #[derive(Debug, Default)]
 pub(crate) struct PacketsToSend {
-    /// The addresses to list in a heartbeat, which tells the other nodes that this node has them.
+    /// The load balancer addresses that this node claims for itself. It lists them in a heartbeat
+    /// packet to the other nodes.
     pub(crate) held: Vec<IpAddr>,
     /// The addresses to announce, so that neighbours update their ARP or NDP caches.
     pub(crate) announced: Vec<IpAddr>,
@@ -66,7 +70,8 @@ impl Election {
         Self { own_mac, roles: BTreeMap::new(), next_heartbeat: now }
     }
 
-    /// Sets the addresses for which this node is a candidate.
+    /// Sets the load balancer addresses that this node may announce. For each address, the node
+    /// competes with other nodes in an election.
     pub(crate) fn set_announceable_addresses(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
@@ -100,8 +105,9 @@ impl Election {
                     *beats = 0;
                     continue;
                 }
-                // This node loses the conflict. It sends one last heartbeat, so that the winner
-                // notices the conflict and corrects the neighbours' ARP and NDP caches.
+                // Both this node and the heartbeat's sender claim the same address, and the sender
+                // wins. Send one last heartbeat, so that the sender notices the double claim and
+                // corrects the ARP and NDP caches of the other machines.
                 output.held.push(address);
             }
             *role = new_candidate_role(self.own_mac, address, now);
@@ -109,7 +115,8 @@ impl Election {
         output
     }
 
-    /// Returns the time at which `tick` must be called next, or `None` if there are no addresses.
+    /// Returns when [`Self::tick`] must next be called, either to send a heartbeat or to take over
+    /// a load balancer address. Returns `None` if this node has no address that it may announce.
     pub(crate) fn next_tick_time(&self) -> Option<Instant> {
         let deadline = |role: &ElectionRole| match role {
             ElectionRole::Candidate { takeover_at: takeover } => *takeover,
@@ -118,8 +125,9 @@ impl Election {
         self.roles.values().map(deadline).min()
     }
 
-    /// Takes over the addresses whose timeout has expired. Returns the heartbeat and the
-    /// announcements for all addresses that this node now has.
+    /// Takes over each load balancer address for which no other node has sent a heartbeat in time.
+    /// Returns what this node must now send for its load balancer addresses: a heartbeat, and the
+    /// ARP or NDP announcements that are due.
     pub(crate) fn tick(&mut self, now: Instant) -> PacketsToSend {
         let mut output = PacketsToSend::default();
         for (&address, role) in &mut self.roles {

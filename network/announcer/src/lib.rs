@@ -51,7 +51,8 @@ pub async fn run(
         return Ok(());
     }
     let (duties_tx, duties_rx) = watch::channel(view::LoadBalancerPortsAndAddresses::default());
-    // The three loops run concurrently, so that a slow API server never delays a heartbeat.
+    // Watch the Services, reserve their ports and announce their addresses concurrently. In this
+    // way, a slow API server never delays the heartbeats that this node sends to other nodes.
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
         () = view::watch_load_balancer_services(&node_name, client.clone(), duties_tx) => Ok(()),

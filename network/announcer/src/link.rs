@@ -27,11 +27,12 @@ pub(crate) struct AnnouncingInterface {
     election: Election,
     heartbeats: UdpSocket,
     arp: UdpSocket,
-    /// The socket for IPv6 neighbour discovery. It is open only while this node is a candidate for
-    /// an IPv6 address.
+    /// The socket for IPv6 neighbour discovery. It is open only while there is an IPv6 load
+    /// balancer address that this node may announce.
     ndp: Option<UdpSocket>,
     multicast_groups: BTreeSet<Ipv6Addr>,
-    /// The addresses that this node currently announces. They are stored only to log changes.
+    /// The load balancer addresses that this node currently announces. The list is stored only so
+    /// that a message can be logged when it changes.
     held: Vec<IpAddr>,
 }
 
@@ -50,7 +51,8 @@ impl AnnouncingInterface {
         })
     }
 
-    /// Sets the addresses for which this node is a candidate.
+    /// Sets the load balancer addresses that this node may announce on this interface. For each
+    /// address, the node competes with other nodes in an election.
     pub(crate) fn set_announceable_addresses(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
@@ -72,16 +74,18 @@ impl AnnouncingInterface {
         Ok(())
     }
 
-    /// Waits for one packet or for the election's timer, and handles it. This method is
-    /// cancel-safe.
+    /// Waits for one event on this interface, and handles it. The event is either a received
+    /// packet, or the timer for sending heartbeats and taking over load balancer addresses. This
+    /// method is cancel-safe.
     pub(crate) async fn handle_next_event(&mut self) {
         let mut heartbeat = [0; 1500];
         let mut arp = [0; 64];
         let mut ndp = [0; 64];
         let solicitation = async { Some(self.ndp.as_ref()?.recv_from(&mut ndp).await) };
         let handled = tokio::select! {
-            // If this process was stalled, heartbeats may be queued while the takeover timer has
-            // expired. Read the heartbeats first, so that this node does not take over wrongly.
+            // This node takes over a load balancer address if no heartbeat arrives before a timer
+            // expires. If this process was stalled, the timer may have expired although heartbeats
+            // are queued. So check the heartbeat socket before the timer.
             biased;
             read = self.heartbeats.recv(&mut heartbeat) => {
                 read.and_then(|length| self.handle_heartbeat(&heartbeat[..length]))

@@ -1,5 +1,5 @@
-//! Builds and parses the announcer's packets: heartbeats, ARP (RFC 826) and IPv6 neighbour
-//! discovery (RFC 4861).
+//! Builds and parses the packets with which a node announces load balancer addresses on its
+//! network: heartbeats between nodes, ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -23,7 +23,9 @@ const MAX_HEARTBEAT_ADDRESSES: usize = 64;
 const ARP_REQUEST: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 1];
 const ARP_REPLY: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 2];
 
-/// Builds the heartbeat frames that list the addresses in `held`. Each address takes 16 bytes.
+/// Builds heartbeats, which are Ethernet frames that tell the other nodes which load balancer
+/// addresses this node claims. `held` lists those addresses. Each address takes 16 bytes in a
+/// frame.
 pub(crate) fn build_heartbeats(own_mac: Mac, held: &[IpAddr]) -> impl Iterator<Item = Vec<u8>> {
     held.chunks(MAX_HEARTBEAT_ADDRESSES).map(move |addresses| {
         let mut frame =
@@ -80,7 +82,8 @@ pub(crate) fn gratuitous_arp(own_mac: Mac, address: Ipv4Addr) -> Vec<u8> {
 /// Returns the address that a neighbour solicitation requests, or `None` if `message` is another
 /// kind of ICMPv6 message.
 pub(crate) fn read_solicitation(message: &[u8]) -> Option<Ipv6Addr> {
-    // A solicitation has type 135 and code 0. The checksum and four reserved bytes follow.
+    // A neighbour solicitation is IPv6's equivalent of an ARP request. It starts with the ICMPv6
+    // type 135 and code 0, followed by the checksum and four reserved bytes.
     let after_type_and_code = message.strip_prefix(&[135, 0])?;
     let target = after_type_and_code.get(6..)?.first_chunk::<16>()?;
     Some(Ipv6Addr::from(*target))

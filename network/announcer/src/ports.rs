@@ -2,8 +2,8 @@
 //! ports in an annotation of the Node.
 //!
 //! If a server on the host used such a port, the service proxy's rules would silently take its
-//! traffic away. So the announcer binds a socket to the port. A successful bind proves that no
-//! server uses the port, and a server that starts later fails with a clear error. The socket never
+//! traffic away. So this module binds a socket to the port. A successful bind proves that no server
+//! uses the port, and a server that starts later fails with a clear error. The socket never
 //! listens.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,8 @@ use tracing::{debug, warn};
 
 use crate::view::LoadBalancerPortsAndAddresses;
 
-/// The maximum number of reserved ports on one node. Each port needs a file descriptor, and space
-/// in the Node's annotation.
+/// The maximum number of ports that one node reserves for LoadBalancer Services. Each port needs a
+/// file descriptor, and space in an annotation of the Node.
 const MAX_RESERVED_PORTS: usize = 256;
 /// The delay before the next attempt to reserve a port that is in use. Polling is needed because
 /// the kernel does not report when a port becomes free.

@@ -1,5 +1,8 @@
-//! Announces load balancer addresses on this node's interfaces. An election runs on each interface
-//! whose subnet contains an address from the address pool.
+//! Announces load balancer addresses on this node's interfaces, with ARP and IPv6 neighbour
+//! discovery.
+//!
+//! Only one node may announce each address, so the nodes elect that node. This node takes part
+//! through the interface whose subnet contains the address.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -19,8 +22,11 @@ use tracing::warn;
 use crate::link::AnnouncingInterface;
 use crate::view::LoadBalancerPortsAndAddresses;
 
-/// Takes part in the elections for the addresses in `duties_rx`, and announces the addresses that
-/// this node wins. While there are no addresses, no socket is open and no timer runs.
+/// Announces load balancer addresses with ARP and IPv6 neighbour discovery. `duties_rx` lists the
+/// addresses that this node may announce. The nodes elect one node for each address, and this node
+/// announces an address only if it is elected.
+///
+/// While the list is empty, no socket is open and no timer runs.
 pub(crate) async fn announce_addresses(
     mut duties_rx: watch::Receiver<LoadBalancerPortsAndAddresses>,
 ) -> io::Result<()> {

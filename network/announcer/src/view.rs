@@ -23,12 +23,14 @@ pub(crate) struct LoadBalancerPortsAndAddresses {
     pub(crate) frontends: BTreeSet<Frontend>,
     /// The current value of the Node's annotation that lists the reserved ports.
     pub(crate) reported_ports: String,
-    /// The addresses from the address pool that this node may announce if it wins their election.
+    /// The load balancer addresses from the cluster's address pool that this node may announce. The
+    /// nodes elect one node to announce each address.
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// Watches the Services, their endpoints and the Node, and sends this node's ports and addresses to
-/// `duties_tx` whenever they change. Never returns.
+/// Watches the LoadBalancer Services, their endpoints and this node's Node object. From them, works
+/// out which ports this node must reserve and which addresses it may announce, and sends each new
+/// result to the given channel. Never returns.
 pub(crate) async fn watch_load_balancer_services(
     node_name: &str,
     client: Client,
@@ -78,8 +80,8 @@ pub(crate) async fn watch_load_balancer_services(
     }
 }
 
-/// Decides which ports `node` reserves and for which addresses it is a candidate. `local_services`
-/// are the Services that have a ready endpoint on the node.
+/// Decides which load balancer ports `node` must reserve, and which load balancer addresses it may
+/// announce. `local_services` are the Services that have a ready endpoint on the node.
 fn plan_load_balancer_ports_and_addresses(
     node: &Node,
     services: &BTreeMap<Key, Service>,

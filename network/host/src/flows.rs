@@ -42,16 +42,19 @@ const PORT_PROTOCOL: u16 = 1;
 const PORT_SOURCE: u16 = 2;
 const PORT_DESTINATION: u16 = 3;
 
-/// The endpoints to which UDP flows may still go, for each frontend that should be checked. Flows
-/// to other frontends are ignored.
+/// Lists the Service addresses whose UDP conntrack entries should be checked, each with its current
+/// endpoints. An entry that leads to any other endpoint is stale. Entries for addresses that are
+/// not covered here are left alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Judged {
-    /// The valid endpoints of each frontend that has a specific IP address.
+    /// Maps the IP address and port of a Service to the endpoints that may currently receive its
+    /// packets.
     pub addresses: HashMap<SocketAddr, BTreeSet<SocketAddr>>,
-    /// The valid endpoints of each port that is served on all addresses of this machine.
+    /// Maps a Service's node port to the endpoints that may currently receive its packets. A node
+    /// port is served on all addresses of this machine.
     pub node_ports: HashMap<u16, BTreeSet<SocketAddr>>,
-    /// An address range whose frontends are all listed in `addresses`. A translated flow to any
-    /// other address in this range is stale.
+    /// A range of IP addresses for which the field `addresses` lists every Service address. If a
+    /// conntrack entry redirects an unlisted address in this range, the entry is stale.
     pub network: Option<IpNet>,
 }
 
@@ -63,8 +66,9 @@ struct FlowTuple {
     destination: SocketAddr,
 }
 
-/// Deletes the conntrack entries of UDP flows that go to an endpoint which `judged` does not list
-/// for their frontend. Returns the number of deleted entries.
+/// Deletes the conntrack entries that still send a Service's UDP packets to a removed endpoint.
+/// `judged` lists the current endpoints of each Service address. Returns the number of deleted
+/// entries.
 ///
 /// The work is done on another thread, so it does not block the async runtime.
 pub async fn forget(family: Family, judged: Judged) -> io::Result<usize> {
@@ -100,7 +104,7 @@ fn delete_stale_udp_flows(family: Family, judged: &Judged) -> io::Result<usize> 
     })
 }
 
-/// Deletes each conntrack entry for which `has_invalid_endpoint` returns true. `has_invalid_endpoint` gets the entry's
+/// Deletes each conntrack entry for which `is_stale` returns true. `is_stale` gets the entry's
 /// original direction and its reply direction. Returns the number of such entries.
 fn delete_matching_flows(
     family: Family,
@@ -144,8 +148,9 @@ fn delete_matching_flows(
     Ok(stale.len())
 }
 
-/// Parses the flow in `payload`. If the flow is stale, returns the encoded attribute that
-/// identifies the flow in a delete request, which is the tuple of its original direction.
+/// Parses the conntrack entry in `payload`. If the entry is stale, returns the key with which it
+/// can be deleted. The key is a netlink attribute with the protocol, addresses and ports of the
+/// client's packets.
 fn delete_key_if_stale(
     payload: &[u8],
     is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
@@ -171,8 +176,9 @@ fn has_invalid_endpoint(
     let node_port = || judged.node_ports.get(&frontend.port()).filter(|_| is_local());
     match judged.addresses.get(&frontend).or_else(node_port) {
         Some(endpoints) => !endpoints.contains(&endpoint),
-        // The host or another machine may have a real address inside `judged.network`. So keep
-        // flows that are not translated, and flows to this machine.
+        // The destination is not a known Service address. Keep the conntrack entry if it does not
+        // rewrite the destination, or if the destination is this machine. The reason is that real
+        // machines may also have addresses inside the range of Service addresses.
         None if frontend == endpoint || is_local() => false,
         None => judged.network.is_some_and(|network| network.contains(&frontend.ip())),
     }

@@ -6,8 +6,12 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skiff_ip::Family;
 
-/// Returns the address [`Family::private`] with the prefix length of its loopback network. Only
-/// this machine itself may send to that network directly. Pods reach it through Service addresses.
+/// Returns the fixed address at which a node offers services to itself and to its pods
+/// ([`Family::private`]), with a prefix length. The result is `127.0.0.115/8` for IPv4, and a
+/// single address (`/128`) for IPv6.
+///
+/// Only this machine itself may send directly to the returned network. Pods reach it through
+/// Service addresses.
 pub fn loopback(family: Family) -> IpNet {
     IpNet::new_assert(family.private(), family.pick(8, 128))
 }

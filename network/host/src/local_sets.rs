@@ -42,7 +42,8 @@ pub fn source_is_off_link(family: Family) -> Json {
     )
 }
 
-/// The elements of the nftables sets `local` and `local-by-link`, for one IP family.
+/// This machine's own IP addresses of one IP family, as elements for two nftables sets. The set
+/// `local` contains the addresses, and `local-by-link` pairs each address with its interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalSets {
     networks: Vec<IpNet>,
@@ -69,7 +70,8 @@ impl LocalSets {
         Self { networks: IpNet::aggregate(&sets.networks), ..sets }
     }
 
-    /// Returns the commands that create both sets in `table`, without elements, unless they exist.
+    /// Returns the commands that create the empty nftables sets `local` and `local-by-link` in
+    /// `table`, unless they exist. These sets are for this machine's own addresses.
     pub fn plan_add(table: Table<'_>, family: Family) -> [Json; 2] {
         let address = family.nft_address();
         [
@@ -79,7 +81,8 @@ impl LocalSets {
         .map(|fields| table.command("add", "set", fields))
     }
 
-    /// Returns the commands that add this machine's addresses to both sets, which must be empty.
+    /// Returns the commands that add this machine's addresses to the nftables sets `local` and
+    /// `local-by-link`. The sets must be empty.
     pub fn plan_fill(&self, table: Table<'_>) -> Vec<Json> {
         let on_link = |(link, ip): &(String, IpAddr)| json!({"concat": [link, ip.to_string()]});
         let sets = [
@@ -90,8 +93,9 @@ impl LocalSets {
         filled.map(|(name, elements)| table.elements("add", name, elements)).collect()
     }
 
-    /// Returns the commands that replace the elements of both sets. The commands also create the
-    /// sets if they are missing, as they are in a table from an earlier Skiff release.
+    /// Returns the commands that replace the contents of the nftables sets `local` and
+    /// `local-by-link` with this machine's addresses. The commands also create the sets if they are
+    /// missing, as they are in a table from an earlier Skiff release.
     pub fn plan_refill(&self, table: Table<'_>, family: Family) -> Vec<Json> {
         let mut commands = Vec::from(Self::plan_add(table, family));
         commands

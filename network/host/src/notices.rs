@@ -39,11 +39,14 @@ pub struct TableNotices {
 /// Says which nftables tables another process has changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// True if something was removed from the table that was given to [`TableNotices::subscribe`].
-    /// Also true if a chain was declared in that table, which happens when a saved ruleset is
-    /// loaded. Other additions, such as rules for tracing, are ignored.
+    /// True if another process has damaged or reloaded Skiff's own nftables table, whose name was
+    /// passed to [`TableNotices::subscribe`].
+    ///
+    /// Removing anything from the table counts as damage. A reload of a saved ruleset is recognised
+    /// because it declares a chain. Other additions, such as rules for tracing, are ignored.
     pub own: bool,
-    /// True if chains or rules changed in any other table that filters IP packets.
+    /// True if chains or rules changed in an nftables table for IP packets, apart from the table
+    /// whose name was passed to [`TableNotices::subscribe`].
     pub others: bool,
 }
 
@@ -54,8 +57,9 @@ impl TableNotices {
     pub fn subscribe(own_table: &'static str) -> io::Result<Self> {
         let socket =
             open_multicast_socket(libc::NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES as u32])?;
-        // Enlarging the buffer fails if the process lacks the privilege. The default size is then
-        // kept, and an overflow only causes the rules to be loaded again.
+        // Try to enlarge the socket's receive buffer, which fails if the process lacks the
+        // privilege. The default size is acceptable: if notifications are lost, Skiff only loads
+        // its nftables rules again.
         let _ = setsockopt(socket.socket_ref(), RcvBufForce, &TABLE_BUFFER_BYTES);
         Ok(Self { socket, own_table, has_overflowed: false })
     }
@@ -66,8 +70,8 @@ impl TableNotices {
         self.has_overflowed
     }
 
-    /// Waits until another process changes a table. This method is cancel-safe, because each
-    /// notification arrives in a single datagram.
+    /// Waits until another process changes an nftables table. This method is cancel-safe, because
+    /// the kernel reports each change in a single netlink datagram.
     pub async fn changed(&mut self) -> io::Result<Touched> {
         loop {
             let Some(datagram) = receive_datagram(&mut self.socket).await? else {
@@ -122,10 +126,12 @@ fn find_changed_tables(
 /// Describes which changes of links, addresses and routes a subscriber wants to be told about.
 #[derive(Debug, Clone)]
 pub struct Interest {
-    /// The routing protocol number (`proto` in `ip route`) that marks the subscriber's routes.
+    /// The routing protocol number (`proto` in `ip route`) that marks the routes which the caller
+    /// of [`RouteNotices::subscribe`] has created.
     pub protocol: u8,
-    /// The destination networks of the subscriber's routes. If they are all IPv4 networks, IPv6
-    /// changes are ignored. If the list is empty, changes of both IP families are reported.
+    /// The destination networks of the routes which the caller of [`RouteNotices::subscribe`]
+    /// manages. If they are all IPv4 networks, IPv6 changes are not reported. If the list is empty,
+    /// changes of both IP families are reported.
     pub networks: Vec<IpNet>,
     /// Returns whether the interface with the given name is short-lived, like the interface of a
     /// pod. Such an interface is reported only when it is set down, not when it is created or
@@ -133,7 +139,8 @@ pub struct Interest {
     pub comes_and_goes: fn(&str) -> bool,
 }
 
-/// Receives the kernel's notifications about changes that may have removed the subscriber's routes.
+/// Receives the kernel's notifications about network changes that may have removed routes which
+/// Skiff created.
 pub struct RouteNotices {
     socket: TokioSocket,
     interest: Interest,
@@ -161,8 +168,9 @@ impl RouteNotices {
         Ok(Self { socket: open_multicast_socket(libc::NETLINK_ROUTE, &groups)?, interest })
     }
 
-    /// Waits for the next change that matters to the subscriber. This method is cancel-safe,
-    /// because each notification arrives in a single datagram.
+    /// Waits for the next change of a link, address or route that matches the [`Interest`] passed
+    /// to [`Self::subscribe`]. This method is cancel-safe, because the kernel reports each change
+    /// in a single netlink datagram.
     pub async fn changed(&mut self) -> io::Result<()> {
         while let Some(datagram) = receive_datagram(&mut self.socket).await? {
             if parse_messages(&datagram).any(|message| may_affect_routes(&message, &self.interest))
@@ -174,8 +182,8 @@ impl RouteNotices {
     }
 }
 
-/// Returns whether the change in `message` may have removed one of the subscriber's routes, or may
-/// conflict with such a route.
+/// Returns whether the network change in `message` may have removed one of the routes that
+/// `interest` describes, or may conflict with such a route.
 ///
 /// When a link or an address is removed, the kernel deletes its IPv4 routes without a notification.
 /// So changes of links and addresses count as well.
@@ -219,8 +227,9 @@ fn may_affect_routes(message: &NetlinkMessage<'_>, interest: &Interest) -> bool 
             if protocol == interest.protocol {
                 return message.kind == libc::RTM_DELROUTE;
             }
-            // The route belongs to another process. It matters if it overlaps the subscriber's
-            // networks. A default route has no destination attribute, and overlaps every network.
+            // The changed route belongs to another process. Report the change only if the route's
+            // destination overlaps one of `interest.networks`. A default route has no destination
+            // attribute, and overlaps every network.
             let to = payload
                 .get(12..)
                 .and_then(|attributes| find_address_attribute(attributes, libc::RTA_DST));

@@ -9,25 +9,29 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// The number of repairs in a row that are made without a delay. Several are allowed, because
-/// removals often come in bursts.
+/// Skiff restores its routes and nftables rules when another process removes them. This is how many
+/// times in a row it does so without a delay. Several times are allowed, because removals often
+/// come in bursts.
 const IMMEDIATE_REPAIRS: u32 = 4;
 
-/// The first delay between two repairs. The delay doubles with each further repair.
+/// If another process keeps removing a route or rule, Skiff waits before it restores it again. This
+/// is the first delay, and each further delay is twice as long.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 
-/// The maximum delay between two repairs. When the other process stops removing routes or rules,
-/// the cluster's network works again after at most this time.
+/// The maximum delay before Skiff restores a route or rule that some other program keeps removing.
+/// Once the removals stop, the cluster's network works again after at most this time.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
-/// The back-off is reset if no repair is needed for this time plus twice the current delay.
+/// The back-off is reset when a restored route or rule stays in place for long enough. The required
+/// time is `BACK_OFF_RESET_TIME + 2 * current_delay`.
 const BACK_OFF_RESET_TIME: Duration = Duration::from_secs(10);
 
 /// The back-off state for the repairs of one thing, such as a route or an nftables table.
 #[derive(Debug)]
 pub struct Pace {
     description: &'static str,
-    /// The number of repairs in a row that followed each other closely.
+    /// How many times in a row the route or table had to be restored, each time soon after the
+    /// previous time.
     consecutive_repairs: u32,
     last_repair: Option<Instant>,
 }
@@ -38,13 +42,13 @@ impl Pace {
         Self { description, consecutive_repairs: 0, last_repair: None }
     }
 
-    /// Returns the earliest time at which the next repair may be made. The result is never before
-    /// `now`.
+    /// Returns the earliest time at which the back-off allows the removed route or table to be
+    /// restored again. The result is never before `now`.
     pub fn next(&self, now: Instant) -> Instant {
         self.last_repair.map_or(now, |last| now.max(last + self.current_delay()))
     }
 
-    /// Records a repair at `now`.
+    /// Records that the removed route or table was restored at `now`, and updates the back-off.
     pub fn repaired(&mut self, now: Instant) {
         let last_repair_lasted = self
             .last_repair

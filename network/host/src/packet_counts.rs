@@ -27,24 +27,26 @@ use crate::nft::expr::{conntrack_field, ct_ip, has_ports, matches, meta, transla
 use crate::nft::{self, Hook, NftError, Rule, Table};
 
 const TABLE: Table<'_> = Table { family: "inet", name: "skiff-trace" };
-/// How long packets are still counted after the last read of the counts.
+/// Packets to Services are counted only while somebody reads the counters. Counting stops this long
+/// after the last read.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the counts from one run of `nft` are cached for other readers.
 const CACHE_LIFETIME: Duration = Duration::from_millis(500);
-/// The maximum number of frontend and endpoint pairs that are counted for each IP family. Packets
-/// of further pairs are not counted.
+/// Packets are counted for each pair of a Service address and an endpoint. This is the maximum
+/// number of pairs for each IP family. Packets of further pairs are not counted.
 const MAX_FLOWS: u32 = 4096;
-/// A frontend and endpoint pair is forgotten after this many seconds without a packet.
+/// The packet counter for a pair of a Service address and an endpoint is removed after this many
+/// seconds without a packet.
 const FLOW_TIMEOUT_SECONDS: u32 = 600;
 
-/// The most recent packet counts, and the time at which they were read. The lock also prevents the
-/// table from being created and removed at the same time.
+/// The most recent packet counts, and the time at which they were read. The mutex also prevents two
+/// tasks from creating and removing the nftables table `skiff-trace` at the same time.
 static CACHED_COUNTS: Mutex<Option<(Instant, Vec<Json>)>> = Mutex::const_new(None);
 static COUNTS_WERE_READ: Notify = Notify::const_new();
 
-/// Returns the packet count of each frontend and endpoint pair, as a JSON object with the fields
-/// `address`, `port`, `endpoint` and `packets`. If counting is not active yet, starts it and
-/// returns an empty list.
+/// Returns how many packets went through each Service address to each endpoint. Each count is a
+/// JSON object with the fields `address`, `port`, `endpoint` and `packets`. If counting is not
+/// active yet, starts it and returns an empty list.
 pub async fn read() -> Result<Vec<Json>, NftError> {
     COUNTS_WERE_READ.notify_one();
     let mut cached = CACHED_COUNTS.lock().await;
@@ -61,8 +63,8 @@ pub async fn read() -> Result<Vec<Json>, NftError> {
     Ok(flows)
 }
 
-/// Removes the counting table whenever nobody has read the counts for a minute. This includes a
-/// table that an earlier agent process left behind. Never returns.
+/// Removes the nftables table that counts packets whenever nobody has read its counters for a
+/// minute. Also removes such a table if an earlier agent process left it behind. Never returns.
 pub async fn expire() {
     loop {
         while tokio::time::timeout(IDLE_TIMEOUT, COUNTS_WERE_READ.notified()).await.is_ok() {}

@@ -14,7 +14,9 @@ use std::time::Instant;
 use serde_json::{Value as Json, json};
 use tokio::sync::watch;
 
-/// The maximum number of passes in the journal. When it is full, the oldest pass is dropped.
+/// Each time the service proxy loads new rules into the kernel, a record is kept for
+/// `skiffctl trace`. This is the maximum number of records. Beyond it, the oldest record is
+/// dropped.
 const MAX_RECORDED_PASSES: usize = 128;
 
 static JOURNAL: LazyLock<watch::Sender<RuleLoadHistory>> = LazyLock::new(watch::Sender::default);
@@ -52,7 +54,8 @@ pub fn failed() {
     JOURNAL.send_modify(|journal| journal.has_failed = true);
 }
 
-/// Waits until the rules in the kernel include at least the revisions in `wanted`.
+/// Waits until the service proxy has updated its rules in the kernel for all changes of Services
+/// and EndpointSlices, up to the revisions in `wanted`.
 pub async fn reached(wanted: Revisions) {
     let covers = |(last, _): &(Revisions, Instant)| {
         last.services >= wanted.services && last.slices >= wanted.slices
@@ -61,8 +64,8 @@ pub async fn reached(wanted: Revisions) {
     let _ = JOURNAL.subscribe().wait_for(|journal| journal.passes.back().is_some_and(covers)).await;
 }
 
-/// Returns the recorded passes as JSON, oldest first. The `bool` is true if the service proxy's
-/// latest attempt to load its rules failed.
+/// Returns one JSON record for each recent time that the service proxy loaded new rules, oldest
+/// first. The `bool` is true if the proxy's latest attempt to load its rules failed.
 pub fn report() -> (Vec<Json>, bool) {
     let journal = JOURNAL.borrow();
     let passes = journal.passes.iter().map(|(revisions, applied_at)| {

@@ -13,7 +13,7 @@ use std::path::Path;
 pub struct Setting {
     /// The name of the setting as `sysctl` shows it, such as `net.ipv4.ip_forward`.
     pub name: String,
-    /// The value of the setting, such as `0`.
+    /// The value of the kernel setting (sysctl), such as `0`.
     pub value: String,
 }
 
@@ -112,8 +112,9 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
     }
 }
 
-/// Reads the earlier settings that `note_former` saved in `file`. Returns `None` if the file cannot
-/// be read, or if it was written before a reboot or in another network namespace.
+/// Reads from `file` the values that kernel settings (sysctls) had before Skiff changed them.
+/// [`note_former`] writes that file. Returns `None` if the file cannot be read, or if it was
+/// written before a reboot or in another network namespace.
 pub fn noted_former(file: &Path) -> Option<Vec<Setting>> {
     let text = fs::read_to_string(file).ok()?;
     let mut lines = text.lines();

@@ -30,7 +30,8 @@ pub enum Used {
     /// An address of the host, or the destination of one of its routes. The second field is the
     /// name of the route's interface, if the route has exactly one interface.
     Network(IpNet, Option<String>),
-    /// The remote address of one of the host's connections, or the address of a name server.
+    /// The address of another machine that the host must be able to reach. The host either has a
+    /// connection with that machine, or uses it as a name server.
     Peer(IpAddr),
 }
 
@@ -89,8 +90,8 @@ pub async fn used() -> io::Result<Vec<Used>> {
     Ok(routes.iter().filter_map(network).chain(peers.map(Used::Peer)).collect())
 }
 
-/// Returns the host's network that `route` leads to. Returns `None` for Skiff's own routes and for
-/// default routes.
+/// Returns the destination network of `route`, as an address range that the host uses for purposes
+/// other than Skiff. Returns `None` for Skiff's own routes and for default routes.
 pub fn network(route: &RouteMessage) -> Option<Used> {
     let net = route::destination(route).filter(|net| net.prefix_len() >= MIN_PREFIX_LENGTH)?;
     if route::is_ours(route) || !matches!(route.header.kind, RouteType::Unicast | RouteType::Local)

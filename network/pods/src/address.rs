@@ -39,8 +39,9 @@ impl AddressPool {
         let mut free: VecDeque<_> =
             assignable_addresses(cidr).filter(|ip| !is_adopted(ip)).collect();
 
-        // Continue after the highest adopted address. The free addresses below it were probably
-        // in use more recently, so they move to the end of the queue.
+        // Hand out first the addresses above the highest address that an existing pod has. The
+        // lower free addresses were probably in use more recently, so move them to the end of the
+        // `free` queue.
         if let Some(highest) = adopted.values().max() {
             let lower_count = free.iter().filter(|ip| *ip < highest).count();
             free.rotate_left(lower_count);
@@ -69,7 +70,8 @@ impl AddressPool {
     pub(super) fn release(&mut self, key: &str) {
         let Some(ip) = self.assigned.remove(key) else { return };
 
-        // An adopted address may be from the node's previous podCIDR. Never assign it again.
+        // A pod from before the agent's restart may have an address from the node's previous
+        // podCIDR. Do not add such an address to the free addresses.
         if assignable_addresses(self.cidr).any(|assignable| assignable == ip) {
             self.free.push_back(ip);
         }

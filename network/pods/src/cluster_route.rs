@@ -37,8 +37,12 @@ use super::netlink::{
 /// first, and this number is lower than the numbers that VPNs use.
 const RULE_PRIORITY: u32 = 115;
 
-/// Adds or deletes the catch-all route for `cluster_cidr`, and adds the routing rule if it is
-/// needed. Returns whether the catch-all route was missing and had to be added.
+/// Keeps packets for pods from following the host's other routes.
+///
+/// Adds an `unreachable` route for `cluster_cidr`, which rejects packets for pods of unknown nodes.
+/// That route is deleted if it would cut the host off from other machines. If needed, also adds an
+/// `ip rule` that makes the kernel search the main routing table first for pod addresses. Returns
+/// whether the `unreachable` route was missing and had to be added.
 ///
 /// `has_conflicting_peers` is true if the host had connections with other machines whose addresses
 /// are inside `cluster_cidr`.
@@ -49,7 +53,8 @@ pub(super) async fn ensure_cluster_route(
 ) -> Result<bool, NetworkError> {
     let routes = list_all_routes(handle, Family::of(cluster_cidr)).await?;
 
-    // The catch-all route should exist, unless it would cut the host off from other machines.
+    // An `unreachable` route for the whole cluster CIDR should exist, unless it would cut the host
+    // off from other machines in that range.
     let is_desired = !has_conflicting_peers
         && !routes.iter().any(|route| catch_all_would_hide(route, cluster_cidr));
     let observed = routes.iter().find(|route| is_catch_all_route(route, cluster_cidr));
@@ -65,7 +70,9 @@ pub(super) async fn ensure_cluster_route(
         delete_route(handle, catch_all.clone()).await?;
     }
 
-    // The routing rule is needed only if another routing table could take the pods' packets.
+    // Another routing table, such as a VPN's table, may have a route that matches all pod
+    // addresses. Only in that case, add an `ip rule` that makes the kernel search the main table
+    // first.
     if routes.iter().any(|route| diverts_pod_traffic(route, cluster_cidr)) {
         ensure_routing_rule(handle, cluster_cidr).await?;
     }
@@ -79,15 +86,16 @@ fn is_catch_all_route(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
         && destination(route) == Some(cluster_cidr.trunc())
 }
 
-/// Returns whether `route` leads to a network of the host that the catch-all route would hide.
+/// Returns whether the host's `route` would stop working for some addresses if Skiff added an
+/// `unreachable` route for the whole cluster CIDR.
 fn catch_all_would_hide(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
     let Some(host_network) = survey::network(route) else { return false };
     if host_network.net().contains(&cluster_cidr) {
         return true;
     }
 
-    // A route to a smaller network is safe if it is in the main table, because the kernel prefers
-    // the most specific route of a table.
+    // A more specific route in the main table wins over Skiff's `unreachable` route, so it keeps
+    // working. Only an overlapping route in another table could stop working.
     !route::is_main(route) && overlap(host_network.net(), cluster_cidr)
 }
 
@@ -107,7 +115,8 @@ async fn ensure_routing_rule(handle: &Handle, cluster_cidr: IpNet) -> Result<(),
     header.action = RuleAction::ToTable;
     header.table = RouteHeader::RT_TABLE_MAIN;
 
-    // The rule ignores routes that are wider than the cluster CIDR, such as the default route.
+    // Make the `ip rule` that is built here ignore routes that are wider than the cluster CIDR,
+    // such as the default route.
     let longest_ignored_prefix = cluster_cidr.prefix_len().saturating_sub(1);
     attributes.extend([
         RuleAttribute::Destination(cluster_cidr.network()),

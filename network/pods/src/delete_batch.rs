@@ -23,7 +23,8 @@ const DELETION_GROUP: u32 = 0x736b_6966;
 /// The queue of veth pairs that wait to be deleted in one network namespace.
 #[derive(Debug, Default)]
 pub(super) struct DeleteBatch {
-    /// The veth pairs that the next batch will delete.
+    /// The veth pairs that wait for deletion. They will be deleted together in one request to the
+    /// kernel.
     waiting: Mutex<Vec<NetworkInterface>>,
     /// Held while a batch is being deleted, so that only one batch runs at a time.
     deletion_lock: tokio::sync::Mutex<()>,
@@ -36,7 +37,8 @@ impl DeleteBatch {
         handle: &Handle,
         link: NetworkInterface,
     ) -> Result<(), NetworkError> {
-        // Join the queue, and wait until the running batch has finished.
+        // Add this veth pair to the list of pairs to delete, and wait until no other task is
+        // deleting pairs.
         let name = link.name.clone();
         self.waiting.lock().push(link);
         let _deletion_guard = self.deletion_lock.lock().await;
@@ -52,8 +54,9 @@ impl DeleteBatch {
             return Ok(());
         }
 
-        // Another task took this veth pair from the queue, but that task's batch may have failed.
-        // If the pair still exists, delete it here, so that this caller sees any error.
+        // Another task took this veth pair from the waiting list to delete it, but that deletion
+        // may have failed. If the pair still exists, delete it here, so that this caller sees any
+        // error.
         match find_link(handle, &name).await? {
             Some(remaining_link) => delete_link(handle, &remaining_link).await,
             None => Ok(()),

@@ -21,9 +21,10 @@ use super::tunnel::TUNNEL_ID;
 struct ModuleTest {
     /// The name of the kernel module that the rule needs.
     module: &'static str,
-    /// The type and hook of the chain in which the rule is tested, in `nft` syntax.
+    /// The type and hook of the nftables chain that is created for the test rule, such as
+    /// `filter hook input`.
     chain_type: &'static str,
-    /// The rule that needs the module, in `nft` syntax.
+    /// A rule in `nft` syntax that can be loaded only if the kernel has the tested module.
     rule: &'static str,
 }
 
@@ -127,7 +128,8 @@ async fn find_missing_kernel_modules(cluster: Cidrs) -> io::Result<Vec<&'static 
     Ok(missing)
 }
 
-/// Returns an `nft` script that creates a table with the rule of `test`.
+/// Returns an `nft` script that tests for one kernel module. The script creates a table with a rule
+/// that needs that module.
 fn build_module_test_script(test: &ModuleTest, family: Family) -> String {
     let ModuleTest { module, chain_type, rule } = test;
     let family = if module.ends_with("_inet") { "inet" } else { family.nft() };

@@ -134,7 +134,8 @@ impl FromStr for HostPortForward {
             return Err(());
         };
 
-        // In the comment, `0.0.0.0` and `::` stand for all addresses of the node.
+        // In the parsed text, the addresses `0.0.0.0` and `::` mean that the host port is open on
+        // all addresses of the node.
         let address: IpAddr = address.parse().map_err(drop)?;
         let address = if address.is_unspecified() { None } else { Some(address) };
 
@@ -182,11 +183,13 @@ pub(super) fn valid_udp_destinations<'a>(
             continue;
         }
 
-        // List the port even if no pod has it any more, so that all its flows are deleted.
+        // Give the changed host port an entry in `destinations`, even if no pod uses the port any
+        // more. An empty entry makes the caller delete all conntrack entries of that port.
         destinations_of_port(&mut destinations, changed_port);
 
-        // Add all pods with this port number, whichever address of the node they use, because a
-        // rule for one specific address takes precedence over a rule for all addresses.
+        // Record the destination of every pod that has a UDP host port with this number. Include
+        // the pods that use another address of the node, because a host port on one address takes
+        // precedence over the same port on all addresses.
         for forward in forwards.values().flatten() {
             if forward.port.protocol == "udp" && forward.port.port == changed_port.port {
                 let pod_address = SocketAddr::new(forward.pod_ip, forward.port.pod_port);

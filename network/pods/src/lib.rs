@@ -86,7 +86,8 @@ pub use tunnel::{HOST_INTERFACE, TUNNEL_PORT};
 /// The name of the pod network's nftables table. Each IP family has a table with this name.
 const TABLE: &str = "skiff-network";
 
-/// The MTU (largest packet size, in bytes) if the node's address is on no real network interface.
+/// The MTU (largest packet size, in bytes) that pods get if the node's IP address is a loopback
+/// address, or if no network interface has that address.
 const DEFAULT_MTU: u32 = 1500;
 
 /// The highest MTU (largest packet size, in bytes) that the pod network uses.
@@ -99,7 +100,7 @@ pub struct Config {
     pub node_ips: Ips,
     /// The address range for the pods of this node (`spec.podCIDRs` of the Node object).
     pub pod_cidr: Cidrs,
-    /// The address range for all pods of the cluster.
+    /// The range of IP addresses from which the pods of all nodes get their addresses.
     pub cluster_cidr: Cidrs,
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -234,7 +235,7 @@ impl PodNetwork {
         // fails, the pod keeps the addresses for the next attempt. Only `detach` releases them.
         let pod_ips = self.assign_addresses(&pair.key)?;
 
-        // Connect: create a veth pair between the sandbox and the node, with a route on each side.
+        // Create a veth pair between the pod's sandbox and the node, with a route on each side.
         let (namespace, namespace_file) = PodNamespace::open(sandbox_pid)?;
         ensure_veth_pair(&self.netlink, &pair, pod_uid, namespace_file, pod_ips, self.mtu).await?;
         self.attached_pods.lock().insert(pod_uid.to_owned(), namespace);
@@ -285,8 +286,8 @@ impl PodNetwork {
         self.assigned_addresses(&VethPair::for_pod(pod_uid).key)
     }
 
-    /// Assigns one address of each IP family to the pod whose veth pair has this key. A pod that
-    /// already has an address keeps that address.
+    /// Assigns one address of each IP family to a pod. `key` is the hash of the pod's UID. A pod
+    /// that already has an address keeps that address.
     fn assign_addresses(&self, key: &str) -> Result<Ips, NetworkError> {
         for stack in &self.stacks {
             let pod_ip = stack.pool.lock().assign(key);
@@ -299,15 +300,16 @@ impl PodNetwork {
         self.assigned_addresses(key).ok_or(NetworkError::NoAddress { pod_cidr })
     }
 
-    /// Returns the IP addresses of the pod whose veth pair has this key, or `None` if the pod has
-    /// none.
+    /// Returns the IP addresses of a pod, or `None` if the pod has none. `key` is the hash of the
+    /// pod's UID.
     fn assigned_addresses(&self, key: &str) -> Option<Ips> {
         let pod_ips = self.stacks.iter().filter_map(|stack| stack.pool.lock().address_of(key));
         Ips::first_of(pod_ips)
     }
 }
 
-/// Adds the fixed address that a machine uses when it has no network ([`Family::offline`]).
+/// Gives this machine an IP address although it is not connected to any network. The address is the
+/// constant [`Family::offline`], which such a machine uses as its InternalIP.
 ///
 /// The address is kept until [`teardown`], because running containers may still use it as the
 /// address of their host.

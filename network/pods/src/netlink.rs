@@ -107,7 +107,8 @@ pub(super) async fn connect_netlink_in_namespace(
     Ok(handle)
 }
 
-/// Moves the calling thread into a network namespace, and writes the kernel setting there.
+/// Moves the calling thread into a network namespace. If the caller passes a sysctl in `setting`,
+/// also sets that sysctl in the namespace.
 fn enter_namespace(namespace: &File, setting: Option<&Setting>) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
     if let Some(setting) = setting {
@@ -198,7 +199,8 @@ fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
     None
 }
 
-/// Returns the IP addresses of all interfaces in the handle's network namespace.
+/// Asks the kernel for the IP addresses of all network interfaces in the namespace in which the
+/// netlink connection `handle` was opened.
 pub(super) async fn list_addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
     let listing = handle.address().get().execute();
     let messages: Vec<AddressMessage> =
@@ -249,9 +251,10 @@ pub(super) async fn ensure_address(
     // once, so the detection would only cause a delay.
     request.message_mut().header.flags.set(AddressHeaderFlags::Nodad, ip.is_ipv6());
 
-    // The address for machines without a network gets a preferred lifetime of zero, which makes
-    // it "deprecated". Otherwise the kernel would choose it instead of the node's address as the
-    // source of packets to pods.
+    // While a node is not connected to any network, it uses the fixed address `Family::offline`.
+    // For IPv6, mark that address as deprecated by giving it a preferred lifetime of zero.
+    // Otherwise the kernel would prefer it to the node's real address as the source of packets to
+    // pods.
     if ip == Family::V6.offline() {
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;

@@ -51,17 +51,20 @@ const TEST: u8 = b'?';
 /// the peer's result in return.
 const VERDICT: u8 = b'=';
 
-/// The only byte of the response to a `TEST` or `VERDICT` datagram.
+/// The single byte that a node sends back to confirm that it has received a datagram of another
+/// node's network test.
 const ACKNOWLEDGEMENT: u8 = b'.';
 
-/// A probe concludes that the tunnel is needed after this many tests were lost in a row.
+/// A node sends test datagrams to an address in another node's podCIDR. If this many datagrams in a
+/// row get no response, the node concludes that pod traffic must use the VXLAN tunnel.
 const REQUIRED_LOSSES: usize = 5;
 
 /// How long to wait for the response to a datagram that was sent to the peer's node address.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How much longer to wait for the response from the probe address in the peer's podCIDR, after
-/// the peer's node address has responded.
+/// A network test sends one datagram to another node's own address, and one to an address in that
+/// node's podCIDR. After the response to the former has arrived, the test waits this long for the
+/// response to the latter.
 const POD_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The delay before a peer that did not respond is probed again. It doubles after each attempt.
@@ -81,21 +84,25 @@ pub(super) fn address_to_probe(pod_cidr: IpNet) -> IpAddr {
 
 /// Describes how the network path to another node should be probed.
 pub(super) struct PeerToProbe {
-    /// The probe address in the peer's podCIDR. It is `None` if this node uses the tunnel to the
-    /// peer in any case, so that no test is needed.
+    /// The address in the other node's podCIDR to which test datagrams are sent. It is `None` if no
+    /// test is needed, because it is already certain that pod traffic to that node uses the VXLAN
+    /// tunnel.
     pub(super) probe_address: Option<IpAddr>,
-    /// Whether an earlier probe found that the network drops the packets of pods.
+    /// Whether an earlier test found that packets with pod addresses are dropped on the way to the
+    /// other node.
     pub(super) has_failed_before: bool,
 }
 
 /// The state of the network path to one other node.
 struct NodeConnectivity {
-    /// The probe address in the peer's podCIDR. It is `None` if this node uses the tunnel to the
-    /// peer in any case.
+    /// The address in the other node's podCIDR to which test datagrams are sent. It is `None` if it
+    /// is already certain that pod traffic to that node uses the VXLAN tunnel.
     probe_address: Option<IpAddr>,
-    /// Whether this node has concluded that the path needs the tunnel.
+    /// Whether this node has concluded that pod traffic to and from the other node must use the
+    /// VXLAN tunnel.
     we_need_tunnel: bool,
-    /// Whether the peer has reported that the path needs the tunnel.
+    /// Whether the other node has reported that pod traffic between it and this node must use the
+    /// VXLAN tunnel.
     peer_needs_tunnel: bool,
     /// Cancels the latest probe of the peer when it is dropped. `None` until a probe is started.
     probe_guard: Option<DropGuard>,
@@ -109,11 +116,14 @@ struct ProbeResult {
 
 /// Tests which other nodes can be reached only through the tunnel, and responds to their tests.
 pub(super) struct Prober {
-    /// This node's primary InternalIP, from which all probes are sent.
+    /// This node's primary InternalIP. It is the source address of the test datagrams that are sent
+    /// to other nodes.
     node_ip: IpAddr,
-    /// The socket that receives the probes of other nodes. It is opened when there is a first peer.
+    /// The socket that receives test datagrams from other nodes. It is not opened until the cluster
+    /// has another node.
     socket: Option<UdpSocket>,
-    /// The state of the path to each peer, by the peer's InternalIP.
+    /// For each other node, what is known about whether its pods can be reached without the VXLAN
+    /// tunnel. The key is that node's InternalIP.
     paths: BTreeMap<IpAddr, NodeConnectivity>,
     /// The probes that are running. A probe that was cancelled returns `None`.
     running_probes: FuturesUnordered<BoxFuture<'static, Option<ProbeResult>>>,
@@ -132,8 +142,9 @@ impl Prober {
         }
     }
 
-    /// Returns the peers that need the tunnel, according to this node or to the peer itself. The
-    /// map leads from each peer's InternalIP to its probe address.
+    /// Returns the other nodes whose pods must be reached through the VXLAN tunnel, according to
+    /// this node's test or to theirs. Each key is a node's InternalIP. The value is the address in
+    /// that node's podCIDR to which test datagrams are sent, if any.
     pub(super) fn peers_needing_tunnel(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
         let mut peers = BTreeMap::new();
         for (&peer_ip, path) in &self.paths {
@@ -150,13 +161,15 @@ impl Prober {
         &mut self,
         peers: BTreeMap<IpAddr, PeerToProbe>,
     ) -> io::Result<()> {
-        // Forget the peers that have left, and the peers whose probe address has changed.
+        // Forget the nodes that have left the cluster. Also forget a node if test datagrams for it
+        // must now go to a different address.
         self.paths.retain(|peer_ip, path| {
             peers.get(peer_ip).is_some_and(|peer| peer.probe_address == path.probe_address)
         });
 
-        // Add the new peers before opening the socket, so that the results of earlier probes
-        // apply even if another process uses the port.
+        // Record the new nodes before opening the socket, which fails if another process uses the
+        // port. In this way, a node that failed an earlier test is still reached through the VXLAN
+        // tunnel.
         for (&peer_ip, peer) in &peers {
             self.paths.entry(peer_ip).or_insert(NodeConnectivity {
                 probe_address: peer.probe_address,
@@ -171,8 +184,8 @@ impl Prober {
             self.socket = Some(socket);
         }
 
-        // Probe each peer that has not been probed yet. If this node uses the tunnel in any case,
-        // the peer's verdict makes no difference.
+        // Start a network test for each node that has not been tested yet. Ask the other node for
+        // its own test result too, unless it is already certain that the VXLAN tunnel is used.
         for (peer_ip, peer) in peers {
             let is_new = self.paths.get(&peer_ip).is_some_and(|path| path.probe_guard.is_none());
             if is_new {
@@ -183,8 +196,9 @@ impl Prober {
         Ok(())
     }
 
-    /// Runs this node's probes and responds to the probes of other nodes, until the set of peers
-    /// that need the tunnel changes. This method is cancel-safe.
+    /// Nodes test each other to find out whether their pod traffic must use the VXLAN tunnel. This
+    /// method runs this node's tests and responds to the tests of other nodes. It returns when the
+    /// set of nodes that need the tunnel changes, and it is cancel-safe.
     pub(super) async fn run_until_tunnel_peers_change(&mut self) {
         let before = self.peers_needing_tunnel();
         while self.peers_needing_tunnel() == before {
@@ -213,8 +227,8 @@ impl Prober {
         );
     }
 
-    /// Acknowledges a datagram from a peer, and records the peer's verdict if the datagram contains
-    /// one. Datagrams from unknown senders are ignored.
+    /// Acknowledges a datagram from another node. If the datagram says whether that node needs the
+    /// VXLAN tunnel, records the answer. Datagrams from unknown senders are ignored.
     fn handle_datagram(&mut self, datagram: [u8; 3], sender: SocketAddr) {
         let [kind, needs_tunnel, requests_peer_result] = datagram;
         if kind != TEST && kind != VERDICT {
@@ -229,14 +243,16 @@ impl Prober {
         if kind == VERDICT {
             path.peer_needs_tunnel = needs_tunnel != 0;
             if requests_peer_result != 0 {
-                // The peer has just sent its verdict, so do not request that verdict again.
+                // The other node wants this node's test result, so run a test. Pass `false` to
+                // avoid asking for the other node's result, which has just arrived.
                 self.start_connectivity_probe(sender.ip(), false);
             }
         }
     }
 
-    /// Starts to probe a peer, and cancels any earlier probe of that peer. If `requests_peer_result` is
-    /// true, the peer is asked to send its own verdict in return.
+    /// Starts testing whether pod traffic to the node at `peer_ip` needs the VXLAN tunnel, and
+    /// cancels any earlier test of that node. If `requests_peer_result` is true, the other node is
+    /// asked to send its own test result in return.
     fn start_connectivity_probe(&mut self, peer_ip: IpAddr, requests_peer_result: bool) {
         let Some(path) = self.paths.get_mut(&peer_ip) else { return };
         let probe = NodeConnectivityProbe {
@@ -247,7 +263,8 @@ impl Prober {
         };
         let retries = probe.retry_until_acknowledged(Arc::clone(&self.attempt_permits));
 
-        // Replacing the guard cancels the earlier probe of this peer.
+        // Make the new test cancellable. Storing its `DropGuard` in `path` drops the previous
+        // guard, which cancels the earlier test of the same node.
         let cancel = CancellationToken::new();
         path.probe_guard = Some(cancel.clone().drop_guard());
         let cancellable = async move { cancel.run_until_cancelled(retries).await };
@@ -259,14 +276,18 @@ impl Prober {
 struct NodeConnectivityProbe {
     node_ip: IpAddr,
     peer_ip: IpAddr,
-    /// The address to test in the peer's podCIDR. `None` if the tunnel is needed in any case.
+    /// An address in the other node's podCIDR. Datagrams are sent to it to find out whether the
+    /// network carries pod traffic. `None` if it is already certain that the VXLAN tunnel is
+    /// needed.
     probe_address: Option<IpAddr>,
-    /// Whether the peer is asked to send the result of its own test in return.
+    /// Whether the other node is asked to report back if it, too, finds that pod traffic needs the
+    /// VXLAN tunnel.
     requests_peer_result: bool,
 }
 
 impl NodeConnectivityProbe {
-    /// Repeats the probe with a growing delay, until the peer has acknowledged this node's verdict.
+    /// Tests whether pod traffic to the other node needs the VXLAN tunnel, and sends the result to
+    /// that node. Retries with a growing delay until the node has acknowledged the result.
     async fn retry_until_acknowledged(self, attempt_permits: Arc<Semaphore>) -> ProbeResult {
         let mut delay = FIRST_RETRY_DELAY;
         loop {
@@ -282,8 +303,9 @@ impl NodeConnectivityProbe {
         }
     }
 
-    /// Tests the path once, and sends the verdict to the peer. Returns whether the tunnel is
-    /// needed. Fails if the peer does not respond on its node address.
+    /// Tests once whether pod traffic to the other node needs the VXLAN tunnel, and sends the
+    /// result to that node. Returns whether the tunnel is needed. Fails if the other node does not
+    /// respond on its InternalIP.
     async fn test_connectivity_and_send_result(&self) -> io::Result<bool> {
         let node_socket = UdpSocket::bind((self.node_ip, 0)).await?;
         let pod_socket = UdpSocket::bind((self.node_ip, 0)).await?;
@@ -308,11 +330,13 @@ async fn network_drops_pod_packets(
     probe_address: IpAddr,
 ) -> io::Result<bool> {
     for _ in 0..REQUIRED_LOSSES {
-        // When WireGuard drops a packet, sending fails. Treat that like any other lost packet.
+        // Ignore a send error, and treat the datagram as lost. If the nodes are connected by a
+        // WireGuard VPN that does not carry pod addresses, the send call itself fails.
         let _ = pod_socket.send_to(&[TEST], (probe_address, PROBE_PORT)).await;
 
-        // The peer responds to datagrams in order. Waiting for the response to this second
-        // datagram ensures that a slow peer is not mistaken for a lost packet.
+        // A test datagram was just sent to a pod address of the other node. Now send one to the
+        // node's own address, and wait for its response. The node responds in order, so a slow node
+        // is not mistaken for a lost datagram.
         send_and_await_acknowledgement(node_socket, &[TEST]).await?;
 
         let mut response = [0];

@@ -52,8 +52,8 @@ use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
 use super::{NetworkError, PodNetwork, sysctl};
 
-/// Changes to the host's network often come in bursts. A repair starts this long after the first
-/// change, so that one pass handles the whole burst.
+/// Changes to the host's network often come in bursts. Skiff waits this long after the first change
+/// before it restores missing routes and rules, so that it handles the whole burst at once.
 const BURST_DELAY: Duration = Duration::from_millis(50);
 
 /// The delay before a failed repair is tried again. It doubles after each further failure.
@@ -64,19 +64,21 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when one part of the pod network, such as its routes, is checked and repaired next.
 struct RepairSchedule {
-    /// The name of the repaired part, for log messages.
+    /// Names the routes or rules that this schedule is for, such as "routes of the pod network".
+    /// Used in log messages.
     description: &'static str,
-    /// Slows the repairs down if other software keeps undoing them.
+    /// Delays restoring the routes or rules if other software keeps removing them.
     back_off: Pace,
-    /// The time of the next pass, or `None` if no pass is needed.
+    /// When the routes or rules must next be checked and repaired, or `None` if no check is needed.
     next_pass: Option<Instant>,
     /// The time to wait before a retry, if the next pass fails.
     retry_delay: Duration,
 }
 
 impl RepairSchedule {
-    /// Creates a schedule whose first pass is due at once, because the network may have changed
-    /// before the agent subscribed to the kernel's notifications.
+    /// Creates a timer for checking and repairing one part of the pod network. The first check is
+    /// due at once, because the network may have changed before the agent subscribed to the
+    /// kernel's notifications.
     fn new(description: &'static str) -> Self {
         Self {
             description,
@@ -86,8 +88,8 @@ impl RepairSchedule {
         }
     }
 
-    /// Schedules a pass because something has changed. Returns `true` if this is the first change
-    /// of a burst, unless repairs are currently delayed by a back-off.
+    /// Schedules a repair of the routes or rules, because the kernel has reported a change. Returns
+    /// `true` if no repair was scheduled yet and no back-off delays the new repair.
     fn schedule_repair_after_change(&mut self) -> bool {
         let now = Instant::now();
         let end_of_burst = after(now, BURST_DELAY);
@@ -98,21 +100,22 @@ impl RepairSchedule {
         starts_burst
     }
 
-    /// Schedules a pass at `time`, unless an earlier pass is already scheduled.
+    /// Schedules a repair of the routes or rules at `time`, unless one is already scheduled for an
+    /// earlier time.
     fn schedule_no_later_than(&mut self, time: Instant) {
         if self.next_pass.is_none_or(|scheduled| time < scheduled) {
             self.next_pass = Some(time);
         }
     }
 
-    /// If a pass is due, removes it from the schedule and returns `true`. The caller must then run
-    /// the pass.
+    /// If it is time for the scheduled repair of the routes or rules, clears the scheduled time and
+    /// returns `true`. The caller must then do the repair.
     fn take_due_repair(&mut self) -> bool {
         self.next_pass.take_if(|scheduled| *scheduled <= Instant::now()).is_some()
     }
 
-    /// Records the outcome of a pass, and schedules a retry if the pass failed. `Ok(true)` means
-    /// that the pass had to repair something.
+    /// Records the result of checking and repairing the routes or rules, and schedules a retry
+    /// after an error. `Ok(true)` means that something had to be restored.
     fn record_repair_result(&mut self, outcome: Result<bool, NetworkError>) {
         match outcome {
             Ok(has_repaired) => {
@@ -131,7 +134,8 @@ impl RepairSchedule {
     }
 }
 
-/// The information about routes to other nodes that is kept from one pass to the next.
+/// The information about routes to other nodes that is kept from one update of the routing table to
+/// the next.
 pub(super) struct RoutingState {
     /// The next hop that this process has set for each destination network.
     applied_next_hops: BTreeMap<IpNet, NextHop>,
@@ -186,8 +190,8 @@ impl PodNetwork {
         let mut firewall_repair =
             RepairSchedule::new("the pods' accept rules in the host's firewall");
 
-        // `open` has loaded the nftables table, so a first pass is needed only if the table has
-        // been removed since then.
+        // `PodNetwork::open` has already loaded the nftables table. So schedule a reload only if
+        // the table has been removed since then.
         table_repair.next_pass = None;
         for family in self.config.cluster_cidr.families() {
             let listing = nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?;
@@ -197,8 +201,9 @@ impl PodNetwork {
         }
 
         loop {
-            // Wait until something changes, or until the first scheduled pass is due. Every arm
-            // is cancel-safe. A pass that has begun always finishes.
+            // Wait until a Node or the host's network changes, or until the earliest scheduled
+            // repair is due. Every branch of the `select!` is cancel-safe. Repairs run outside it,
+            // so they are never interrupted.
             let pass_times =
                 [route_repair.next_pass, table_repair.next_pass, firewall_repair.next_pass];
             let first_pass_time = pass_times.into_iter().flatten().min();
@@ -226,8 +231,9 @@ impl PodNetwork {
                 () = skiff_clock::sleep_until(first_pass_time) => {}
             }
 
-            // Apply changes of nodes at once. These updates are recorded as `false` (no repair),
-            // so that they do not cause a back-off.
+            // Update the routes at once when the Nodes have changed. Such an update is not a repair
+            // of damage, so report `false` to the repair schedules. Otherwise they would start a
+            // back-off.
             if nodes_changed {
                 let outcome = self.sync_routes(&node_cache, &mut routing).await;
                 route_repair.record_repair_result(outcome.map(|_| false));
@@ -241,7 +247,8 @@ impl PodNetwork {
                 }
             }
 
-            // Run the repair passes that are due.
+            // Repair the routes, the nftables table and the firewall rules, each only if its
+            // scheduled time has come.
             if route_repair.take_due_repair() {
                 let outcome = self.sync_routes(&node_cache, &mut routing).await;
                 route_repair.record_repair_result(outcome);
@@ -257,8 +264,9 @@ impl PodNetwork {
         }
     }
 
-    /// Restores the route that rejects packets for unknown pods, in each IP family. Errors are
-    /// only logged, because the next pass over the routes tries again.
+    /// Restores the `unreachable` route for the cluster CIDR in each IP family. This route rejects
+    /// packets for pod addresses that have no more specific route. Errors are only logged, because
+    /// the next update of the routes tries again.
     async fn restore_catch_all_routes(&self) {
         for stack in &self.stacks {
             if let Err(err) = stack.ensure_catch_all_route(&self.netlink).await {
@@ -267,8 +275,9 @@ impl PodNetwork {
         }
     }
 
-    /// Loads the pod network's nftables tables into the kernel again. A reload always counts as a
-    /// repair, so a success is always `Ok(true)`.
+    /// Loads the pod network's nftables tables into the kernel again. On success, returns
+    /// `Ok(true)`, which means that something was repaired. The value is never `false`, because the
+    /// tables are replaced without comparing them first.
     async fn reload_nftables_tables(&self) -> Result<bool, NetworkError> {
         for stack in &self.stacks {
             let table = stack.table.lock().await;
@@ -311,7 +320,8 @@ impl PodNetwork {
         local_addresses: &[InterfaceAddress],
         routing: &mut RoutingState,
     ) -> Result<bool, NetworkError> {
-        // Restore the catch-all route, and make sure that the kernel forwards packets.
+        // Restore the `unreachable` route that rejects packets for pod addresses without another
+        // route. Also make sure that the kernel forwards packets.
         let mut has_repaired = stack.ensure_catch_all_route(&self.netlink).await?;
         has_repaired |= sysctl::forwarding_setting(stack.family).apply()?;
 
@@ -321,13 +331,15 @@ impl PodNetwork {
         let has_node_ip = local_addresses.iter().any(|address| address.net.addr() == node_ip);
         self.ensure_fallback_node_address(stack, has_node_ip, local_addresses).await?;
 
-        // Update the addresses on which host ports are open. This fails if the nftables table is
-        // missing for a moment. That must not delay the routes, so the error is returned last.
+        // Copy the node's current addresses into the nftables sets that the rules for host ports
+        // use. An error here, such as a table that is missing for a moment, must not delay the
+        // routes. So the error is returned only at the end of this function.
         let routes = list_all_routes(&self.netlink, stack.family).await?;
         let address_sets_result = stack.ensure_local_address_sets(LocalSets::of(&routes)).await;
 
-        // While the node's address is missing or its interface is down, no other node can be
-        // reached. When the address or the interface returns, netlink triggers another pass.
+        // Update the routes to other nodes only if this node's address is on an interface that is
+        // up, because no other node can be reached otherwise. When the address or the interface
+        // returns, the kernel's notification triggers a new update.
         if node_cache.has_all_nodes() && has_node_ip {
             has_repaired |= self
                 .sync_routes_to_peers(stack, node_cache, local_addresses, routes, routing)
@@ -338,8 +350,9 @@ impl PodNetwork {
         Ok(has_repaired)
     }
 
-    /// Gives the node a substitute address if it has no usable InternalIP in this IP family.
-    /// `has_node_ip` says whether the InternalIP is on an interface that is up.
+    /// Makes sure that the node has an IP address through which it can reach its own pods. If the
+    /// node has no usable InternalIP in this IP family, a fallback address is added. `has_node_ip`
+    /// says whether the InternalIP is on an interface that is up.
     async fn ensure_fallback_node_address(
         &self,
         stack: &IpFamilyStack,
@@ -353,7 +366,8 @@ impl PodNetwork {
             return ensure_host_address(&self.netlink, first_address, local_addresses).await;
         };
 
-        // A node without a network gets the fixed address for offline machines.
+        // If the node is not connected to any network, give it the constant address
+        // `Family::offline` in place of its InternalIP.
         let is_primary_family = stack.family == self.config.node_ips.family();
         let is_offline = !has_node_ip || node_ip.is_loopback();
         if is_primary_family && is_offline {
@@ -389,8 +403,8 @@ impl PodNetwork {
         let steps = plan_routes(&desired, &observed, applied_next_hops, stack.cluster_cidr);
         let has_changes = !steps.is_empty();
 
-        // Apply: run all steps and keep only the first error, so that one unreachable node does
-        // not affect the routes to other nodes.
+        // Apply all planned route changes, and keep only the first error. In this way, one
+        // unreachable node does not affect the routes to other nodes.
         let mut steps_result = Ok(());
         for step in steps {
             let result = apply_route_step(&self.netlink, step, tunnel.as_ref()).await;
@@ -405,7 +419,8 @@ impl PodNetwork {
             table.direct_node_ips = direct_node_ips;
         }
 
-        // Remember the next hops for later passes, but only if all steps have succeeded.
+        // If all route changes have succeeded, remember their next hops for the next update of the
+        // routes.
         steps_result?;
         applied_next_hops.retain(|net, _| Family::of(*net) != family);
         applied_next_hops.extend(desired);
@@ -483,11 +498,14 @@ impl PodNetwork {
             desired = probe_routes;
         }
 
-        // A probe address needs its own route only if the rest of its podCIDR uses the tunnel.
+        // So far, `desired` has direct routes to the addresses to which test datagrams are sent.
+        // Keep such a route only for a node whose pods are reached through the VXLAN tunnel, so
+        // that later tests can bypass the tunnel.
         let tunnel_peers = prober.peers_needing_tunnel();
         desired.retain(|net, _| tunnel_peers.values().any(|address| *address == Some(net.addr())));
 
-        // Choose the next hop for each podCIDR, now with the results of the probes.
+        // Mark the nodes for which a network test has shown that the VXLAN tunnel is needed. Then
+        // choose the next hop for each node's podCIDR.
         let mut probed_peers = BTreeSet::new();
         for mut peer in peers {
             if peer.ips.iter().any(|ip| tunnel_peers.contains_key(&ip)) {
@@ -509,7 +527,8 @@ impl PodNetwork {
     /// Restores the veth pairs of attached pods that were deleted or have lost their route. Returns
     /// whether any pair needed a repair.
     async fn repair_veth_pairs(&self, links: &[NetworkInterface]) -> Result<bool, NetworkError> {
-        // Usually nothing is broken. Check that first, without blocking `attach` and `detach`.
+        // Usually no veth pair is missing or lacks its route. Check that first without taking the
+        // lock, so that pods can still be attached and detached.
         if self.find_unrouted_veth_pairs(links).await?.is_empty()
             && self.find_deleted_veth_pairs(links).is_empty()
         {
@@ -521,7 +540,7 @@ impl PodNetwork {
         let _repair_guard = self.veth_repair_lock.write().await;
         let links = list_links(&self.netlink).await?;
 
-        // Repair every pair, even if the repair of another pair fails.
+        // Try to repair each broken veth pair, even if an earlier repair has failed.
         let mut outcome = Ok(false);
         for UnroutedVethPair { node_end, key, pod_ips } in
             self.find_unrouted_veth_pairs(&links).await?
@@ -574,7 +593,7 @@ impl PodNetwork {
                 continue;
             }
 
-            // If the sandbox has exited, there is nothing to connect.
+            // Skip the pod if its sandbox has exited, because it then needs no new veth pair.
             let Some(namespace) = namespace.reopen() else { continue };
             let Some(pod_ips) = self.assigned_addresses(&pair.key) else { continue };
             deleted.push(DeletedVethPair { uid: uid.clone(), namespace, pod_ips });
@@ -605,12 +624,17 @@ struct DeletedVethPair {
 struct ProbePlan {
     /// The nodes to probe, by their InternalIPs.
     peers_to_probe: BTreeMap<IpAddr, PeerToProbe>,
-    /// A direct route to each probe address. The route lets probes bypass the tunnel.
+    /// For each tested node, a direct route to the address to which test datagrams are sent. These
+    /// routes let the datagrams bypass the VXLAN tunnel.
     probe_routes: BTreeMap<IpNet, NextHop>,
 }
 
-/// Decides how each other node is probed. `next_hops` contains the next hop that each podCIDR
-/// would have without probes, and `observed` contains the pod network's existing routes.
+/// Plans the tests that find out which other nodes can receive pod traffic without the VXLAN
+/// tunnel.
+///
+/// `next_hops` says how each node's podCIDR would be reached if nothing were tested: directly or
+/// through the tunnel. Only the direct routes need a test. `observed` contains the pod network's
+/// existing routes.
 fn plan_node_connectivity_probes(
     next_hops: BTreeMap<IpNet, NextHop>,
     observed: &[RouteMessage],
@@ -619,7 +643,8 @@ fn plan_node_connectivity_probes(
     let mut probe_routes = BTreeMap::new();
     for (pod_cidr, next_hop) in next_hops {
         match next_hop {
-            // The tunnel is used in any case, so the peer only needs to be told.
+            // It is already certain that this node uses the VXLAN tunnel. So no test is needed, and
+            // the other node is only told to use the tunnel too.
             NextHop::Tunnel(end) => {
                 let peer = PeerToProbe { probe_address: None, has_failed_before: false };
                 peers_to_probe.insert(end.node_ip, peer);
@@ -628,8 +653,9 @@ fn plan_node_connectivity_probes(
                 let target_ip = address_to_probe(pod_cidr);
                 let target_net = IpNet::from(target_ip);
 
-                // A route to the probe address is added only after a failed probe. So this route
-                // tells a restarted agent the earlier result.
+                // A route to the single address `target_ip` is added only after a test of that
+                // address has failed. So if the route exists, a restarted agent knows that the
+                // earlier test failed.
                 let has_failed_before = observed.iter().any(|route| {
                     destination(route) == Some(target_net) && gateway(route) == Some(peer_ip)
                 });
@@ -643,8 +669,8 @@ fn plan_node_connectivity_probes(
     ProbePlan { peers_to_probe, probe_routes }
 }
 
-/// Removes from `desired` each network to which the host had its own route before the pod network
-/// added one. The route of the host is kept.
+/// Keeps Skiff from overriding the host's own routes. If the host has a route to a network and
+/// Skiff has none yet, that network is removed from `desired`.
 fn remove_conflicts_with_host_routes(
     desired: &mut BTreeMap<IpNet, NextHop>,
     host_routes: &[RouteMessage],
@@ -681,8 +707,9 @@ fn warn_if_address_is_shared(node_ip: IpAddr, peers: &BTreeSet<Peer>) {
     }
 }
 
-/// Combines the outcomes of two repair steps. The earlier error wins. If neither step failed, the
-/// result says whether either step had to repair something.
+/// Combines the results of two attempts to repair routes or interfaces of the pod network. Returns
+/// the first error, if there is one. Otherwise returns whether either attempt had to change
+/// something.
 fn combine_repair_results(
     earlier: Result<bool, NetworkError>,
     later: Result<bool, NetworkError>,

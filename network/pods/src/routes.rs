@@ -100,7 +100,8 @@ pub(super) fn plan_next_hops(
     node_ips: Ips,
     local_addresses: &[InterfaceAddress],
 ) -> BTreeMap<IpNet, NextHop> {
-    // `peers` includes this node, which may itself have the label that requests the tunnel.
+    // A Node with the label `skiff.dev/tunnel=true` must use the VXLAN tunnel to all other nodes.
+    // Check whether this node has that label. `peers` includes this node too.
     let this_node_needs_tunnel =
         peers.iter().any(|peer| peer.needs_tunnel && peer.ips.primary() == node_ips.primary());
     let allows_direct_routes = !this_node_needs_tunnel && node_ips.get(family).is_some();
@@ -202,8 +203,9 @@ fn is_desired_route(
         NextHop::Direct { link, address } => {
             output_interface(route) == Some(link) && gateway(route) == Some(address)
         }
-        // A route through the tunnel does not show the other node's address. So the route counts
-        // as correct only if this process has set the same next hop.
+        // The kernel's route through the tunnel does not show which node receives the packets. So
+        // also check in `applied_next_hops` that this process has set up the route for the desired
+        // node.
         NextHop::Tunnel(end) => {
             gateway(route) == Some(end.next_hop_address(net))
                 && applied_next_hops.get(&net) == Some(&next_hop)
@@ -229,7 +231,8 @@ pub(super) async fn apply_route_step(
                 return Err(NetworkError::Vanished { name: TUNNEL_INTERFACE.to_owned() });
             };
 
-            // Tell the tunnel which node is behind the next hop.
+            // Configure the VXLAN interface to send the packets for this route to the other node's
+            // IP address.
             ensure_remote_tunnel_end(handle, tunnel, end, net).await?;
 
             // `onlink` makes the kernel accept a next hop that is outside the interface's subnets.

@@ -103,7 +103,8 @@ pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     commands.extend(plan_masquerading(table, desired));
     commands.push(table.add_chain("saved", None));
 
-    // Probes and VXLAN packets travel between nodes only in the primary IP family.
+    // Nodes send each other connectivity tests and VXLAN packets only in the IP family (IPv4 or
+    // IPv6) of their first InternalIP. So only that family's table needs rules for these packets.
     if Family::of(desired.node_ip) == family {
         commands.extend(plan_connectivity_probe_redirect(table, desired));
         commands.extend(plan_rules_against_forged_vxlan(desired));
@@ -154,8 +155,9 @@ fn plan_masquerading(table: Table<'_>, desired: &DesiredTable) -> [Value; 4] {
     ]
 }
 
-/// Returns the commands that add the chain `probe`. Other nodes send their probes to the last
-/// address of this node's podCIDR, and the chain redirects the probes to the agent.
+/// Returns the commands that add the nftables chain `probe`. To test whether the network carries
+/// pod traffic, other nodes send datagrams to the last address of this node's podCIDR. The chain
+/// redirects these datagrams to the agent.
 fn plan_connectivity_probe_redirect(table: Table<'_>, desired: &DesiredTable) -> [Value; 2] {
     let family = Family::of(desired.pod_cidr);
     let redirect = vec![
@@ -187,8 +189,9 @@ fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
 
-    // Drop the VXLAN packets that a pod sends to an address outside the pod network. An interface
-    // named exactly `skiff` is not a pod's: wg-quick creates it for a VPN in `skiff.conf`.
+    // Drop the VXLAN packets that a pod sends to an address outside the pod network. Pod interfaces
+    // are named `skiff` plus a suffix. Exclude the plain name `skiff`, because users may give that
+    // name to a WireGuard VPN.
     let from_pod_to_outside = [
         matches(meta("iifname"), "==", "skiff*"),
         matches(meta("iifname"), "!=", "skiff"),
@@ -201,7 +204,8 @@ fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
         from_pod_to_outside,
     ));
 
-    // Drop the VXLAN packets for every address of the host except the node's InternalIP.
+    // The kernel would unpack VXLAN packets that arrive at any address of the host, even at a
+    // public address. Other nodes send them only to this node's InternalIP, so drop the rest.
     let to_other_address = [matches(ip(family, "daddr"), "!=", json!(desired.node_ip))];
     commands.extend(plan_vxlan_drop_chain(table, "tunnel-input", "input", to_other_address));
     commands

@@ -47,8 +47,8 @@ pub(super) struct IpFamilyStack {
     /// The address range for all pods of the cluster.
     pub(super) cluster_cidr: IpNet,
     /// Whether the host had connections with other machines inside `cluster_cidr` when the agent
-    /// started. If so, no catch-all route is added, because the route would break these
-    /// connections.
+    /// started. If so, Skiff does not add its usual `unreachable` route for `cluster_cidr`, because
+    /// that route would break these connections.
     has_conflicting_peers: bool,
     /// The addresses of this node's pods. The lock is held only to read or change an entry, and
     /// never across an `await`.
@@ -69,11 +69,14 @@ impl IpFamilyStack {
     ) -> Result<Self, NetworkError> {
         let family = Family::of(pod_cidr);
 
-        // Find the pods that were attached before the agent restarted.
+        // Find the pods that were connected to the pod network before the agent restarted, and
+        // their addresses.
         let adopted = observe_pod_addresses(handle, family).await?;
         info!(%pod_cidr, adopted = adopted.len(), "adopted the pods that are already attached");
 
-        // Add the catch-all route, unless the host talks to other machines in the cluster CIDR.
+        // Add an `unreachable` route for the whole cluster CIDR, so that packets for pods never
+        // take the default route. Omit that route if the host has connections to other machines in
+        // this range, because it would break them.
         let used_ranges = survey::used().await.map_err(|source| NetworkError::Socket { source })?;
         let has_conflicting_peers = used_ranges.iter().any(|used| match used {
             Used::Peer(ip) => cluster_cidr.contains(ip) && !pod_cidr.contains(ip),
@@ -98,8 +101,9 @@ impl IpFamilyStack {
         })
     }
 
-    /// Reconciles the catch-all route, which rejects packets for unknown pods. Returns whether the
-    /// route was missing and had to be added.
+    /// Adds or deletes the `unreachable` route for the cluster CIDR as needed. This route rejects
+    /// packets for pod addresses that have no more specific route. Returns whether the route was
+    /// missing and had to be added.
     pub(super) async fn ensure_catch_all_route(
         &self,
         handle: &Handle,
@@ -122,15 +126,16 @@ impl IpFamilyStack {
         nft::apply(commands).await?;
         table.local_sets = local_sets;
 
-        // A UDP datagram that reached a new address before this update has left a conntrack entry
-        // without DNAT. That entry would keep the flow from reaching the pod.
+        // The machine may have just gained an IP address. UDP packets that reached a host port on
+        // that address before the sets were refilled were not redirected to the pod, and conntrack
+        // remembers this. Delete such conntrack entries, so that later packets reach the pod.
         delete_stale_udp_flows(self.family, &table.forwards, table.forwards.values().flatten())
             .await;
         Ok(())
     }
 
-    /// Replaces the host ports of the pod whose veth pair has this key. Does nothing if the pod has
-    /// no address in this IP family.
+    /// Replaces the host ports of one pod. `key` is the hash of the pod's UID. Does nothing if the
+    /// pod has no address in this IP family.
     pub(super) async fn set_host_ports(
         &self,
         key: &str,
@@ -162,7 +167,8 @@ impl IpFamilyStack {
             new_table.forwards.insert(key.to_owned(), desired.clone())
         };
         if let Err(err) = nft::apply(plan_host_port_update(family, &new_table.forwards)).await {
-            // Other software may have removed the table, so try to load the whole table.
+            // The update may have failed because other software removed Skiff's nftables table. So
+            // try to create the table again with all its rules.
             warn!(
                 error = chain(&err),
                 "cannot update the rules for host ports, loading the whole nftables table instead"
@@ -179,8 +185,10 @@ impl IpFamilyStack {
 }
 
 /// Loads the pod network's nftables table, and changes the kernel settings that pods need. Returns
-/// the content of the table. The `adopted` pods keep the host ports that they had before the agent
-/// restarted.
+/// the content of the table.
+///
+/// `adopted` lists the pods that were already running before the agent restarted. These pods keep
+/// their host ports.
 async fn ensure_nftables_table_and_sysctls(
     config: &Config,
     pod_cidr: IpNet,
@@ -210,7 +218,8 @@ async fn ensure_nftables_table_and_sysctls(
         pod_forwards.sort();
     }
 
-    // Load the table. The addresses of the other nodes are added when the Nodes are known.
+    // Load the pod network's nftables table. Its set of node addresses starts with this node alone.
+    // The other nodes are added when their Node objects have been read.
     let table = DesiredTable {
         node_ip: config.node_ips.primary(),
         pod_cidr,
@@ -230,8 +239,11 @@ async fn ensure_nftables_table_and_sysctls(
     Ok(table)
 }
 
-/// Returns the original kernel settings that an earlier run of the agent has recorded, if any.
-/// The listing of the nftables table takes precedence, because the file may be older.
+/// Returns the values that kernel settings had before Skiff changed them, if an earlier run of the
+/// agent has recorded them.
+///
+/// The values are recorded both in Skiff's nftables table (`listing`) and in `settings_file`. The
+/// file is read only if the table does not exist, because the file may be older.
 fn read_original_settings(listing: Option<&Value>, settings_file: &Path) -> Option<Vec<Setting>> {
     match listing {
         Some(listing) => Some(parse_sysctls_saved_in_nft_table(listing)),
@@ -274,7 +286,8 @@ pub(super) async fn remove_table_and_restore_settings(
 ) -> Result<(), NetworkError> {
     let listing = nft::observe(&["list", "table", family.nft(), TABLE]).await?;
 
-    // Restore the settings first, while the table and the file still record the original values.
+    // Restore the sysctls that Skiff has changed. Do this before deleting the nftables table and
+    // the settings file, because only those two record the original values.
     let settings_file = original_settings_file(family, data_dir);
     let original_settings =
         read_original_settings(listing.as_ref(), &settings_file).unwrap_or_default();
@@ -300,8 +313,8 @@ fn original_settings_file(family: Family, data_dir: &Path) -> PathBuf {
     data_dir.join("network").join(file_name)
 }
 
-/// Reads from the kernel which pods are attached. Returns the address of each pod, by the key of
-/// the pod's veth pair.
+/// Finds the pods that have a veth pair on this node, and reads their addresses from the kernel.
+/// Returns a map from the hash of each pod's UID to the pod's address.
 async fn observe_pod_addresses(
     handle: &Handle,
     family: Family,

@@ -37,8 +37,8 @@ use super::{NetworkError, sysctl};
 /// The name of the VXLAN interface, which is this node's end of the tunnel.
 pub(super) const TUNNEL_INTERFACE: &str = "skiffvx0";
 
-/// The name of the interface that has the node's substitute addresses. A node needs such an address
-/// if it has no network, or no InternalIP in one IP family.
+/// The name of the interface on which Skiff puts a fallback IP address for the node. The node needs
+/// such an address to reach its own pods if it has no network, or no InternalIP in one IP family.
 pub const HOST_INTERFACE: &str = "skiffhost0";
 
 /// The UDP port of the tunnel, which is Linux's default port for VXLAN.
@@ -60,7 +60,7 @@ pub(super) struct TunnelEnd {
 }
 
 impl TunnelEnd {
-    /// Returns the tunnel end of the node that has this InternalIP and these podCIDRs.
+    /// Computes the addresses of a node's VXLAN interface from the node's InternalIP and podCIDRs.
     pub(super) fn new(node_ip: IpAddr, pod_cidr: Cidrs) -> Self {
         // Derive the MAC address from the podCIDR, so that every node computes the same address.
         let mut mac = [0x0e, 0x58, 0, 0, 0, 0];
@@ -80,8 +80,9 @@ impl TunnelEnd {
     pub(super) fn next_hop_address(self, pod_cidr: IpNet) -> IpAddr {
         match Family::of(pod_cidr) {
             Family::V4 => pod_cidr.network(),
-            // In IPv6, the kernel rejects a next hop that is covered by the `unreachable` route
-            // for the cluster CIDR. So use a link-local address that ends with the MAC address.
+            // Skiff has an `unreachable` route for the whole cluster CIDR. Because of that route,
+            // the kernel rejects an IPv6 next hop from this range. So build a link-local address
+            // from the other node's MAC address, and use it as the next hop.
             Family::V6 => {
                 let mut link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).octets();
                 link_local[10..].copy_from_slice(&self.mac);
@@ -136,20 +137,22 @@ fn tunnel_mtu(node_ip: IpAddr, pod_cidr: Cidrs, uplink_mtu: u32) -> u32 {
     let header_bytes = Family::of(node_ip).pick(50, 70);
     let mtu = uplink_mtu.saturating_sub(header_bytes);
 
-    // A smaller MTU would turn IPv6 off on the interface. Accept instead that the kernel
-    // fragments the outer packets.
+    // The kernel turns IPv6 off on an interface whose MTU is below 1280 bytes. So a tunnel for IPv6
+    // gets at least that MTU, even if the kernel must then fragment the tunnel's UDP datagrams.
     let carries_ipv6 = pod_cidr.get(Family::V6).is_some();
     if carries_ipv6 { mtu.max(MIN_IPV6_MTU) } else { mtu }
 }
 
-/// Puts a substitute address for the node on the interface `skiffhost0`. The address replaces any
-/// previous substitute address of the same IP family.
+/// Adds `address` to the interface `skiffhost0`, so that a node without a usable InternalIP can
+/// still reach its own pods. The address replaces the interface's previous address of the same IP
+/// family.
 pub(super) async fn ensure_host_address(
     handle: &Handle,
     address: IpAddr,
     local_addresses: &[InterfaceAddress],
 ) -> Result<(), NetworkError> {
-    // If the interface has a previous address of this IP family, delete the whole interface.
+    // If `skiffhost0` has an outdated address of this IP family, get rid of that address by
+    // deleting the interface. The interface is created again below.
     if let Some(link) = find_link(handle, HOST_INTERFACE).await? {
         let has_previous_address = local_addresses.iter().any(|existing| {
             let existing_ip = existing.net.addr();
@@ -208,7 +211,8 @@ async fn ensure_interface(
     Ok(link)
 }
 
-/// Tells the tunnel to which other node it must send the packets for `pod_cidr`.
+/// Configures the VXLAN interface `tunnel` to send the packets for another node's `pod_cidr` to
+/// that node. `end` contains that node's IP address and MAC address.
 pub(super) async fn ensure_remote_tunnel_end(
     handle: &Handle,
     tunnel: &NetworkInterface,
@@ -221,8 +225,8 @@ pub(super) async fn ensure_remote_tunnel_end(
     // `ip neighbour replace NEXT_HOP lladdr MAC dev skiffvx0 nud permanent`
     ensure_neighbour(handle, tunnel.index, end.next_hop_address(pod_cidr), &mac).await?;
 
-    // Map that MAC address to the other node's InternalIP, like this command:
-    // `bridge fdb replace MAC dev skiffvx0 dst NODE_IP self permanent`
+    // Map the MAC address of the other node's VXLAN interface to that node's InternalIP. The
+    // equivalent command is `bridge fdb replace MAC dev skiffvx0 dst NODE_IP self permanent`.
     let destination = match node_ip {
         IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
         IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),

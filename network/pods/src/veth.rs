@@ -61,7 +61,8 @@ pub(super) struct VethPair {
     /// Ten hexadecimal digits from the hash of the pod's UID. This key identifies the pod in the
     /// address pool, and is a part of the interface's name.
     pub(super) key: String,
-    /// The name of the interface at the node's end: `skiff`, followed by the key.
+    /// The name of the veth pair's interface on the node: `skiff`, followed by ten hexadecimal
+    /// digits from the hash of the pod's UID.
     pub(super) name: String,
     node_mac: [u8; 6],
     pod_mac: [u8; 6],
@@ -74,7 +75,8 @@ impl VethPair {
         Self::from_key_bytes([digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
-    /// Builds the name and the MAC addresses of a veth pair from the five bytes of its key.
+    /// Builds the name and the MAC addresses of a pod's veth pair from the first five bytes of the
+    /// hash of the pod's UID.
     fn from_key_bytes(bytes: [u8; 5]) -> Self {
         let key: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let name = format!("skiff{key}");
@@ -95,13 +97,15 @@ impl VethPair {
         }
         let number = u64::from_str_radix(key, 16).ok()?;
 
-        // The key fills only the last five of the number's eight bytes.
+        // Ten hexadecimal digits were parsed into a `u64`. They make five bytes, so skip the first
+        // three bytes, which are zero.
         let [_, _, _, bytes @ ..] = number.to_be_bytes();
         Some(Self::from_key_bytes(bytes))
     }
 
-    /// Extracts the key from the name of a pod's interface, such as `skiff0a1b2c3d4e`. Returns
-    /// `None` for the name of any other interface.
+    /// Extracts the hash of a pod's UID from the name of the pod's interface. For
+    /// `skiff0a1b2c3d4e`, the result is `0a1b2c3d4e`. Returns `None` for the name of any other
+    /// interface.
     pub(super) fn key_in_interface_name(name: &str) -> Option<&str> {
         let key = name.strip_prefix("skiff")?;
         let is_lower_case_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
@@ -310,8 +314,9 @@ async fn configure_pod_side_of_veth(
     for ip in pod_ips.iter() {
         ensure_address(pod_handle, pod_end.index, ip).await?;
 
-        // No interface has the gateway's address. This neighbour entry makes the pod send the
-        // packets for the gateway to the node's end of the veth pair.
+        // The pod's default route points to a gateway address that no interface really has. Map
+        // that address to the MAC address of the node's end of the veth pair, so that the pod sends
+        // its packets to the node.
         let family = Family::of(ip);
         let gateway: IpAddr = family.pick(GATEWAY_V4.into(), GATEWAY_V6.into());
         ensure_neighbour(pod_handle, pod_end.index, gateway, &pair.node_mac).await?;

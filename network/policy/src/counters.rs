@@ -22,7 +22,8 @@ use crate::{items_or_empty, str_or_empty};
 /// name `flow CLIENT SERVER PROTOCOL PORT`.
 pub type Counters = BTreeMap<String, u64>;
 
-/// Reads the packet counters of this node's NetworkPolicy rules and cached flows from the kernel.
+/// Reads this node's NetworkPolicy packet counters from the kernel. Each rule has a counter. So
+/// does each entry in the cache of recently allowed connections, whose packets skip the rules.
 pub async fn counters() -> Result<Counters, NftError> {
     let mut counters = Counters::new();
     let mut add = |name, packets: u64| {
@@ -50,8 +51,11 @@ pub async fn counters() -> Result<Counters, NftError> {
 }
 
 impl View {
-    /// Updates the `counters` of `node`, so that each rule's counter also includes the packets of
-    /// the cached flows that the rule allows.
+    /// Adds the missing packets to the counters of the NetworkPolicy rules on `node`.
+    ///
+    /// Once a connection is allowed, the kernel caches that decision, and counts further packets in
+    /// the cache entry instead of the rule. This method adds each entry's count to the rules that
+    /// allow the connection.
     pub fn add_cached(&self, node: &str, counters: &mut Counters) {
         let pods: HashMap<_, _> =
             self.pods().flat_map(|pod| pod.addresses.iter().map(move |ip| (*ip, pod))).collect();
@@ -87,12 +91,14 @@ fn read_flow_counter(element: &Value, protocol: Protocol) -> Option<(String, u64
         str_or_empty(server),
         protocol.nft_keyword()
     );
-    // Subtract the flow's first packet, because a rule has already counted that packet.
+    // The first packet is counted twice: in this cache entry, and in the NetworkPolicy rule that
+    // allowed the packet. So subtract one.
     Some((name, packet_count(element)?.saturating_sub(1)))
 }
 
-/// Parses the name of a cached flow's counter into the client, the server, the protocol and the
-/// server's port. Returns `None` for the name of any other counter.
+/// Parses a counter name of the form `flow CLIENT SERVER PROTOCOL PORT` into its four values. Such
+/// a counter belongs to an entry in the cache of allowed connections. Returns `None` for any other
+/// name.
 fn parse_flow_counter_name(name: &str) -> Option<(IpAddr, IpAddr, Protocol, u16)> {
     let mut words = name.strip_prefix("flow ")?.split(' ');
     let client = words.next()?.parse().ok()?;

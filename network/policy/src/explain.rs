@@ -44,8 +44,8 @@ impl View {
         self.check_connection_against_policies(&self.policies_selecting(connection.pod), connection)
     }
 
-    /// Decides whether `policies` allow a connection. They must be the policies that select the
-    /// connection's pod.
+    /// Decides whether the NetworkPolicies in `policies` allow a connection. The caller must pass
+    /// the policies that select the connection's pod.
     pub(crate) fn check_connection_against_policies(
         &self,
         policies: &[(&Name, &Policy)],

@@ -61,22 +61,24 @@ impl Gate {
                     return Ok(());
                 }
                 Ok(Ok(Some(revision))) => revision,
-                // The list failed or timed out. Revision 0 waits only for the cached policies.
+                // The API server did not return the policies, so the newest revision is unknown.
+                // Use revision 0, so that the pod waits only for the policies that this node
+                // already knows.
                 Ok(Err(_)) | Err(_) => 0,
             };
         self.attach_and_wait_for_rules(pod, revision).await
     }
 
-    /// Reports the addresses of a newly attached pod, so that this node's rules know them before
-    /// they appear in the pod's status.
+    /// Passes the IP addresses of a newly connected pod to the NetworkPolicy code, so that this
+    /// node's rules include them before they appear in the pod's status.
     ///
-    /// Returns when the check for forged source addresses knows the addresses too, so that the
-    /// pod's first packet is not dropped.
+    /// The node drops a pod's packets if their source address is not known to belong to that pod.
+    /// So this method returns only after the kernel's rules allow the new addresses.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
         let Some(mut pod) = read_pod_ignoring_status(pod) else { return };
         pod.addresses = addresses.into();
-        // Ignore errors. Even if the main loop cannot load the policies, it still updates the
-        // source addresses that the pod may use.
+        // Wait for the rules to be updated, but ignore a failure. Even if the NetworkPolicy rules
+        // cannot be loaded, the list of source addresses that the pod may use is still updated.
         let _ = self.attach_and_wait_for_rules(pod, 0).await;
     }
 
@@ -135,6 +137,7 @@ struct Revisions {
     items: Option<Vec<Item>>,
 }
 
+/// One NetworkPolicy in a list from the API server, reduced to its metadata.
 #[derive(Deserialize)]
 struct Item {
     metadata: Metadata,

@@ -1,7 +1,8 @@
-//! A compact form of NetworkPolicies that contains only selectors, address ranges and ports.
+//! Parses NetworkPolicy objects into small structs that keep only the selectors, address ranges and
+//! ports.
 //!
-//! The API server has already validated the policies. If a part of a policy still cannot be parsed,
-//! that part allows no traffic.
+//! The API server has already validated the policies. If a peer or a port still cannot be parsed,
+//! it matches no connection, so that the mistake never allows extra traffic.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -27,8 +28,8 @@ impl Direction {
     /// Whether a policy with these `policyTypes` isolates its pods in this direction.
     pub fn is_among<'a>(self, mut types: impl ExactSizeIterator<Item = &'a str>) -> bool {
         match self {
-            // An empty `policyTypes` counts as `Ingress`, because Skiff's first release stored a
-            // policy that had no `spec` without any types.
+            // Treat an empty `policyTypes` as `Ingress`. The list can be empty because Skiff's
+            // first release did not fill it in for a policy without a `spec`.
             Self::Ingress => types.len() == 0 || types.any(|policy_type| policy_type == "Ingress"),
             Self::Egress => types.any(|policy_type| policy_type == "Egress"),
         }
@@ -117,7 +118,9 @@ pub(crate) enum PolicyPort {
 /// A group of pods that a rule refers to. Rules with equal groups share the same nftables sets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum PodGroup {
-    /// The pods that match at least one of these pairs of a namespace condition and a pod selector.
+    /// The pods that a rule's `from` or `to` entries select. Each pair stands for one entry: it
+    /// says which namespaces are searched, and which labels a pod must have. A pod needs to match
+    /// only one pair.
     Selected(Arc<[(NamespaceCondition, Selector)]>),
     /// The pods that have a container port with this protocol and name.
     WithPort(Protocol, Arc<str>),

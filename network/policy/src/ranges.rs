@@ -34,9 +34,10 @@ impl AddressRanges {
 
     /// Returns whether the ranges include the node that has the address `node_address`.
     ///
-    /// A node without a network uses a fixed placeholder, the offline address. A block that
-    /// contains public addresses but excludes the private networks is meant to select the internet.
-    /// Such a block does not include an offline node, even though it contains the offline address.
+    /// There is one special case. A node that is not connected to any network has a fixed
+    /// placeholder address. If the ranges contain public IPv4 addresses but not private ones, the
+    /// policy's author means "the internet". The node is then not included, even if its placeholder
+    /// address lies in the ranges.
     pub(crate) fn contains_node(&self, node_address: IpAddr) -> bool {
         if !is_offline(node_address) {
             return self.contains(node_address);

@@ -32,8 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// because pods are unprotected until the table is repaired.
 const MIN_REPAIR_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the gate at which new pods wait for their rules, and the task that enforces
-/// NetworkPolicies until it is cancelled.
+/// Returns a handle and a future. The future enforces NetworkPolicies on this node until it is
+/// cancelled. With the handle, the agent can wait until the rules for a new pod are loaded.
 pub fn start(
     node: Node,
     client: Client,
@@ -73,7 +73,8 @@ struct PolicyEnforcer {
     /// loaded.
     route_notices: Option<RouteNotices>,
     next_repair: Instant,
-    /// If this time is set, no policies are loaded before it. It delays retries and repairs.
+    /// The earliest time at which the NetworkPolicy rules may be loaded again, or `None` for no
+    /// delay. The time is set after a failed load, and after another program has changed the rules.
     not_before: Option<Instant>,
     failures_tx: watch::Sender<Option<String>>,
     /// The error from checking at start-up whether the kernel supports the policy table. It is
@@ -93,8 +94,8 @@ impl PolicyEnforcer {
             let notice = async { Some(self.table_notices.as_mut()?.changed().await) };
             let rerouted = async { Some(self.route_notices.as_mut()?.changed().await) };
             let due = self.not_before.unwrap_or_else(Instant::now);
-            // All futures in this `select!` are cancel-safe. Rules are loaded outside of it, so
-            // cancellation never interrupts a pass.
+            // All futures in this `select!` are cancel-safe. The nftables rules are loaded after
+            // the `select!`, so loading them is never interrupted.
             tokio::select! {
                 () = cancel.cancelled() => return Ok(()),
                 () = self.watches.apply_next_batch(&mut self.view) => {}
@@ -146,15 +147,17 @@ impl PolicyEnforcer {
     }
 
     async fn handle_external_nftables_change(&mut self, touched: Touched) -> io::Result<()> {
-        // Ignore changes of other tables. Also ignore the change if a delayed pass is already
-        // scheduled, because that pass replaces the whole table anyway.
+        // React only to changes of Skiff's NetworkPolicy table. Also do nothing if a reload of that
+        // table is already scheduled, because the reload replaces the whole table anyway.
         if !touched.own || self.not_before.is_some() {
             return Ok(());
         }
-        // Replace the socket, to discard the remaining notifications about the same transaction.
+        // One change by another program can cause many notifications. Open a new netlink socket for
+        // notifications, so that the rest of them are discarded with the old socket.
         let old = self.table_notices.replace(TableNotices::subscribe(table::TABLE_NAME)?);
-        // Any large transaction overflows the socket, even one by Skiff. The socket then reports
-        // all tables as changed. So after an overflow, check whether the table is really damaged.
+        // The netlink socket for notifications overflows after any large nftables change, even one
+        // by Skiff, and then reports all tables as changed. So after an overflow, check whether the
+        // NetworkPolicy table is really damaged.
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
         if is_certain || table::policy_table_has_rules().await != self.view.has_policies() {
             self.table.force_full_reload();
@@ -211,10 +214,11 @@ impl PolicyEnforcer {
     }
 }
 
-/// Requests notifications about all routes, because any route may lead to a pod.
+/// Returns a filter for route notifications that selects all routes, because any route may lead to
+/// a pod.
 ///
-/// Newly added routes with the subscriber's protocol number are not reported. So the number is 0,
-/// which no route has.
+/// Newly added routes are not reported if their protocol number equals the filter's `protocol`. So
+/// that field is 0, which no route has.
 fn notification_filter_for_all_routes() -> Interest {
     let networks = Family::ALL.map(|family| IpNet::new_assert(family.unspecified(), 0)).into();
     Interest { protocol: 0, networks, comes_and_goes: |_| true }

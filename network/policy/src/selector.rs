@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{items_or_empty, str_or_empty};
 
-/// The labels of an object, sorted by key.
+/// The labels of a Kubernetes object, as a list of key-value pairs that is sorted by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Labels(Box<[(Box<str>, Box<str>)]>);
 

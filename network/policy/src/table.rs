@@ -26,14 +26,15 @@ pub struct Table {
     observed: ObservedPolicyTable,
     /// The source addresses that the table in the kernel currently allows each pod to use.
     sources: AllowedSources,
-    /// Whether the routes to pods may have changed since `sources` was read.
+    /// Whether the routes to pods may have changed since they were last read. These routes
+    /// determine which source addresses each pod may use.
     routes_changed: bool,
 }
 
 #[derive(Debug, Default)]
 enum ObservedPolicyTable {
-    /// The table's content is not known. An earlier agent may have left it behind, or another
-    /// process may have changed it.
+    /// The content of the kernel's nftables table for NetworkPolicies is not known. An earlier
+    /// agent may have left the table behind, or another process may have changed it.
     #[default]
     Unknown,
     Absent,
@@ -138,7 +139,8 @@ impl Table {
         self.routes_changed = true;
     }
 
-    /// Makes the next sync replace the whole table.
+    /// Makes the next call of [`Self::sync`] replace the whole nftables table for NetworkPolicies,
+    /// instead of loading only the changes.
     pub(crate) fn force_full_reload(&mut self) {
         self.observed = ObservedPolicyTable::Unknown;
     }
@@ -150,7 +152,7 @@ fn plan_table_without_policies() -> String {
     [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_connection_cache_creation()].concat()
 }
 
-/// Removes the table, if it exists.
+/// Removes the nftables table that enforces NetworkPolicies, if it exists.
 pub async fn teardown() -> Result<(), NftError> {
     let tables = nft::observe(&["list", "tables", "inet"]).await?.unwrap_or_default();
     let exists = nft::objects(&tables).any(|object| object["table"]["name"] == TABLE_NAME);

@@ -15,8 +15,9 @@ use crate::pod::{Pod, is_gateway, read_pod_ips};
 use crate::policy::{PodGroup, Policy, selects_pod};
 use crate::selector::Labels;
 
-/// The maximum number of pod states that are recorded individually. If more pods change, all groups
-/// of pods are computed again.
+/// The maximum length of the list of changed pods, which contains the old and the new version of
+/// each pod. If more pods change, Skiff stops listing them, and matches all pods against the
+/// policies' selectors again.
 const MAX_RECORDED_POD_CHANGES: usize = 256;
 
 /// The kinds of object that a `View` caches.
@@ -50,8 +51,8 @@ pub(crate) struct ViewChanges {
     pub(crate) policies: bool,
     /// The old and the new state of each changed pod.
     pub(crate) pods: Vec<Pod>,
-    /// True if the changed pods are not known individually, so that every group of pods must be
-    /// computed again.
+    /// True if it is not known exactly which pods have changed. All pods must then be matched
+    /// against the policies' selectors again.
     pub(crate) all_pods: bool,
 }
 
@@ -65,7 +66,7 @@ impl ViewChanges {
 }
 
 impl View {
-    /// Adds or updates an object.
+    /// Adds a NetworkPolicy, Namespace or Pod to this cache, or updates its cached copy.
     pub fn put(&mut self, kind: Kind, object: &Value) {
         let name = Name::of(object);
         match kind {
@@ -127,7 +128,7 @@ impl View {
     }
 
     /// Adds a pod that this node's agent has reported. If the API server has reported the same pod,
-    /// its labels are used instead of the agent's.
+    /// the labels from the API server replace the labels from the agent.
     pub(crate) fn attach_local_pod(&mut self, mut pod: Pod) {
         if let Some(known) = self.pods.get(&pod.name).filter(|known| known.uid == pod.uid) {
             pod.labels = known.labels.clone();
@@ -157,9 +158,9 @@ impl View {
     /// Returns the pods of this node. Each UID appears only once.
     pub(crate) fn local_pods(&self, node: &str) -> Vec<&Pod> {
         let mut listed: Vec<_> = self.pods.values().filter(|pod| &*pod.node == node).collect();
-        // Sort mirror pods first, because a later pod replaces an earlier pod with the same UID. A
-        // mirror pod's UID comes from an annotation, which could be forged to replace the rules of
-        // another pod.
+        // Only the last pod with each UID is kept below, so sort mirror pods first. A mirror pod's
+        // UID comes from an annotation, which a user could forge. A forged mirror pod must not
+        // displace a real pod, which would then lose its NetworkPolicy rules.
         listed.sort_by_key(|pod| !pod.is_mirror);
         let mut by_uid = BTreeMap::new();
         by_uid.extend(listed.into_iter().chain(self.attached.values()).map(|pod| (&pod.uid, pod)));

@@ -72,13 +72,15 @@ pub fn comes_from(net: IpNet) -> Json {
     matches(ip(Family::of(net), "saddr"), "==", prefix(net))
 }
 
-/// Builds a statement that goes to a randomly chosen chain from `chains`: `jhash meta random mod
-/// COUNT vmap { 0 : goto CHAINS[0], … }`.
+/// Builds an nftables statement that sends the packet to one of `chains`, chosen at random.
 ///
-/// The hash only reduces the random number to the range of chain indexes. There are two more
-/// obvious ways, but both have drawbacks. Minimal kernels do not have `numgen`. Ranges of
-/// `meta random` would slow down every later change, because `nft` reads all ranges before each
-/// change.
+/// The statement is `jhash meta random mod COUNT vmap { 0 : goto CHAINS[0], … }`. It takes a random
+/// number, hashes it only to turn it into an index, and goes to the chain with that index.
+///
+/// nftables has two simpler ways to choose at random, but both have drawbacks:
+/// - The expression `numgen` is missing from minimal kernels.
+/// - Comparing the random number with ranges would slow down every later change of the rules,
+///   because `nft` reads all ranges before each change.
 pub fn random(chains: &[String]) -> Json {
     if let [only] = chains {
         return goto(only);

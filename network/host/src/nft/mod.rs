@@ -74,9 +74,9 @@ pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
 /// Runs a script in `nft`'s text syntax as one transaction, as [`apply`] does for JSON commands.
 /// The script must not contain unchecked text from users.
 ///
-/// Only NetworkPolicies need this function. Their cache counts packets for each set element, which
-/// the JSON syntax of nft 1.0.2 (Ubuntu 22.04) cannot express. One transaction cannot mix both
-/// syntaxes.
+/// The rules for NetworkPolicies need the text syntax, because they keep a packet counter for each
+/// element of an nftables set. The JSON syntax of nft 1.0.2 (Ubuntu 22.04) cannot express that, and
+/// one transaction cannot mix both syntaxes.
 pub async fn apply_script(script: &str) -> Result<(), NftError> {
     if script.is_empty() {
         return Ok(());
@@ -84,7 +84,8 @@ pub async fn apply_script(script: &str) -> Result<(), NftError> {
     run_transaction(&["-f", "-"], script, script.lines().count()).await
 }
 
-/// Asks the kernel whether it would accept a script, and changes nothing.
+/// Checks whether the kernel would accept the nftables commands in `script`, by running
+/// `nft --check`. No rule is changed.
 pub async fn check_script(script: &str) -> Result<(), NftError> {
     run_transaction(&["--check", "-f", "-"], script, script.lines().count()).await
 }
@@ -164,7 +165,8 @@ pub(crate) fn is_own_process(sender: u32) -> bool {
     processes.iter().any(|(id, _)| *id == sender)
 }
 
-/// Lists an `nft` process in `OWN_NFT_PROCESSES`, and records its exit time when dropped.
+/// A guard that adds the ID of a running `nft` process to `OWN_NFT_PROCESSES`. When the guard is
+/// dropped, it records the time at which the process exited.
 struct NftProcessRecord(u32);
 
 impl NftProcessRecord {

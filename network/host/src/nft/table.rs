@@ -52,7 +52,8 @@ impl<'a> Table<'a> {
         Self { family: family.nft(), name }
     }
 
-    /// Builds a command for the table itself, such as `add table` or `delete table`.
+    /// Builds an nftables command that acts on the whole table, such as `add table` or
+    /// `delete table`. `verb` is the command's first word.
     pub fn itself(self, verb: &str) -> Json {
         json!({verb: {"table": {"family": self.family, "name": self.name}}})
     }
@@ -63,8 +64,9 @@ impl<'a> Table<'a> {
         ["add", "delete", "add"].map(|verb| self.itself(verb)).into()
     }
 
-    /// Builds the command `VERB KIND TABLE FIELDS` for an object in this table. An example is
-    /// `add set`, whose fields are a name and a type.
+    /// Builds an nftables command for a chain, set or other part of this table, in the form
+    /// `VERB KIND TABLE FIELDS`. For example, to add a set, `verb` is `add`, `kind` is `set`, and
+    /// `fields` has the set's name and type.
     pub fn command(self, verb: &str, kind: &str, mut fields: Json) -> Json {
         if let Some(fields) = fields.as_object_mut() {
             fields.insert("family".into(), self.family.into());

@@ -31,8 +31,8 @@ pub struct Firewall {
 #[derive(Debug)]
 struct HostFirewallTable {
     listing: Value,
-    /// The same table, translated from the output of `iptables-nft-save`. It is JSON null if that
-    /// command does not show the table.
+    /// This firewall table as `iptables-nft-save` prints it, translated into `nft`'s JSON format.
+    /// It is JSON null if that command does not show the table.
     iptables_listing: Value,
     is_legacy: bool,
 }
@@ -46,7 +46,8 @@ pub enum Tool {
     Iptables,
     /// The chain can be changed with `iptables-legacy`.
     IptablesLegacy,
-    /// Only the running process that created the table can change the chain.
+    /// No command-line tool can change the firewall chain. Its nftables table has the flag `owner`,
+    /// so only the running process that created the table may change it.
     Owner,
 }
 
@@ -111,8 +112,9 @@ impl Firewall {
         self.tables.iter().flat_map(|table| table.obstacles(packet, self.cluster)).collect()
     }
 
-    /// Returns whether an obstacle comes from a VPN client. This is the case if the obstacle is in
-    /// a VPN client's table, or in a chain with a VPN kill switch.
+    /// Returns whether the firewall chain that blocks a packet (`obstacle`) belongs to a VPN
+    /// client. This is the case if the chain is in a VPN client's table, or if it leads to a rule
+    /// that blocks traffic outside the VPN.
     pub fn is_of_vpn(&self, obstacle: &Obstacle) -> bool {
         self.tables.iter().map(|table| &table.listing).any(|table| {
             let has_switch = find_kill_switches(table)
@@ -137,8 +139,10 @@ impl HostFirewallTable {
             .iter()
             .flat_map(|(chain, rules)| rules.iter().map(move |rule| (*chain, rule.as_slice())));
         let switches = find_kill_switches(&self.listing);
-        // Merge Skiff's accept rules into the table's rules, at the positions where the agent would
-        // put them. The sort is stable, so an accept rule comes first among equal positions.
+        // Simulate the firewall as it is after the agent has added its rules that accept pod
+        // traffic. These rules go to the start of their chain. A rule that lets packets leave the
+        // cluster goes after a VPN's blocking rule instead, if the chain has one. The sort is
+        // stable, so Skiff's rule comes first if two positions are equal.
         let position_of = |(chain, rule)| match switches.get(chain) {
             Some(switch_position) if accepts_outgoing_traffic(rule) => switch_position + 1,
             _ => 0,

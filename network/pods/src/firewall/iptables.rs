@@ -65,8 +65,9 @@ fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
                 verdict(&name.to_lowercase())
             }
             ["-j", "NFQUEUE" | "QUEUE"] => verdict("queue"),
-            // A target such as `LOG` lets the packet continue, so it is treated like a jump to an
-            // empty chain.
+            // In iptables, `-j` names either a chain to jump to, or an action such as `LOG` after
+            // which the packet continues. Translate both into a jump. For an action, no such chain
+            // exists, so the jump has no effect.
             ["-j", chain] => jump(chain),
             ["-g", chain] => goto(chain),
             _ => {
@@ -95,9 +96,9 @@ fn translate_option(option: &[&str], is_negated: bool, family: Family) -> Option
         ["-m" | "--comment" | "--limit" | "--limit-burst" | "--validmark" | "--loose", ..] => {
             return Some(verdict("continue"));
         }
-        // These options select fragments, packets with routing headers, and packets that fail the
-        // reverse path check. A simulated packet is none of these, so use a comparison that is
-        // never equal.
+        // These options match only unusual packets: fragments, packets with routing headers, and
+        // packets that fail the reverse path check. Skiff tests the firewall only with ordinary
+        // packets. So translate the option into `meta l4proto == none`, which is always false.
         ["-f" | "--rt-type" | "--invert", ..] => (meta("l4proto"), json!("none")),
         ["-p", name] => (meta("l4proto"), json!(name)),
         ["-i", name] => (meta("iifname"), json!(name.replace('+', "*"))),

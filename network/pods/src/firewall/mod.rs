@@ -164,8 +164,10 @@ async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftErr
     }
 }
 
-/// Runs `nft` with the arguments `list` for each table that has a chain for which `wanted` returns
-/// true, and returns the JSON outputs. Skips Skiff's own tables.
+/// Returns the JSON listings of nftables tables that other software has created.
+///
+/// A table is included only if `wanted` returns true for one of its chains. `list` contains the
+/// `nft` arguments that list a table, such as `list table`.
 async fn observe_foreign_tables(
     wanted: impl Fn(&Value) -> bool,
     list: &[&str],
@@ -207,8 +209,9 @@ fn forward_or_input_hook(chain: &Value) -> Option<&str> {
 /// Returns the commands that add Skiff's accept rules to the chains of `table` that drop packets by
 /// default. The result is empty if the table already has exactly the rules that it needs.
 fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
-    // Keep existing rules for traffic that passes through this node, even if `transit` is false. An
-    // agent that has just started does not know the other nodes yet.
+    // `transit` asks for rules that accept pod traffic which only passes through this node. If the
+    // table already has such rules, keep them. A restarted agent passes `false` until it has seen
+    // the other nodes, and must not interrupt that traffic.
     let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
     let transit = transit || skiff_rules_with_handles(table).any(|(_, rule)| is_transit(rule));
     let desired = desired_accept_rules(table, cluster, transit);
@@ -218,7 +221,9 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     }
     let desired_counts = desired.iter().map(|(chain, rules)| (*chain, rules.len())).collect();
     let switches = find_kill_switches(table);
-    // A kill switch is bypassed if an earlier rule of Skiff accepts packets that leave the cluster.
+    // A VPN's kill switch is a rule that blocks traffic outside the VPN. Check whether one of
+    // Skiff's rules comes before a kill switch, and accepts packets that leave the cluster. These
+    // packets would escape the kill switch.
     let is_bypassed = switches.iter().any(|(switch_chain, position)| {
         let earlier_rules = rules_of(table).take(*position).filter(|rule| is_skiff_rule(rule));
         earlier_rules.filter_map(chain_and_statements).any(|(chain, statements)| {
@@ -228,8 +233,9 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     if observed == desired_counts && !is_bypassed {
         return Vec::new();
     }
-    // In JSON commands, a rule can be placed after a kill switch only by its index in the chain. So
-    // such commands must run first, before other commands shift the indexes.
+    // Some accept rules must be placed after the rule with which a VPN blocks traffic outside its
+    // tunnel. JSON commands can specify that place only as an index in the chain. So run these
+    // commands first, before other commands shift the indexes.
     let mut first_commands = Vec::new();
     let mut commands = plan_remove_skiff_rules(table);
     if desired.contains_key(MARKED_PACKETS_CHAIN) {
@@ -256,14 +262,16 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     [first_commands, commands].concat()
 }
 
-/// Finds the last VPN kill switch in each chain that handles forwarded packets. Maps the chain's
-/// name to the position of that rule among all rules of the table.
+/// Finds the kill switches of VPNs, which are rules that block traffic outside the VPN. For each
+/// chain that handles forwarded packets, returns the position of its last kill switch among all
+/// rules of the table.
 fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
     let forwarding_chains = objects(table).map(|object| &object["chain"]).filter(|chain| {
         forward_or_input_hook(chain) == Some("forward") || chain["name"] == DOCKER_USER
     });
-    // Packets may return from Docker's chain before they reach a kill switch in it. So if that
-    // chain has a kill switch, the jump to the chain counts as a kill switch too.
+    // The chain `DOCKER-USER` may contain a VPN's rule that blocks traffic outside the VPN (a kill
+    // switch). Packets can return from that chain before they reach the rule. So treat the jump to
+    // the chain as a kill switch too.
     let docker_chain_has_switch = rules_of(table)
         .any(|rule| rule["chain"] == DOCKER_USER && vpn::blocks_non_vpn_traffic(rule));
     let jumps_to_docker = |rule| {
@@ -328,8 +336,9 @@ fn desired_accept_rules(
         ]
     };
     let input_rules = || networks().map(to_loopback).collect();
-    // Do not use Docker's chain if `FORWARD` has a VPN kill switch, because an accept rule in
-    // Docker's chain would bypass the kill switch.
+    // Skiff normally puts its accept rules into Docker's chain `DOCKER-USER`. Do not do so if the
+    // chain `FORWARD` has a VPN's rule that blocks traffic outside the VPN, because accepted
+    // packets would skip that rule.
     let switches = find_kill_switches(table);
     let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
     let use_docker_chain = has_docker && !switches.contains_key("FORWARD");
@@ -408,9 +417,11 @@ fn skiff_rules_with_handles(table: &Value) -> impl Iterator<Item = (u64, &Value)
     ours.filter_map(|rule| Some((rule["handle"].as_u64()?, rule)))
 }
 
-/// Returns whether Skiff added this rule. The rule's comment is not enough to tell, because `nft`
-/// cannot read comments after `iptables-restore`. So rules in the chain `skiff-marked`, and jumps
-/// to that chain, count too.
+/// Returns whether Skiff added this firewall rule.
+///
+/// Skiff marks its rules with the comment `skiff`. But after `iptables-restore` has reloaded the
+/// rules, `nft` can no longer read their comments. So a rule also counts as Skiff's if it is in the
+/// chain `skiff-marked`, or jumps to that chain.
 fn is_skiff_rule(rule: &Value) -> bool {
     let jumps = rule["expr"]
         .as_array()

@@ -70,8 +70,9 @@ impl Packet {
     /// Creates a packet that this machine sends to a web server on the internet, without using a
     /// VPN tunnel.
     pub fn to_the_web(is_ipv6: bool) -> Self {
-        // Use an address just outside the ranges that are reserved for documentation, because
-        // firewalls often block those ranges. The packet is never really sent.
+        // Choose the IP address for a simulated packet to the internet, which is never really sent.
+        // Firewalls often block the ranges that are reserved for documentation, so use an address
+        // just outside them.
         let ip: IpAddr = if is_ipv6 {
             [0x2001, 0xdb9, 0, 0, 0, 0, 0, 1].into()
         } else {
@@ -102,8 +103,9 @@ impl Packet {
     /// Evaluates the nftables match `LEFT OP RIGHT` for this packet. Returns `None` if the result
     /// is unknown.
     pub(super) fn evaluate_match(&self, left: &Value, op: &str, right: &Value) -> Option<bool> {
-        // `fib … exists` and `fib … missing` test whether the packet has a route. Assume that it
-        // has one, because a simulated packet follows the routing table.
+        // The nftables matches `fib … exists` and `fib … missing` ask whether the routing table has
+        // a route for the packet. Skiff simulates only packets that have a route, so evaluate these
+        // matches as if the route exists.
         let expects_route = right.as_bool().or((right == "0").then_some(false));
         if left.get("fib").is_some()
             && let Some(expects_route) = expects_route
@@ -226,7 +228,9 @@ impl FieldValue<'_> {
                 name.strip_suffix('*').map_or(*actual == name, |start| actual.starts_with(start))
             }
             (Self::Tuple(fields), _) => {
-                // A tuple matches unless one of its fields differs.
+                // The rule compares several packet fields at once, as in `ip daddr . tcp dport`.
+                // The comparison is true unless one of the fields differs from the rule's value for
+                // that field.
                 let pairs = fields.iter().zip(value["concat"].as_array()?);
                 let differences =
                     pairs.map(|(field, value)| field.matches_value(value).map(|same| !same));

@@ -7,8 +7,9 @@ use skiff_hostnet::nft::Table;
 
 use super::MARKED_PACKETS_CHAIN;
 
-/// The text that starts the service proxy's table. A file contains this text only if it was saved
-/// with `nft list ruleset` while Skiff's rules were loaded.
+/// A part of the first line of the service proxy's nftables table, as `nft` prints it. If a
+/// firewall configuration file contains this text, the file was saved with `nft list ruleset` while
+/// Skiff was running.
 const PROXY_TABLE_HEADER: &str = " skiff-proxy {";
 
 const FIREWALL_FILES: [&str; 6] = [
@@ -43,8 +44,9 @@ fn read_firewall_files() -> impl Iterator<Item = (PathBuf, String)> {
 }
 
 fn file_defines_table(file: &str, table: Table<'_>) -> bool {
-    // A file from `nft list ruleset` also contains the tables of VPN clients. Skiff adds no rules
-    // to those tables, so in such a file only the tables with Skiff's rules count.
+    // If the file was saved with `nft list ruleset`, it may also contain tables that a VPN client
+    // created, not the administrator. Skiff never adds its rules to a VPN client's table. So in
+    // such a file, search only the tables that contain Skiff's rules.
     let is_saved = file.contains(PROXY_TABLE_HEADER);
     let parts = file.split("\n}").filter(|part| !is_saved || part.contains("\"skiff*\""));
     let declares_table = |line: &str| {

@@ -1,12 +1,14 @@
-//! Recognizes the firewall rules of VPN clients.
+//! Recognizes the firewall rules of VPN clients, so that Skiff does not override them.
 //!
-//! A VPN client's *kill switch* blocks all traffic that would bypass its tunnel. It must also apply
-//! to pods, so Skiff's accept rules must not override it.
+//! Many VPN clients add rules that block all traffic outside the VPN. These rules are called a
+//! *kill switch*. They must also apply to pods.
 //!
-//! A VPN client either has its own table, or adds rules to the tables of iptables. If the client's
-//! name is not known, the sign of a kill switch is that it blocks the host's own web traffic. A
-//! strict host firewall blocks that traffic too. But such a firewall opens ports, and has no
-//! exception for a tunnel.
+//! A VPN client either has its own table, or adds rules to the tables of iptables. Well-known
+//! clients are recognized by the names of their tables and chains. For other clients, this module
+//! checks whether the rules block the host's own web traffic.
+//!
+//! A strict host firewall blocks web traffic too, but it differs from a kill switch in two ways. It
+//! opens some ports, and it makes no exception for a VPN's interface.
 
 use serde_json::Value;
 use skiff_hostnet::nft::objects;
@@ -42,9 +44,9 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     let blocking_rules =
         || foreign_rules().filter(|rule| blocking.iter().any(|chain| rule["chain"] == **chain));
     let is_client = if name == "filter" {
-        // The traffic of Docker's containers is forwarded, so it bypasses a kill switch that is
-        // only in `OUTPUT`. On a Docker host, the table therefore counts as a VPN client's table
-        // only if `FORWARD` has a rule for the tunnel too.
+        // A VPN client may block non-VPN traffic only in the chain `OUTPUT`, which the packets of
+        // Docker's containers never pass. So if Docker is present, treat the table as a VPN
+        // client's table only if the chain `FORWARD` also has a rule for the VPN's interface.
         let forwards_to_tunnel =
             foreign_rules().any(|rule| rule["chain"] == "FORWARD" && is_for_tunnel(rule));
         blocking_rules().any(is_for_tunnel) && (forwards_to_tunnel || !has_chain(DOCKER_USER))
@@ -52,8 +54,9 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
         let filters_only_forwarded_output = !chains()
             .any(|chain| matches!(str_or_empty(&chain["hook"]), "input" | "output"))
             && foreign_rules().all(|rule| interfaces_in_rule(rule, "iif").next().is_none());
-        // The firewall of a VPN server may also have a name such as `vpn`. Unlike a VPN client, a
-        // server opens ports.
+        // A table with a name such as `vpn`, or with rules for a VPN's interface, may belong to a
+        // VPN client or to a VPN server. Only a server opens ports. So treat the table as a
+        // client's table only if no rule opens a TCP port.
         (is_vpn_name(name) || filters_only_forwarded_output && foreign_rules().any(is_for_tunnel))
             && !foreign_rules().any(opens_tcp_port)
     } else if is_vpn_name(name) {
@@ -79,8 +82,8 @@ pub(super) fn blocks_non_vpn_traffic(rule: &Value) -> bool {
     let selects_an_output = output_conditions().any(|condition| condition["op"] == "==");
     let exempts_an_output = output_conditions().any(|condition| condition["op"] == "!=");
 
-    // A VPN server has chains with similar names, but it jumps to them only for packets that
-    // leave through its tunnel.
+    // Check whether the rule jumps to a chain whose name suggests a VPN client. VPN servers use
+    // similar chain names, but their jump rules select one output interface. So exclude such rules.
     let jumps_to_client =
         is_vpn_name(str_or_empty(&last_statement["jump"]["target"])) && !selects_an_output;
     let covers_uplink = ["FORWARD", DOCKER_USER].contains(&chain)
@@ -90,9 +93,11 @@ pub(super) fn blocks_non_vpn_traffic(rule: &Value) -> bool {
     (jumps_to_client || blocks_output) && applies_to_all_inputs
 }
 
-/// Returns the names of the output and postrouting chains that seem to contain a VPN kill switch.
-/// Such a chain has a rule that refers to a tunnel, jumps to a VPN client's chain, or blocks an
-/// uplink. The kill switch may also block the node's probes and its replies to pods.
+/// Returns the names of the output and postrouting chains that seem to block traffic outside a VPN.
+///
+/// Such a chain has a rule that refers to a VPN's interface, jumps to a VPN client's chain, or
+/// blocks a real network interface such as `eth0`. The chain may also block the node's connectivity
+/// tests and its replies to pods.
 pub(super) fn output_chains_blocking_non_vpn_traffic(table: &Value) -> Vec<&str> {
     let is_switch = |rule: &Value| {
         let last_statement =
@@ -133,8 +138,12 @@ fn matches_all_packets_to_physical_interface(rule: &Value) -> bool {
             .all(|condition| is_condition_on_interface(condition, "oif") || condition["op"] == "!=")
 }
 
-/// Checks whether `table` blocks an ordinary process's web traffic on every uplink. If so, returns
-/// the chains through which the blocked packet passes. Otherwise returns an empty list.
+/// Checks whether the firewall `table` blocks this machine's HTTPS connections to the internet on
+/// every real network interface, such as `eth0`. Rules for specific users or packet marks are
+/// ignored.
+///
+/// If the connections are blocked, returns the chains through which a blocked packet passes.
+/// Otherwise returns an empty list.
 fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
     let mut web_packet = Packet::to_the_web(parse_table_family_and_name(table).family == "ip6");
     // Skip rules that apply only to a specific user or packet mark, because the packet of an
@@ -152,8 +161,9 @@ fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
         web_packet.output = Some(link.into());
         let outputs =
             objects(table).map(|object| &object["chain"]).filter(|chain| chain["hook"] == "output");
-        // In iptables' table `filter`, extensions appear as unknown matches, so a possible drop
-        // means little. In that table only a certain drop counts.
+        // Find a chain that drops the packet. Usually it is enough that the chain may drop it. The
+        // table `filter` is an exception, because many of its rules use iptables extensions that
+        // Skiff cannot evaluate. In that table, the drop must be certain.
         let dropped =
             outputs.map(|chain| simulator.simulate_packet(chain, &web_packet)).find(|outcome| {
                 !outcome.may_pass

@@ -38,8 +38,10 @@ pub(super) struct PacketOutcome {
 }
 
 impl<'a> TableSimulator<'a> {
-    /// Creates a simulator with the sets from the listing `table`. Each item of `rules` is the name
-    /// of a rule's chain, and the rule's statements.
+    /// Prepares to simulate how one nftables table treats packets.
+    ///
+    /// The named sets are read from `table`, which is the table's JSON listing. The rules are
+    /// passed separately in `rules`, as pairs of a chain name and the statements of one rule.
     pub(super) fn new(table: &Value, rules: impl Iterator<Item = (&'a str, &'a [Value])>) -> Self {
         let sets = objects(table).filter_map(|object| {
             let set = object.get("set").or(object.get("map"))?;
@@ -68,8 +70,9 @@ impl<'a> TableSimulator<'a> {
         outcome
     }
 
-    /// Follows `packet` through one chain, and records in `outcome` whether it may be accepted or
-    /// dropped. Returns whether the packet may return from the chain without a final verdict.
+    /// Runs the rules of one nftables chain on the simulated `packet`. Records in `outcome` whether
+    /// a rule may accept or drop the packet. Returns whether the packet may leave the chain without
+    /// being accepted or dropped.
     fn simulate_firewall_chain(
         &self,
         chain: &str,
@@ -137,8 +140,9 @@ impl<'a> TableSimulator<'a> {
                     let op = body["op"].as_str().unwrap_or_default();
                     packet.evaluate_match(&body["left"], op, self.resolve_named_set(&body["right"]))
                 }
-                // A single packet never exceeds a limit. So the statement matches, unless it is
-                // inverted, as in `limit rate over`.
+                // These nftables statements match while traffic stays below a rate, a quota or a
+                // number of connections. One simulated packet is always below. So the result is
+                // true, unless the statement is inverted, as in `limit rate over`.
                 "limit" | "quota" | "ct count" if body.is_object() => Some(body["inv"] != true),
                 other => NEUTRAL_STATEMENTS.contains(&other).then_some(true),
             };

@@ -29,12 +29,13 @@ use skiff_ip::Family;
 use super::TABLE;
 use crate::policy::Protocol;
 
-/// The maximum number of flows in each set of the cache. If a set is full, the policy rules
-/// evaluate every packet of the flows that do not fit.
+/// The kernel caches allowed connections in nftables sets, so that their packets can skip the
+/// NetworkPolicy rules. This is the maximum number of entries in one set. If a set is full, the
+/// packets of further connections are checked by the rules.
 const MAX_FLOWS_PER_SET: usize = 8192;
 
-/// Returns the name, the IP family and the protocol of each set in the cache. Each protocol has its
-/// own set, because `nft` cannot list a key with more than five parts.
+/// Returns the name, IP family and protocol of each nftables set that caches allowed connections.
+/// Each protocol has its own set, because `nft` cannot list a key with more than five parts.
 pub(crate) fn connection_cache_sets() -> impl Iterator<Item = (String, Family, Protocol)> {
     Family::ALL.into_iter().flat_map(|family| {
         [Protocol::Tcp, Protocol::Udp].map(|protocol| {
@@ -43,15 +44,17 @@ pub(crate) fn connection_cache_sets() -> impl Iterator<Item = (String, Family, P
     })
 }
 
-/// Returns the `nft` commands that create an empty flow cache.
+/// Returns the `nft` commands that create an empty cache of allowed connections. Packets that are
+/// found in this cache skip the NetworkPolicy rules.
 pub(crate) fn plan_connection_cache_creation() -> String {
     let mut script = String::new();
     for (set, family, protocol) in connection_cache_sets() {
         let ip = family.nft();
         let address = family.nft_address();
         let l4 = protocol.nft_keyword();
-        // Cached flows never expire. The sets have the `timeout` flag only because it allows a long
-        // `gc-interval`. Without that interval, the kernel would scan each set every second.
+        // The entries of this nftables set never expire, but the kernel would still scan the set
+        // for expired entries every second. To avoid that, set a long garbage collection interval
+        // (`gc-interval`), which requires the `timeout` flag.
         let (links, size) =
             family.pick(("ifname . ifname", MAX_FLOWS_PER_SET), ("ifname", 2 * MAX_FLOWS_PER_SET));
         script += &format!(
@@ -63,7 +66,8 @@ pub(crate) fn plan_connection_cache_creation() -> String {
             ("reply", "oifname", "iifname", format!("{ip} daddr . {ip} saddr . {l4} sport")),
         ] {
             let counted_key = family.pick(format!("{client} . {server}"), client.to_owned());
-            // An IPv6 flow needs a second element, for the server's interface.
+            // For IPv6, both interface names do not fit into one key of the nftables set. So the
+            // server's interface is stored in a second entry of the set.
             let second_element = (
                 format!("{server} . {flow} @{set}"),
                 format!("add @{set} {{ {server} . {flow} }}"),
@@ -78,7 +82,8 @@ pub(crate) fn plan_connection_cache_creation() -> String {
     script
 }
 
-/// Returns the `nft` commands that remove the flow cache.
+/// Returns the `nft` commands that delete the cache of allowed connections, with which packets skip
+/// the NetworkPolicy rules.
 pub(crate) fn plan_connection_cache_deletion() -> String {
     let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
     chains

@@ -17,10 +17,10 @@ pub(crate) type SetsByName = BTreeMap<Arc<str>, Arc<AddressSet>>;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct AddressSet {
-    /// The type of the set's elements in `nft` syntax, such as `ipv4_addr`.
+    /// The data type of the nftables set's elements, as `nft` writes it. An example is `ipv4_addr`.
     pub(crate) type_: String,
-    /// The addresses of the group's pods. In the set for a named port, each address comes with the
-    /// pod's number for that port.
+    /// The IP addresses of the pods in this nftables set. If the set is for a named port, each
+    /// address is paired with the port number that has this name in that pod.
     pub(crate) elements: BTreeSet<(IpAddr, Option<u16>)>,
 }
 
@@ -33,15 +33,17 @@ pub(crate) struct PodGroupCache {
 #[derive(Debug, Default)]
 struct CachedPodGroup {
     id: u64,
-    /// The group's nftables sets with their names. There is one set for each IP family in which the
-    /// group has addresses.
+    /// The nftables sets that contain the addresses of the selected pods, each with its IP family
+    /// and its name. An IP family in which the pods have no address has no set.
     sets: Vec<(Family, Arc<str>, Arc<AddressSet>)>,
     is_current: bool,
     is_used: bool,
 }
 
 impl PodGroupCache {
-    /// Marks the groups that `changes` affect as outdated. Returns whether any group was affected.
+    /// This cache stores which pods each NetworkPolicy selector or named port matches. This method
+    /// marks a cached result as outdated if `changes` may affect it. Returns whether any result was
+    /// marked.
     pub(crate) fn invalidate_affected_groups(
         &mut self,
         view: &View,
@@ -57,8 +59,8 @@ impl PodGroupCache {
         any_affected
     }
 
-    /// Returns the IP family and the name of each nftables set for `group`. Computes the sets first
-    /// if they are missing or outdated.
+    /// Returns the IP family and the name of each nftables set that contains the addresses of the
+    /// pods which `group` selects. Computes the sets first if they are missing or outdated.
     pub(super) fn nft_set_names_for_pod_group(
         &mut self,
         view: &View,
@@ -75,8 +77,9 @@ impl PodGroupCache {
         entry.sets.iter().map(|(family, name, _)| (*family, &**name))
     }
 
-    /// Returns the sets that the current plan has used, and removes all other groups from the
-    /// cache. Call this once at the end of planning a ruleset.
+    /// Returns the nftables sets of pod addresses that have been requested since the previous call,
+    /// and removes all other sets from the cache. Call this once after building the NetworkPolicy
+    /// rules.
     pub(super) fn collect_used_sets_and_prune_cache(&mut self) -> SetsByName {
         self.entries.retain(|_, entry| std::mem::take(&mut entry.is_used));
         let sets = self.entries.values().flat_map(|entry| &entry.sets);

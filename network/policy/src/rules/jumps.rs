@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 
 use crate::policy::{PolicyPort, Protocol, Rule};
 
-/// The maximum number of ports that a policy may have to be included in a verdict map. The limit
-/// exists because the map is repeated for every pod that the policy selects.
+/// An nftables verdict map chooses a policy's chain by the packet's port. A policy with more ports
+/// than this limit is left out of the map, because the map is repeated for every pod that the
+/// policy selects.
 const MAX_PORTS_IN_MAP: usize = 8;
 
 /// Returns the nftables rules that jump to the chains of `policies`. Each item of `policies` is the

@@ -143,8 +143,9 @@ impl RulesetPlanner<'_> {
 
     /// Returns the nftables rule that allows or denies a pod's queries to cluster DNS.
     ///
-    /// The verdict is decided here instead of in the kernel. The service proxy translates DNS
-    /// queries to an address and port of the node, which the rules of the policies would not match.
+    /// DNS needs its own rule, because the service proxy redirects the queries to an address and
+    /// port of the node. The normal rules of the policies would not match that destination. So this
+    /// function evaluates the policies itself, and puts the fixed result into the rule.
     fn plan_dns_rule(
         &self,
         pod: &Pod,
@@ -192,10 +193,12 @@ impl RulesetPlanner<'_> {
                 .map_or_else(match_everything, |ports| self.plan_port_matches(ports));
             let allow = nft_statement_to_allow_packet(name, direction, index, "goto allow");
             let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
-            // If a rule has several ports, match them in a separate chain. The number of nftables
-            // rules is then the sum of peers and ports instead of their product. Named ports also
-            // need a separate chain, because their sets may be of a different IP family than the
-            // peer.
+            // If the policy rule has several ports, check them in a separate chain, to which each
+            // peer's nftables rule jumps. Otherwise every combination of a peer and a port would
+            // need its own nftables rule.
+            //
+            // Named ports also need the separate chain. They are matched with sets of pod
+            // addresses, whose IP family may differ from the peer's.
             if ports.len() > 1 || ports.iter().any(|port| port.contains('@')) {
                 let ports_chain = format!("{chain}/{index}");
                 let jump = vec![format!("jump {ports_chain}\n{IS_ALLOWED} return")];
@@ -232,10 +235,12 @@ impl RulesetPlanner<'_> {
                 matches.push(format!("{peer} {ranges}"));
                 continue;
             }
-            // When a pod connects to an API server on this node, the service proxy translates the
-            // destination to a loopback address. So loopback addresses must count as the node's
-            // address here. The same applies to the offline address, which a node without a network
-            // uses, and which it keeps when the network returns.
+            // Two special destinations stand for this node, so an `ipBlock` must match them only if
+            // it contains the node's address:
+            // - Loopback addresses. The service proxy redirects connections to this node's API
+            //   server to them.
+            // - The placeholder address that a node gets while it has no network. The node keeps
+            //   that address when the network returns.
             let loopback = loopback(family).trunc();
             let offline = family.offline();
             matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));

@@ -29,7 +29,8 @@ use super::TABLE;
 pub(crate) struct AllowedSources {
     /// The single addresses that are routed to pods, each with the name of the pod's interface.
     addresses: BTreeSet<(String, IpAddr)>,
-    /// One nftables rule for each whole network that is routed to a pod.
+    /// An administrator may route a whole subnet to a pod, such as a VPN server. For each such
+    /// subnet, this list has an nftables rule that lets the pod send from the subnet's addresses.
     rules: Vec<String>,
 }
 
@@ -55,8 +56,9 @@ impl AllowedSources {
         Ok(Self::from_routes(&Vec::from_iter(routes)))
     }
 
-    /// Derives the allowed source addresses from `routes`. Each item is a route's destination, and
-    /// the name of the route's interface if that interface belongs to a pod.
+    /// Works out from the node's `routes` which source addresses each pod may put on its packets.
+    /// Each item is a route's destination, and the name of the route's interface if that interface
+    /// belongs to a pod.
     fn from_routes(routes: &[(IpNet, Option<String>)]) -> Self {
         let mut sources = Self::default();
         for &(net, ref pod) in routes {
@@ -65,8 +67,9 @@ impl AllowedSources {
                 sources.addresses.insert((link, net.addr()));
                 continue;
             }
-            // The kernel uses the route with the longest prefix. So exclude the smaller networks
-            // inside `net` that are routed elsewhere, because the pod must not use their addresses.
+            // The subnet `net` is routed to this pod, but more specific routes may send parts of it
+            // to other interfaces. Find those parts, because the pod must not use their addresses
+            // as its source.
             let elsewhere = routes.iter().filter(|other| other.1 != *pod && net.contains(&other.0));
             let ip = Family::of(net).nft();
             let mut rule = format!("iifname \"{link}\" {ip} saddr {net}");
