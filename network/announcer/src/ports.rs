@@ -81,7 +81,9 @@ impl Reservations {
         if missing.len() > room {
             warn!(
                 "cannot reserve all ports, because load balancers want more than \
-     {MAX_RESERVED_PORTS} ports on this node; configure an address pool"
+                 {MAX_RESERVED_PORTS} ports on this node; configure an address pool, so that \
+                 LoadBalancer Services get addresses of their own and do not need to reserve \
+                 ports on the node's addresses"
             );
         }
         self.busy.clear();

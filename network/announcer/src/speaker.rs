@@ -69,7 +69,10 @@ pub(crate) async fn announce_addresses(
                 .and_then(|mut link| link.set_announceable_addresses(&addresses).map(|()| link))
             {
                 Ok(link) => drop(links.insert(interface, link)),
-                Err(error) => warn!(%error, ?addresses, "cannot announce load balancers"),
+                Err(error) => {
+                    warn!(%error, ?addresses, "cannot announce load balancers on a network interface, so this node will \
+                         not answer ARP or NDP requests for these addresses")
+                }
             }
         }
     }
@@ -98,8 +101,9 @@ fn group_by_interface(
         match networks.iter().find(|(network, _)| network.contains(address)) {
             Some((_, interface)) => drop(grouped.entry(*interface).or_default().insert(*address)),
             None => {
-                warn!(%address, "cannot announce a load balancer, because its address is in no network of this \
-                     node")
+                warn!(%address, "cannot announce a load balancer, because its address is in no network of \
+                     this node; the node answers ARP or NDP requests only for addresses inside \
+                     the subnet of one of its Ethernet interfaces")
             }
         }
     }

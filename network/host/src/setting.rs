@@ -104,7 +104,8 @@ pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
             tracing::warn!(
                 %error,
                 file = %file.display(),
-                "cannot save the earlier kernel settings, because the disk is full"
+                "cannot save the earlier kernel settings, because the disk is full; these are \
+                 the sysctl values from before Skiff changed them"
             );
             Ok(())
         }

@@ -270,7 +270,11 @@ impl PodNetwork {
     async fn restore_catch_all_routes(&self) {
         for stack in &self.stacks {
             if let Err(err) = stack.ensure_catch_all_route(&self.netlink).await {
-                warn!(error = chain(&err), "cannot restore the catch-all route of the pod network");
+                warn!(
+                    error = chain(&err),
+                    "cannot restore the catch-all route of the pod network, which rejects \
+                     packets for pod addresses that have no other route"
+                );
             }
         }
     }
@@ -492,7 +496,9 @@ impl PodNetwork {
                 warn!(
                     %error,
                     port = PROBE_PORT,
-                    "cannot probe whether this subnet needs the tunnel"
+                    "cannot probe whether this subnet needs the tunnel: the agent cannot open \
+                     the UDP port on which it tests whether pod traffic to other nodes in its \
+                     subnet must use VXLAN"
                 );
             }
             desired = probe_routes;

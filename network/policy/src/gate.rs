@@ -104,7 +104,7 @@ impl Gate {
         .await;
         match timeout(LOAD_TIMEOUT, loaded_rx).await {
             Ok(Ok(loaded)) => loaded,
-            Ok(Err(_)) => Err(GateError("the agent is stopping".into())),
+            Ok(Err(_)) => Err(GateError("the agent is stopping on this node".into())),
             Err(_) => Err(GateError("the node is waiting for the API server".into())),
         }
     }
