@@ -123,8 +123,9 @@ pub async fn run_with_issuer(
     let ctx = Arc::new(agent.prepare_pods(pod_cidr, sandbox_image, objects, probes).await?);
     let workers = ctx.pods.clone();
     let manager = Manager::new(ctx, workers, runtime_tx, api_back, cancel.clone());
-    let manager =
-        manager.with_static_pods(manifests).paused_while_runtime_hangs(node.runtime_hangs());
+    let manager = manager
+        .with_static_pods(manifests)
+        .pause_pod_watch_while_runtime_hangs(node.runtime_hangs());
     tasks.spawn("pods", manager.run());
     tasks.supervise(&node).await
 }
@@ -410,7 +411,8 @@ impl<'a> Agent<'a> {
         handlers.insert("CSIPlugin", Arc::new(csi));
         handlers.insert("DevicePlugin", devices.plugins.clone());
         let registry = Layout::of(&config.data_dir).plugins_registry();
-        tasks.spawn("plug-ins", plugins::watch_registry(registry, handlers, tasks.token()));
+        tasks
+            .spawn("plug-ins", plugins::watch_plugin_socket_dir(registry, handlers, tasks.token()));
     }
 
     async fn start_cgroups(&mut self) -> HostCgroups {

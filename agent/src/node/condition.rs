@@ -9,7 +9,7 @@ use crate::time::to_api_time;
 
 /// Computes the node's conditions. A condition whose status is the same as in `old` keeps its
 /// transition time.
-pub(crate) fn compute(
+pub(crate) fn compute_node_conditions(
     pressures: Pressures,
     problems: &[String],
     old: &[NodeCondition],
@@ -58,7 +58,7 @@ pub(crate) fn compute(
 
 /// Appends `warnings` to the message of the `Ready` condition, so that they are still visible after
 /// their Events have expired.
-pub(super) fn with_warnings(
+pub(super) fn append_warnings_to_ready_condition(
     mut conditions: Vec<NodeCondition>,
     warnings: &[String],
 ) -> Vec<NodeCondition> {
@@ -106,7 +106,7 @@ const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
 ];
 
 /// Returns the Event reason for each condition that has changed between `known` and `computed`.
-pub(super) fn transition_reasons(
+pub(super) fn event_reasons_for_changed_conditions(
     known: &[NodeCondition],
     computed: &[NodeCondition],
 ) -> impl Iterator<Item = &'static str> {
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn conditions_written_by_controllers_do_not_agree() {
         let at = Timestamp::from_second(10).unwrap();
-        let conditions = compute(Pressures::default(), &[], &[], at);
+        let conditions = compute_node_conditions(Pressures::default(), &[], &[], at);
         let ours = NodeStatus { conditions: Some(conditions.clone()), ..NodeStatus::default() };
         let mut later = conditions.clone();
         later.iter_mut().for_each(|condition| condition.last_heartbeat_time = None);
@@ -163,9 +163,10 @@ mod tests {
     #[test]
     fn changed_conditions_have_event_reasons() {
         let at = Timestamp::from_second(10).unwrap();
-        let fine = compute(Pressures::default(), &[], &[], at);
-        let full = compute(Pressures { disk: true, ..Pressures::default() }, &[], &[], at);
-        let down = compute(Pressures::default(), &["no network".into()], &[], at);
+        let fine = compute_node_conditions(Pressures::default(), &[], &[], at);
+        let full =
+            compute_node_conditions(Pressures { disk: true, ..Pressures::default() }, &[], &[], at);
+        let down = compute_node_conditions(Pressures::default(), &["no network".into()], &[], at);
         let cases = [
             (&vec![], &fine, vec!["NodeReady"]),
             (&vec![], &full, vec!["NodeHasDiskPressure", "NodeReady"]),
@@ -174,16 +175,23 @@ mod tests {
             (&fine, &down, vec!["NodeNotReady"]),
         ];
         for (known, computed, expected) in cases {
-            assert_eq!(transition_reasons(known, computed).collect::<Vec<_>>(), expected);
+            assert_eq!(
+                event_reasons_for_changed_conditions(known, computed).collect::<Vec<_>>(),
+                expected
+            );
         }
     }
 
     #[test]
     fn only_changed_conditions_get_a_new_transition_time() {
         let at = |second| Timestamp::from_second(second).unwrap();
-        let first = compute(Pressures::default(), &[], &[], at(10));
-        let second =
-            compute(Pressures::default(), &["container runtime is down: x".into()], &first, at(20));
+        let first = compute_node_conditions(Pressures::default(), &[], &[], at(10));
+        let second = compute_node_conditions(
+            Pressures::default(),
+            &["container runtime is down: x".into()],
+            &first,
+            at(20),
+        );
         let moved: Vec<_> = second
             .iter()
             .map(|condition| {
@@ -204,7 +212,7 @@ mod tests {
                 ("Ready", "False", time(20)),
             ]
         );
-        let third = compute(
+        let third = compute_node_conditions(
             Pressures::default(),
             &["container runtime is down: x".into()],
             &second,

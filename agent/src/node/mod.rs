@@ -50,18 +50,18 @@ use crate::devices::Devices;
 use crate::events::{About, Recorder, Severity};
 use crate::runtime::{Runtime, Version, program_image, sandbox_image};
 
-pub(crate) use condition::compute as conditions;
+pub(crate) use condition::compute_node_conditions as conditions;
 pub use facts::NodeFacts;
 pub(crate) use lease::new_lease;
 pub use machine::Machine;
 pub(crate) use machine::parse_meminfo_bytes;
 pub use memory::memory_bytes;
-pub(crate) use pressure::measure_pids;
+pub(crate) use pressure::count_free_process_ids;
 pub use pressure::{Kind, Pressures, Shortage};
 use pressure_watch::PressureTracker;
 use reconcile::Reconciler;
 pub(crate) use register::parse_taint;
-use runtime_facts::RuntimeFacts;
+use runtime_facts::RuntimeVersionAndImages;
 
 /// The Kubernetes version that the node reports.
 pub(crate) const KUBELET_VERSION: &str = concat!("v1.35.0+skiff.", env!("CARGO_PKG_VERSION"));
@@ -194,9 +194,9 @@ impl NodeAgent {
 
     /// Measures and publishes the node's resource pressure. This does not need the API server, so
     /// that evictions continue while the API server is unavailable.
-    fn measure_pressures(&self, facts: &RuntimeFacts) -> Pressures {
+    fn measure_pressures(&self, facts: &RuntimeVersionAndImages) -> Pressures {
         let root = facts.version.as_ref().map(|version| Path::new(&version.root_dir));
-        let readings = pressure::measure_signals(&self.config.data_dir, root);
+        let readings = pressure::measure_eviction_signals(&self.config.data_dir, root);
         let mut tracker = self.pressure_tracker.lock();
         let pressures = tracker.update(&readings, Instant::now());
         drop(tracker);
@@ -268,7 +268,7 @@ impl NodeAgent {
     /// Records an Event for each node condition that differs between `known` and the new `status`.
     fn record_condition_changes(&self, known: &[NodeCondition], status: &NodeStatus) {
         let computed = status.conditions.as_deref().unwrap_or_default();
-        condition::transition_reasons(known, computed)
+        condition::event_reasons_for_changed_conditions(known, computed)
             .for_each(|reason| self.record_status_event(reason));
     }
 
@@ -288,7 +288,7 @@ impl NodeAgent {
     /// them that the node no longer has is reported with the quantity 0.
     fn compute_status(
         &self,
-        facts: &RuntimeFacts,
+        facts: &RuntimeVersionAndImages,
         problems: &[String],
         old: &[NodeCondition],
         gpus: &[String],
@@ -311,14 +311,15 @@ impl NodeAgent {
             .collect();
         addresses
             .push(NodeAddress { type_: "Hostname".into(), address: self.config.node_name.clone() });
-        let conditions = condition::compute(pressures, problems, old, Timestamp::now());
+        let conditions =
+            condition::compute_node_conditions(pressures, problems, old, Timestamp::now());
         let warnings =
             [self.warnings.as_slice(), self.policy_warning_tx.borrow().as_slice()].concat();
         NodeStatus {
             addresses: Some(addresses),
             capacity: Some(capacity),
             allocatable: Some(allocatable),
-            conditions: Some(condition::with_warnings(conditions, &warnings)),
+            conditions: Some(condition::append_warnings_to_ready_condition(conditions, &warnings)),
             daemon_endpoints: Some(NodeDaemonEndpoints {
                 kubelet_endpoint: Some(DaemonEndpoint {
                     port: i32::from(self.config.listen.port()),

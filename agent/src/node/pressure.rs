@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 
 use super::machine::parse_meminfo_bytes;
-use super::pressure_watch::Reading;
+use super::pressure_watch::ResourceMeasurement;
 use crate::config::thresholds::Signal;
 
 /// Describes a resource whose available amount is below an eviction threshold.
@@ -96,14 +96,14 @@ impl Pressures {
 
 /// Measures the available and the total amount for each eviction signal. A signal that cannot be
 /// measured is left out.
-pub(super) fn measure_signals(
+pub(super) fn measure_eviction_signals(
     data_dir: &Path,
     runtime_dir: Option<&Path>,
-) -> BTreeMap<Signal, Reading> {
+) -> BTreeMap<Signal, ResourceMeasurement> {
     let lines = super::memory::read_meminfo().unwrap_or_default();
     let memory =
         parse_meminfo_bytes(&lines, "MemAvailable").zip(parse_meminfo_bytes(&lines, "MemTotal"));
-    let memory = memory.map(|(left, all)| Reading { left, all });
+    let memory = memory.map(|(left, all)| ResourceMeasurement { left, all });
     let nodefs = measure_disk(data_dir);
     let imagefs = runtime_dir.and_then(measure_disk);
     [
@@ -112,7 +112,7 @@ pub(super) fn measure_signals(
         (Signal::NodefsInodes, nodefs.map(|disk| disk.inodes)),
         (Signal::Imagefs, imagefs.map(|disk| disk.bytes)),
         (Signal::ImagefsInodes, imagefs.map(|disk| disk.inodes)),
-        (Signal::Pids, measure_pids()),
+        (Signal::Pids, count_free_process_ids()),
     ]
     .into_iter()
     .filter_map(|(signal, reading)| Some((signal, reading?)))
@@ -121,28 +121,31 @@ pub(super) fn measure_signals(
 
 #[derive(Clone, Copy)]
 struct DiskReadings {
-    bytes: Reading,
-    inodes: Reading,
+    bytes: ResourceMeasurement,
+    inodes: ResourceMeasurement,
 }
 
 fn measure_disk(path: &Path) -> Option<DiskReadings> {
     let disk = statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
     Some(DiskReadings {
-        bytes: Reading { left: bytes(disk.blocks_available()), all: bytes(disk.blocks()) },
-        inodes: Reading { left: disk.files_available(), all: disk.files() },
+        bytes: ResourceMeasurement {
+            left: bytes(disk.blocks_available()),
+            all: bytes(disk.blocks()),
+        },
+        inodes: ResourceMeasurement { left: disk.files_available(), all: disk.files() },
     })
 }
 
 /// Returns the free and the total number of process IDs. Each thread uses an ID, so threads count
 /// too.
-pub(crate) fn measure_pids() -> Option<Reading> {
+pub(crate) fn count_free_process_ids() -> Option<ResourceMeasurement> {
     let limit = u64::try_from(crate::config::machine_pid_limit()?).ok()?;
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     // The fourth field of `/proc/loadavg` is the number of running threads, a slash, and the number
     // of all threads.
     let threads: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
-    Some(Reading { left: limit.saturating_sub(threads), all: limit })
+    Some(ResourceMeasurement { left: limit.saturating_sub(threads), all: limit })
 }
 
 #[cfg(test)]
@@ -152,11 +155,11 @@ mod tests {
     #[test]
     fn readings_of_this_machine_are_plausible() {
         let here = Path::new("/");
-        for (signal, reading) in measure_signals(here, Some(here)) {
+        for (signal, reading) in measure_eviction_signals(here, Some(here)) {
             // A file system without an inode count reports 0 of 0.
             assert!(reading.left <= reading.all, "{signal:?} {reading:?}");
         }
-        let unknown = measure_signals(here, None);
+        let unknown = measure_eviction_signals(here, None);
         assert!(unknown.contains_key(&Signal::Memory) && unknown.contains_key(&Signal::Nodefs));
         assert!(!unknown.contains_key(&Signal::Imagefs));
     }

@@ -17,7 +17,7 @@ use crate::config::thresholds::{Signal, Thresholds};
 
 /// Available and total amount of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reading {
+pub(crate) struct ResourceMeasurement {
     /// The amount of the resource that is still available.
     pub left: u64,
     /// The total capacity of the resource.
@@ -45,7 +45,7 @@ impl PressureTracker {
     /// not treated as short.
     pub(crate) fn update(
         &mut self,
-        readings: &BTreeMap<Signal, Reading>,
+        readings: &BTreeMap<Signal, ResourceMeasurement>,
         now: Instant,
     ) -> Pressures {
         let Thresholds { hard, soft, soft_grace, reclaim, transition, .. } = &self.thresholds;
@@ -121,7 +121,8 @@ mod tests {
         /// Records that `left` of 100 units of memory are available at `second`. Returns whether
         /// there is memory pressure and, if an eviction is due, whether its threshold is hard.
         fn memory(&mut self, second: u64, left: u64) -> (bool, Option<bool>) {
-            let readings = BTreeMap::from([(Signal::Memory, Reading { left, all: 100 })]);
+            let readings =
+                BTreeMap::from([(Signal::Memory, ResourceMeasurement { left, all: 100 })]);
             let found = self.watch.update(&readings, self.begun + Duration::from_secs(second));
             (found.memory, found.urgent.map(|short| short.is_hard))
         }
@@ -190,7 +191,7 @@ mod tests {
     #[test]
     fn the_most_urgent_shortage_is_reported() {
         let mut watch = PressureTracker::new(Thresholds::default());
-        let none = Reading { left: 0, all: 100 };
+        let none = ResourceMeasurement { left: 0, all: 100 };
         let readings = Signal::ALL.map(|signal| (signal, none)).into();
         let found = watch.update(&readings, Instant::now());
         assert_eq!(found.urgent.unwrap().signal, Signal::Memory);

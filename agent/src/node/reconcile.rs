@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::runtime_outage::{RuntimeOutage, containers_still_running};
-use super::{Health, NodeAgent, NodeFacts, RuntimeFacts, advertised, condition};
+use super::{Health, NodeAgent, NodeFacts, RuntimeVersionAndImages, advertised, condition};
 use crate::revision::{Revision, revision_of};
 use crate::{
     config::Config, devices, error::AgentStepError, events::Severity, publish::publish_if_changed,
@@ -43,7 +43,7 @@ pub(super) struct Reconciler<'a> {
     /// The status that the agent last wrote, or `None` if the status must be written again.
     written: Option<NodeStatus>,
     gpus: Vec<String>,
-    facts: RuntimeFacts,
+    facts: RuntimeVersionAndImages,
     outage: RuntimeOutage,
 }
 
@@ -76,7 +76,7 @@ impl<'a> Reconciler<'a> {
             observed,
             written: None,
             gpus,
-            facts: RuntimeFacts::default(),
+            facts: RuntimeVersionAndImages::default(),
             outage: RuntimeOutage::default(),
         }
     }
@@ -194,7 +194,7 @@ impl<'a> Reconciler<'a> {
         }
         let is_ready = condition::is_ready(&self.observed.conditions);
         // A short outage of the runtime is ignored if it is the only problem and the pods still run.
-        if self.outage.is_recent(self.health.is_runtime_down())
+        if self.outage.update_and_check_outage_grace(self.health.is_runtime_down())
             && problems.len() == 1
             && is_ready
             && containers_still_running(&*self.agent.runtime, &self.agent.config.container_labels())
@@ -213,7 +213,7 @@ impl<'a> Reconciler<'a> {
     /// the runtime's version has finished.
     async fn ensure_status(&mut self, problems: &[String]) {
         let Self { agent, facts, observed, .. } = self;
-        facts.start_request_if_due(&agent.runtime, !self.health.is_runtime_down());
+        facts.request_version_and_images_if_due(&agent.runtime, !self.health.is_runtime_down());
         if !facts.has_finished_request() {
             return;
         }

@@ -30,7 +30,7 @@ type PendingRequest = BoxFuture<'static, Result<(Version, Option<Vec<Image>>)>>;
 
 /// The latest information that the agent has received from the container runtime.
 #[derive(Default)]
-pub(super) struct RuntimeFacts {
+pub(super) struct RuntimeVersionAndImages {
     /// The runtime's version, or `None` until the runtime has reported it.
     pub(super) version: Option<Version>,
     pub(super) images: Vec<ContainerImage>,
@@ -43,10 +43,14 @@ pub(super) struct RuntimeFacts {
     pending_request: Option<PendingRequest>,
 }
 
-impl RuntimeFacts {
+impl RuntimeVersionAndImages {
     /// Starts a request for the runtime's version and images, if one is due. `is_up` is false while
     /// the runtime is known to be down.
-    pub(super) fn start_request_if_due(&mut self, runtime: &Arc<dyn Runtime>, is_up: bool) {
+    pub(super) fn request_version_and_images_if_due(
+        &mut self,
+        runtime: &Arc<dyn Runtime>,
+        is_up: bool,
+    ) {
         let is_missing = self.version.is_none() || self.last_error.is_some();
         let period = if is_missing && is_up { RETRY_DELAY } else { REFRESH_PERIOD };
         let is_due = self.requested_at.is_none_or(|time| time.elapsed() >= period);
@@ -129,32 +133,32 @@ mod tests {
     async fn the_runtime_is_asked_rarely_and_retried_after_failures() {
         let fake = Arc::new(FakeRuntime::new());
         let runtime: Arc<dyn Runtime> = fake.clone();
-        let mut facts = RuntimeFacts::default();
-        facts.start_request_if_due(&runtime, true);
+        let mut facts = RuntimeVersionAndImages::default();
+        facts.request_version_and_images_if_due(&runtime, true);
         facts.wait_for_response().await;
         assert!(
             facts.has_finished_request() && facts.version.is_some() && facts.last_error.is_none()
         );
         // Check at several points in time whether a new request starts.
-        let asked = |facts: &RuntimeFacts| facts.pending_request.is_some();
+        let asked = |facts: &RuntimeVersionAndImages| facts.pending_request.is_some();
         tokio::time::advance(REFRESH_PERIOD - RETRY_DELAY).await;
-        facts.start_request_if_due(&runtime, true);
+        facts.request_version_and_images_if_due(&runtime, true);
         assert!(!asked(&facts), "too early");
         tokio::time::advance(RETRY_DELAY).await;
         fake.set_down(true);
-        facts.start_request_if_due(&runtime, true);
+        facts.request_version_and_images_if_due(&runtime, true);
         facts.wait_for_response().await;
         assert_eq!(facts.last_error.as_deref(), Some("stopped"));
         assert!(facts.version.is_some(), "what was known holds");
         tokio::time::advance(RETRY_DELAY).await;
-        facts.start_request_if_due(&runtime, false);
+        facts.request_version_and_images_if_due(&runtime, false);
         assert!(!asked(&facts), "somebody else waits for it already");
         fake.set_down(false);
-        facts.start_request_if_due(&runtime, true);
+        facts.request_version_and_images_if_due(&runtime, true);
         facts.wait_for_response().await;
         assert_eq!(facts.last_error, None);
         facts.invalidate();
-        facts.start_request_if_due(&runtime, true);
+        facts.request_version_and_images_if_due(&runtime, true);
         assert!(asked(&facts), "it came back");
     }
 
@@ -165,8 +169,8 @@ mod tests {
         // This socket accepts connections, but never responds.
         let _hanging = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let runtime: Arc<dyn Runtime> = Arc::new(Docker::new(&socket));
-        let mut facts = RuntimeFacts::default();
-        facts.start_request_if_due(&runtime, true);
+        let mut facts = RuntimeVersionAndImages::default();
+        facts.request_version_and_images_if_due(&runtime, true);
         tokio::select! {
             () = facts.wait_for_response() => panic!("an answer"),
             () = tokio::time::sleep(Duration::from_secs(10)) => {}
@@ -184,10 +188,10 @@ mod tests {
         let fake = Arc::new(FakeRuntime::new());
         fake.add_image("a:1");
         let runtime: Arc<dyn Runtime> = fake.clone();
-        let mut facts = RuntimeFacts::default();
+        let mut facts = RuntimeVersionAndImages::default();
         for _ in 0..2 {
             facts.invalidate();
-            facts.start_request_if_due(&runtime, true);
+            facts.request_version_and_images_if_due(&runtime, true);
             facts.wait_for_response().await;
             assert_eq!((&facts.last_error, facts.hangs, facts.images.len()), (&None, false, 1));
             fake.fail_call("images");

@@ -25,7 +25,7 @@ pub(super) struct RuntimeOutage {
 impl RuntimeOutage {
     /// Records whether the runtime is down. Returns true if the runtime is down and the outage is
     /// still within its grace period.
-    pub(super) fn is_recent(&mut self, is_down: bool) -> bool {
+    pub(super) fn update_and_check_outage_grace(&mut self, is_down: bool) -> bool {
         self.since = is_down.then(|| self.since.unwrap_or_else(Instant::now));
         self.since.is_some_and(|since| since.elapsed() < OUTAGE_GRACE_PERIOD)
     }
@@ -54,10 +54,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_outage_has_its_own_grace_period() {
         let mut outage = RuntimeOutage::default();
-        assert!(outage.is_recent(true));
+        assert!(outage.update_and_check_outage_grace(true));
         tokio::time::advance(OUTAGE_GRACE_PERIOD).await;
         assert_eq!(
-            [true, false, true].map(|is_down| outage.is_recent(is_down)),
+            [true, false, true].map(|is_down| outage.update_and_check_outage_grace(is_down)),
             [false, false, true]
         );
     }

@@ -64,7 +64,7 @@ pub(crate) trait PluginHandler: Send + Sync {
 pub(crate) type Handlers = HashMap<&'static str, Arc<dyn PluginHandler>>;
 
 /// Registers each plug-in that creates a socket below `registry`, until `cancel` fires.
-pub(crate) async fn watch_registry(
+pub(crate) async fn watch_plugin_socket_dir(
     registry: PathBuf,
     handlers: Handlers,
     cancel: CancellationToken,
@@ -105,7 +105,7 @@ async fn register_sockets_as_they_appear(
             registrations.remove(gone);
         }
         for new in sockets.difference(&known) {
-            let registration = keep_registered(new.0.clone(), handlers).boxed();
+            let registration = keep_plugin_registered(new.0.clone(), handlers).boxed();
             registrations.insert(new.clone(), registration.into_stream());
         }
         known = sockets;
@@ -141,7 +141,7 @@ fn scan_for_sockets(dir: &Path, inotify: &Receiver) -> io::Result<BTreeSet<Socke
 
 /// Registers the plug-in at `socket`, and retries until that succeeds. The plug-in is deregistered
 /// when the returned future is dropped.
-async fn keep_registered(socket: PathBuf, handlers: &Handlers) {
+async fn keep_plugin_registered(socket: PathBuf, handlers: &Handlers) {
     let mut pause = RETRY_MIN;
     let mut logged = String::new();
     loop {
@@ -281,7 +281,11 @@ mod tests {
         log.start_fake_plugin(&dir.path().join(".hidden"), "Known", "hidden");
         log.start_fake_plugin(&socket, "Known", "early");
         let handlers = Handlers::from([("Known", Arc::new(log.clone()) as Arc<dyn PluginHandler>)]);
-        tokio::spawn(watch_registry(dir.path().to_owned(), handlers, CancellationToken::new()));
+        tokio::spawn(watch_plugin_socket_dir(
+            dir.path().to_owned(),
+            handlers,
+            CancellationToken::new(),
+        ));
         expect(&["+early", "early true"]).await;
         log.start_fake_plugin(&socket, "Known", "restarted");
         expect(&["-early", "+restarted", "restarted true"]).await;

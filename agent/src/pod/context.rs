@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::admit::fit::{Place, misfit, rests_on_node};
 use super::admit::preempt::victims;
-use super::admit::{Host, Refusal, refusal_with_unsafe_sysctls, was_taken, without_devices};
+use super::admit::{Host, Refusal, check_machine_can_run_pod, was_taken, without_devices};
 use super::container::Owner;
 use super::image_users::ImageUsersCache;
 use super::objects::Objects;
@@ -162,7 +162,7 @@ impl Context {
             shutting_down: *self.shutting_down.borrow(),
         };
         let unsafe_sysctls = self.pods.unsafe_sysctls.get().copied().unwrap_or_default();
-        if let Some(refusal) = refusal_with_unsafe_sysctls(pod, &host, unsafe_sysctls) {
+        if let Some(refusal) = check_machine_can_run_pod(pod, &host, unsafe_sysctls) {
             return Some(refusal);
         }
         // This call allocates the devices. It returns a refusal if the node has too few of them.
@@ -179,7 +179,7 @@ impl Context {
         // The cached labels and taints may be stale. If they cause the rejection, read the Node
         // from the API server and check again.
         if refusal.as_ref().is_some_and(rests_on_node)
-            && let Some(current_node) = self.fetch_node_facts().await
+            && let Some(current_node) = self.fetch_node_labels_and_taints().await
         {
             refusal = self.check_fit_or_preempt(pod, &current_node);
         }
@@ -217,7 +217,7 @@ impl Context {
     /// pod because of a new label before the agent's watch has delivered that label.
     ///
     /// Returns `None` if the request fails or times out.
-    async fn fetch_node_facts(&self) -> Option<NodeFacts> {
+    async fn fetch_node_labels_and_taints(&self) -> Option<NodeFacts> {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let request = nodes.get(&self.config.node_name);
         match tokio::time::timeout(NODE_REQUEST_TIMEOUT, request).await {

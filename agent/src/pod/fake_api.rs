@@ -64,19 +64,19 @@ impl FakeApi {
         let event_type = if state.objects.contains_key(path) { "MODIFIED" } else { "ADDED" };
         state.revision += 1;
         object["metadata"]["resourceVersion"] = json!(state.revision.to_string());
-        self.apply_and_broadcast(&mut state, event_type, path, object);
+        self.store_change_and_notify_watches(&mut state, event_type, path, object);
     }
 
     /// Stores an earlier state of an object again. Unlike `put`, it keeps the object's old
     /// `resourceVersion`.
-    pub(crate) fn restore(&self, path: &str, object: Value) {
+    pub(crate) fn restore_old_object_version(&self, path: &str, object: Value) {
         let mut state = self.lock();
         state.revision += 1;
-        self.apply_and_broadcast(&mut state, "MODIFIED", path, object);
+        self.store_change_and_notify_watches(&mut state, "MODIFIED", path, object);
     }
 
     /// Increases the revision by a large gap, as the restore of a backup does.
-    pub(crate) fn skip_revisions(&self) {
+    pub(crate) fn simulate_revision_gap_of_restore(&self) {
         self.lock().revision += skiff_store::REVISION_GAP;
     }
 
@@ -85,7 +85,7 @@ impl FakeApi {
     }
 
     /// Returns all objects whose URL path contains the text `part`.
-    pub(crate) fn objects_under(&self, part: &str) -> Vec<Value> {
+    pub(crate) fn objects_with_path_containing(&self, part: &str) -> Vec<Value> {
         let state = self.lock();
         state
             .objects
@@ -100,7 +100,7 @@ impl FakeApi {
         let mut state = self.lock();
         state.revision += 1;
         if let Some(object) = state.objects.get(path).cloned() {
-            self.apply_and_broadcast(&mut state, "DELETED", path, object);
+            self.store_change_and_notify_watches(&mut state, "DELETED", path, object);
         }
     }
 
@@ -111,7 +111,7 @@ impl FakeApi {
 
     /// Simulates an outage. While `down` is true, the fake rejects all new requests, but existing
     /// watches stay open.
-    pub(crate) fn set_down(&self, down: bool) {
+    pub(crate) fn set_api_server_down(&self, down: bool) {
         self.lock().is_down = down;
     }
 
@@ -119,7 +119,7 @@ impl FakeApi {
         self.state.lock().unwrap()
     }
 
-    fn apply_and_broadcast(
+    fn store_change_and_notify_watches(
         &self,
         state: &mut FakeApiState,
         kind: &'static str,

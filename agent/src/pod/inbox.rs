@@ -25,7 +25,7 @@ use crate::runtime::Container;
 #[derive(Default)]
 pub struct Inbox {
     /// The messages that the worker has not read yet.
-    messages: Mutex<Messages>,
+    messages: Mutex<UnreadWorkerMessages>,
     /// Wakes the worker, so that it reads the messages and plans again.
     pub(super) wake: Notify,
     /// The newest known version of the pod. Other tasks read it to list the pods of the node.
@@ -58,7 +58,7 @@ impl std::panic::RefUnwindSafe for Inbox {}
 
 /// The messages that have arrived since the worker last read its inbox.
 #[derive(Default)]
-pub(super) struct Messages {
+pub(super) struct UnreadWorkerMessages {
     /// The newest version of the pod, if the pod has changed.
     pub(super) pod: Option<Arc<Pod>>,
     /// Whether the pod was deleted from the API.
@@ -108,7 +108,7 @@ impl Inbox {
 
     /// Tells the worker that a restore of the cluster has removed the pod from the API. The worker
     /// then stops the pod as after an ordinary deletion. Call this before [`Self::gone`].
-    pub(super) fn mark_vanished(&self, ctx: &Context) {
+    pub(super) fn mark_pod_removed_by_restore(&self, ctx: &Context) {
         let Some(pod) = self.latest_pod() else { return };
         if self.is_gone() {
             return;
@@ -149,7 +149,7 @@ impl Inbox {
 
     /// Tells the worker of a static pod about its mirror pod. `None` means that the API has no
     /// mirror pod.
-    pub(super) fn mirror_changed(&self, mirror: Option<Arc<Pod>>) {
+    pub(super) fn notify_mirror_pod_changed(&self, mirror: Option<Arc<Pod>>) {
         self.send(|messages| messages.mirror = Some(mirror));
     }
 
@@ -234,13 +234,13 @@ impl Inbox {
     }
 
     /// Applies `change` to the unread messages, and wakes the worker.
-    fn send<T>(&self, change: impl FnOnce(&mut Messages) -> T) {
+    fn send<T>(&self, change: impl FnOnce(&mut UnreadWorkerMessages) -> T) {
         change(&mut self.messages.lock());
         self.wake.notify_one();
     }
 
     /// Returns the unread messages, and leaves the inbox empty.
-    pub(super) fn take_messages(&self) -> Messages {
+    pub(super) fn take_messages(&self) -> UnreadWorkerMessages {
         std::mem::take(&mut self.messages.lock())
     }
 }

@@ -125,7 +125,7 @@ impl Manager {
     /// Makes the manager postpone changes from the API while the container runtime hangs. In that
     /// situation, the node controller marks the pods as not ready. The workers have only outdated
     /// observations of their containers, so they would wrongly mark the pods as ready again.
-    pub(crate) fn paused_while_runtime_hangs(
+    pub(crate) fn pause_pod_watch_while_runtime_hangs(
         self,
         runtime_hangs_rx: watch::Receiver<bool>,
     ) -> Self {
@@ -165,7 +165,7 @@ impl Manager {
                 change = pods.next(), if !is_paused => match change {
                     Change::Listing => self.begin_pod_list(),
                     Change::Put(pod) if pods.is_listing() => self.on_pod_listed(pod).await,
-                    Change::Listed(uids) => self.finish_pod_list(&uids).await,
+                    Change::Listed(uids) => self.on_pod_list_complete(&uids).await,
                     Change::Put(pod) => self.on_pod_changed(pod).await,
                     Change::Delete(pod) => self.on_pod_deleted(&pod),
                 },
@@ -183,7 +183,7 @@ impl Manager {
                         let Some(events) = self.connect_to_runtime().await else { break };
                         runtime_events = events;
                         if self.has_full_pod_list {
-                            self.remove_all_orphans().await;
+                            self.remove_leftovers_of_deleted_pods().await;
                         }
                     }
                 },
@@ -264,7 +264,7 @@ impl Manager {
     /// Handles one pod of the list that the API server is currently sending.
     async fn on_pod_listed(&mut self, pod: Pod) {
         if self.is_mirror_pod(&pod) {
-            self.record_or_delete_mirror(pod);
+            self.record_or_delete_mirror_pod(pod);
         } else if self.workers.get(uid(&pod)).is_none() {
             self.listed_pods_without_worker.push(pod);
         } else {
@@ -274,7 +274,7 @@ impl Manager {
 
     /// Handles the end of a complete list of pods. Stops the pods that are missing from the list,
     /// and admits the new pods.
-    async fn finish_pod_list(&mut self, listed_uids: &BTreeSet<String>) {
+    async fn on_pod_list_complete(&mut self, listed_uids: &BTreeSet<String>) {
         // After a restore of the cluster, a missing pod gets its grace period. Without a restore,
         // the pod was deleted by force, and its replacement may already be running.
         let revision = restores::fetch_cluster_revision(&self.ctx).await;
@@ -289,7 +289,7 @@ impl Manager {
             if !pod_exists(uid) {
                 self.ctx.devices.ends(uid);
                 if is_restored {
-                    inbox.mark_vanished(&self.ctx);
+                    inbox.mark_pod_removed_by_restore(&self.ctx);
                 }
                 inbox.gone();
             }
@@ -315,14 +315,14 @@ impl Manager {
             self.ensure_worker(pod).await;
         }
         self.has_full_pod_list = true;
-        self.send_mirrors_to_workers();
-        self.remove_all_orphans().await;
+        self.send_mirror_pods_to_workers();
+        self.remove_leftovers_of_deleted_pods().await;
     }
 
     async fn on_pod_changed(&mut self, pod: Pod) {
         if self.is_mirror_pod(&pod) {
-            self.record_or_delete_mirror(pod);
-            self.send_mirrors_to_workers();
+            self.record_or_delete_mirror_pod(pod);
+            self.send_mirror_pods_to_workers();
         } else {
             self.ensure_worker(pod).await;
             self.workers.retry_deferred_resizes();
@@ -341,7 +341,7 @@ impl Manager {
         }
         // Update the mirror pods of all static pods, because a new static pod may be waiting for
         // the name that has just become free.
-        self.send_mirrors_to_workers();
+        self.send_mirror_pods_to_workers();
     }
 
     /// Starts the static pods whose manifests are new, and stops the static pods whose manifests
@@ -365,7 +365,7 @@ impl Manager {
             }
         }
         if self.has_full_pod_list {
-            self.send_mirrors_to_workers();
+            self.send_mirror_pods_to_workers();
         }
     }
 
@@ -413,7 +413,7 @@ impl Manager {
     /// Records a mirror pod for the static pod that it represents. The mirror pod is deleted
     /// instead if no static pod with its namespace and name exists, or if the mirror pod is
     /// terminating.
-    fn record_or_delete_mirror(&mut self, pod: Pod) {
+    fn record_or_delete_mirror_pod(&mut self, pod: Pod) {
         let static_uid = mirrored_uid(&pod).unwrap_or_default();
         let running_pod = self.workers.get(static_uid).and_then(|inbox| inbox.latest_pod());
         let static_pod = self.waiting_pods.get(static_uid).or(running_pod.as_deref());
@@ -438,10 +438,10 @@ impl Manager {
     }
 
     /// Sends the worker of each static pod its current mirror pod.
-    fn send_mirrors_to_workers(&self) {
+    fn send_mirror_pods_to_workers(&self) {
         for (uid, mirror) in &self.static_pod_mirrors {
             if let Some(inbox) = self.workers.get(uid) {
-                inbox.mirror_changed(mirror.clone());
+                inbox.notify_mirror_pod_changed(mirror.clone());
             }
         }
     }
@@ -544,7 +544,7 @@ impl Manager {
                     self.ensure_worker(pod).await;
                 }
                 if had_waiting_pods && self.has_full_pod_list {
-                    self.send_mirrors_to_workers();
+                    self.send_mirror_pods_to_workers();
                 }
             }
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -568,7 +568,7 @@ impl Manager {
 
     /// Finds and removes the leftovers of pods that are missing from the API. Containers are found
     /// by their labels, cgroups by their names, and files by the pods' directories.
-    async fn remove_all_orphans(&mut self) {
+    async fn remove_leftovers_of_deleted_pods(&mut self) {
         let mut pod_uids: BTreeSet<String> = self.containers_by_pod.keys().cloned().collect();
         pod_uids.extend(self.ctx.cgroups.pods());
         let ctx = self.ctx.clone();

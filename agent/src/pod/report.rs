@@ -98,7 +98,7 @@ impl Worker {
         // Compute the status. Stop here if the API already has it, or if the update can wait.
         let mut computed = status::compute(&current_pod, &self.observed, &self.ctx.node_ips, now);
         self.add_ons
-            .companions
+            .observers
             .iter()
             .for_each(|companion| companion.add_to_status(&mut computed, &current_pod, now));
         let old_status = current_pod.status.as_ref();
@@ -141,8 +141,8 @@ impl Worker {
     /// yet in the status of `current_pod`.
     fn record_back_off_events(&self, current_pod: &Pod, computed: &PodStatus) {
         let reported_back_offs =
-            current_pod.status.as_ref().map(back_offs_by_container).unwrap_or_default();
-        for (name, back_off) in back_offs_by_container(computed) {
+            current_pod.status.as_ref().map(container_back_offs_in_status).unwrap_or_default();
+        for (name, back_off) in container_back_offs_in_status(computed) {
             if reported_back_offs.get(name) == Some(&back_off) {
                 continue;
             }
@@ -335,7 +335,7 @@ struct ContainerBackOff<'a> {
 
 /// Returns the back-off of each container that is waiting for a restart or an image pull, by
 /// container name.
-fn back_offs_by_container(status: &PodStatus) -> BTreeMap<&str, ContainerBackOff<'_>> {
+fn container_back_offs_in_status(status: &PodStatus) -> BTreeMap<&str, ContainerBackOff<'_>> {
     let containers =
         status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let back_offs = containers.filter_map(|container| {

@@ -65,7 +65,7 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
 ///
 /// If the agent stopped the container in order to restart it, the exit code does not matter,
 /// because many processes exit with code 0 when they get their stop signal.
-pub(super) fn restarts_after_attempt(
+pub(super) fn should_restart_after_exit(
     pod: &Pod,
     container: &Container,
     attempt: &Attempt,

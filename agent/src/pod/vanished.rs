@@ -33,13 +33,13 @@ pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     if is_static(pod) || file.exists() {
         return;
     }
-    let pod = copy_for_stop_file(pod);
-    drop(crate::blocking::spawn(move || write_stop_file(&pod, &file)).await);
+    let pod = copy_fields_needed_to_stop_pod(pod);
+    drop(crate::blocking::spawn(move || save_pod_spec_for_stopping(&pod, &file)).await);
 }
 
 /// Writes the pod to a temporary file and then renames that file, so that the stop file is never
 /// incomplete.
-fn write_stop_file(pod: &Pod, file: &Path) {
+fn save_pod_spec_for_stopping(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
     let temp_file = file.with_extension("new");
     if let Err(error) = fs::write(&temp_file, text).and_then(|()| fs::rename(temp_file, file)) {
@@ -92,7 +92,7 @@ pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     pod.metadata.deletion_grace_period_seconds.get_or_insert(grace_seconds);
     pod.metadata.deletion_timestamp.get_or_insert(Time(deadline));
     let file = ctx.config.pod_dir(uid(&pod)).join(STOP_FILE);
-    write_stop_file(&copy_for_stop_file(&pod), &file);
+    save_pod_spec_for_stopping(&copy_fields_needed_to_stop_pod(&pod), &file);
     pod
 }
 
@@ -155,7 +155,7 @@ fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
 
 /// Returns a copy of the pod with only the fields that its stop file needs. Environment variables
 /// and arguments are left out, because they may contain secrets.
-fn copy_for_stop_file(pod: &Pod) -> Pod {
+fn copy_fields_needed_to_stop_pod(pod: &Pod) -> Pod {
     let reduce_container = |container: &v1::Container| v1::Container {
         name: container.name.clone(),
         lifecycle: container.lifecycle.clone(),
@@ -202,7 +202,7 @@ mod tests {
             ]);
             named_pod(name, json!({"containers": [container], "volumes": volumes}))
         };
-        let old = copy_for_stop_file(&pod("old", "c", "/p", 1));
+        let old = copy_fields_needed_to_stop_pod(&pod("old", "c", "/p", 1));
         for (new, has_unknown_claims, expected) in [
             (pod("new", "d", "/q", 2), false, None),
             (pod("new", "d", "/q", 2), true, Some("the claim d")),

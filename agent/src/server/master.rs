@@ -218,7 +218,7 @@ mod tests {
         let (api, master) = fake_api_and_verifier();
         master.confirm_sender(Some("1")).await.unwrap();
         assert!(master.confirm_sender(Some("2")).await.is_err());
-        api.set_down(true);
+        api.set_api_server_down(true);
         assert!(master.confirm_sender(Some("1")).await.is_err());
     }
 

@@ -289,7 +289,7 @@ impl NodeUsage {
 /// Returns the summary's field `rlimit`, with the current and the maximum number of processes and
 /// threads.
 fn pid_stats(at: Timestamp) -> Value {
-    let Some(read) = crate::node::measure_pids() else { return Value::Null };
+    let Some(read) = crate::node::count_free_process_ids() else { return Value::Null };
     json!({"time": at, "maxpid": read.all, "curproc": read.all.saturating_sub(read.left)})
 }
 

@@ -41,7 +41,7 @@ pub fn misfit(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
 }
 
 /// Whether a lack of resources is the only reason why `pod` does not fit on the node.
-pub(super) fn lacks_only_resources(pod: &Pod, place: &Place<'_>) -> bool {
+pub(super) fn would_fit_with_more_resources(pod: &Pod, place: &Place<'_>) -> bool {
     check_resources(pod, place).is_some() && check_labels_ports_and_taints(pod, place).is_none()
 }
 
@@ -134,7 +134,10 @@ fn check_node_affinity(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     if node.suits(spec(pod)) {
         return None;
     }
-    Some(predicate_refusal(NODE_AFFINITY, "node(s) didn't match Pod's node affinity/selector"))
+    Some(refusal_for_failed_check(
+        NODE_AFFINITY,
+        "node(s) didn't match Pod's node affinity/selector",
+    ))
 }
 
 /// Returns a refusal if another pod on the node already uses one of the pod's host ports.
@@ -142,7 +145,7 @@ fn check_host_ports(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let ports = HostPorts::of(spec(pod));
     let is_taken = place.active_pods().any(|other| ports.clash_with(spec(other)));
     let message = "node(s) didn't have free ports for the requested pod ports";
-    is_taken.then(|| predicate_refusal("NodePorts", message))
+    is_taken.then(|| refusal_for_failed_check("NodePorts", message))
 }
 
 /// Returns a refusal if the node has a `NoExecute` taint that the pod does not tolerate. Only this
@@ -153,7 +156,7 @@ fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     let effect_applies = |effect: &str| effect == "NoExecute" && !is_static(pod);
     let message = "node(s) had taints that the pod didn't tolerate";
     untolerated(tolerations, &place.node.taints, effect_applies)
-        .map(|_| predicate_refusal(TAINT_TOLERATION, message))
+        .map(|_| refusal_for_failed_check(TAINT_TOLERATION, message))
 }
 
 /// Returns the amount of a resource that a pod uses, in thousandths. During a resize, this is the
@@ -167,7 +170,7 @@ fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
 
 /// Builds the refusal for a failed check, in the kubelet's wording. The kubelet calls such a check
 /// a predicate.
-fn predicate_refusal(predicate: &'static str, message: &str) -> Refusal {
+fn refusal_for_failed_check(predicate: &'static str, message: &str) -> Refusal {
     Refusal::new(predicate, format!("Predicate {predicate} failed: {message}"))
 }
 

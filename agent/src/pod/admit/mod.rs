@@ -90,12 +90,12 @@ pub struct Host {
 /// Checks the pod against the state and the features of the machine. Returns the reason why `pod`
 /// must not run on this node, or `None` if it may run.
 pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
-    refusal_with_unsafe_sysctls(pod, host, &[])
+    check_machine_can_run_pod(pod, host, &[])
 }
 
 /// Runs the same checks as [`refusal`], for a node that also allows the sysctls in
 /// `unsafe_sysctls`.
-pub(crate) fn refusal_with_unsafe_sysctls(
+pub(crate) fn check_machine_can_run_pod(
     pod: &Pod,
     host: &Host,
     unsafe_sysctls: &[String],

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::pod::{is_critical, is_static, is_terminal, spec};
 
 use super::super::resources::qos_class;
-use super::fit::{Place, lacks_only_resources, misfit};
+use super::fit::{Place, misfit, would_fit_with_more_resources};
 
 /// Returns the pods to evict so that `pod` fits on the node. Returns `None` if `pod` is not
 /// critical, or if evictions would not make it fit.
@@ -30,7 +30,7 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
 
     // Give up if the pod does not fit even after all candidates are evicted. Also give up if the
     // pod has a conflict that is not about resources, because preemption only frees resources.
-    if !fits_beside(&kept_pods) || !lacks_only_resources(pod, place) {
+    if !fits_beside(&kept_pods) || !would_fit_with_more_resources(pod, place) {
         return None;
     }
 

@@ -61,8 +61,9 @@ pub(super) async fn prepare_mounts(
     for (index, path) in paths.iter().enumerate() {
         // Prepare the directory on the claim that corresponds to this path.
         let old_volumes = find_old_volumes(ctx, pod, desired, path).await?;
-        let directory = container.prepare_directory(&mount_table, path, &old_volumes).await?;
-        container.warn_of_uncopied_files(directory.as_ref(), path, &old_volumes).await;
+        let directory =
+            container.prepare_claim_dir_for_image_volume(&mount_table, path, &old_volumes).await?;
+        container.warn_of_files_not_copied_to_claim(directory.as_ref(), path, &old_volumes).await;
         let Some(directory) = directory else { continue };
 
         // Bind the directory to a path on the host, from where Docker mounts it.
@@ -96,7 +97,7 @@ struct NewContainer<'a> {
 impl NewContainer<'_> {
     /// Finds the claim's directory for the `VOLUME` at `path`, and gives a new directory its first
     /// files. Returns `None` if the container must use Docker's anonymous volume instead.
-    async fn prepare_directory(
+    async fn prepare_claim_dir_for_image_volume(
         &self,
         mount_table: &ContainerMountTable,
         path: &Path,
@@ -115,13 +116,14 @@ impl NewContainer<'_> {
 
         // A new directory gets the files that the container would have seen at this path.
         if directory.needs_files_from_image().await.with_context(|| error_context(path))? {
-            let has_files = self.copy_first_files(&directory, path, old_volumes.first()).await?;
+            let has_files =
+                self.copy_initial_files_to_claim(&directory, path, old_volumes.first()).await?;
             return Ok(has_files.then_some(directory));
         }
 
         // A directory that is already in use keeps its files, which may hide files of the image.
         // That only leads to a warning, so the container starts even if the comparison fails.
-        if let Err(error) = self.warn_of_hidden_image_files(&directory, path).await {
+        if let Err(error) = self.warn_if_claim_hides_image_files(&directory, path).await {
             let error = format!("{error:#}");
             tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
         }
@@ -133,7 +135,7 @@ impl NewContainer<'_> {
     ///
     /// Returns `false` if the claim does not accept files, or if a running container still uses
     /// the old volume.
-    async fn copy_first_files(
+    async fn copy_initial_files_to_claim(
         &self,
         directory: &ClaimDirectory,
         path: &Path,
@@ -169,7 +171,7 @@ impl NewContainer<'_> {
 
     /// Records a warning Event if this container's previous attempt had an anonymous volume at
     /// `path`, unless that volume is known to have been copied to `directory` on the claim.
-    async fn warn_of_uncopied_files(
+    async fn warn_of_files_not_copied_to_claim(
         &self,
         directory: Option<&ClaimDirectory>,
         path: &Path,
@@ -194,7 +196,7 @@ impl NewContainer<'_> {
 
     /// Records a warning Event if `directory` on the claim hides files that the image has at
     /// `path`.
-    async fn warn_of_hidden_image_files(
+    async fn warn_if_claim_hides_image_files(
         &self,
         directory: &ClaimDirectory,
         path: &Path,

@@ -69,20 +69,21 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
 
     // Create the container.
     let create_result =
-        release_permit_if_hanging(&mut permit, create_container(ctx, &spec, &start.shared)).await;
+        free_start_slot_if_call_hangs(&mut permit, create_container(ctx, &spec, &start.shared))
+            .await;
     let id = match create_result {
         Ok(id) => id,
         Err(error) => {
             record_event(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
             ctx.metrics.start_errors.inc();
-            return Err(create_error(error));
+            return Err(container_creation_failure(error));
         }
     };
     record_event(Severity::Normal, "Created", "Container created".to_owned());
 
     // Start the container's process.
     ctx.cgroups.before_start(&id, &start.sandbox.container);
-    let start_result = release_permit_if_hanging(&mut permit, ctx.runtime.start(&id)).await;
+    let start_result = free_start_slot_if_call_hangs(&mut permit, ctx.runtime.start(&id)).await;
     drop(permit);
     timer.observe_duration();
     if start.attempt > 0 {
@@ -95,11 +96,11 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
     ctx.metrics.start_errors.inc_by(start_result.is_err().into());
     if let Err(error) = start_result {
         record_event(Severity::Warning, reasons::FAILED, format!("Error: {error}"));
-        return Err(Failed { container: inspect_result.ok(), ..run_error(error) });
+        return Err(Failed { container: inspect_result.ok(), ..container_start_failure(error) });
     }
 
     record_event(Severity::Normal, reasons::STARTED, "Container started".to_owned());
-    let container = inspect_result.map_err(run_error)?;
+    let container = inspect_result.map_err(container_start_failure)?;
     Box::pin(declared_volumes::warn_of_anonymous_volumes(ctx, pod, &container)).await;
     Ok(container)
 }
@@ -107,7 +108,7 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
 /// Waits for a call to the runtime, and returns its result. A call can hang, for example on a mount
 /// whose server is down. In that case `permit` is released, so that other pods can start while the
 /// call continues.
-async fn release_permit_if_hanging<T>(
+async fn free_start_slot_if_call_hangs<T>(
     permit: &mut Option<SemaphorePermit<'_>>,
     call: impl Future<Output = T>,
 ) -> T {
@@ -135,7 +136,7 @@ async fn build_container_spec(
     let volume_access =
         volume::VolumesSetUpByDrivers::check_volumes(desired, &pod_dir).await.map_err(|error| {
             ctx.pods.volumes_changed(uid(pod));
-            create_error(error)
+            container_creation_failure(error)
         })?;
 
     let mut env = resolve_env(ctx, pod, desired, start).await?;
@@ -159,7 +160,8 @@ async fn build_container_spec(
     create_world_writable_file(&message_path).await.map_err(config_error)?;
 
     let image_users = read_image_users_if_needed(ctx, pod, desired, image).await?;
-    let cgroup_parent = cgroup::ensure_pod_cgroup(ctx, pod).await.map_err(create_error)?;
+    let cgroup_parent =
+        cgroup::ensure_pod_cgroup(ctx, pod).await.map_err(container_creation_failure)?;
 
     // All inputs are known now, so translate the Kubernetes container for the runtime.
     let inputs = Inputs {
@@ -200,7 +202,7 @@ async fn build_container_spec(
     let declared_mounts =
         Box::pin(declared_volumes::prepare_mounts(ctx, pod, desired, start, &spec, &image.id))
             .await
-            .map_err(|error| create_error(format!("{error:#}")))?;
+            .map_err(|error| container_creation_failure(format!("{error:#}")))?;
     spec.mounts.extend(declared_mounts);
     Ok(spec)
 }
@@ -246,12 +248,12 @@ fn config_error(cause: impl ToString) -> Failed {
 }
 
 /// Returns the failure for a container that cannot be created.
-fn create_error(cause: impl ToString) -> Failed {
+fn container_creation_failure(cause: impl ToString) -> Failed {
     Failed::new("CreateContainerError", cause)
 }
 
 /// Returns the failure for a container that was created, but did not start properly.
-fn run_error(cause: impl ToString) -> Failed {
+fn container_start_failure(cause: impl ToString) -> Failed {
     Failed::new("RunContainerError", cause)
 }
 

@@ -280,7 +280,7 @@ impl Attempt {
     /// Whether the container's earlier crashes no longer count after this attempt. That is the case
     /// if the attempt ran for long enough, or if it was killed and kills do not count as crashes.
     fn resets_back_off(&self) -> bool {
-        let rules = self.back_off_rules();
+        let rules = self.restart_delay_rules();
         let State::Exited { exit_code, oom_killed, started, finished, .. } = self.container.state
         else {
             return false;
@@ -294,7 +294,7 @@ impl Attempt {
     }
 
     /// Returns the back-off rules that the container's label selects.
-    fn back_off_rules(&self) -> BackOffRules {
+    fn restart_delay_rules(&self) -> BackOffRules {
         match self.container.label(labels::BACK_OFF) {
             labels::STEADY => BackOffRules::STEADY,
             _ => BackOffRules::KUBERNETES,
@@ -314,7 +314,7 @@ impl Attempt {
         if !self.is_made_from(next) {
             return 0;
         }
-        if self.resets_back_off() || !self.back_off_rules().delay_doubles {
+        if self.resets_back_off() || !self.restart_delay_rules().delay_doubles {
             return 1;
         }
         self.crashes + 1
@@ -350,7 +350,7 @@ impl Observed {
         if name == labels::SANDBOX {
             self.insert_sandbox(attempt);
         } else {
-            self.insert_attempt(name, attempt);
+            self.insert_container_run(name, attempt);
         }
     }
 
@@ -365,7 +365,7 @@ impl Observed {
     }
 
     /// Adds an attempt of the container `name`, or updates the attempt if it is already known.
-    fn insert_attempt(&mut self, name: String, attempt: Attempt) {
+    fn insert_container_run(&mut self, name: String, attempt: Attempt) {
         let attempts = self.containers.entry(name).or_default();
         let Some(known) = attempts.iter_mut().find(|known| known.id() == attempt.id()) else {
             attempts.push(attempt);

@@ -33,7 +33,12 @@ pub const SETTLE: SignedDuration = SignedDuration::from_millis(500);
 
 /// Plans the next step for a deleted pod. The steps are to stop the containers, to clean up the
 /// node, and to delete the Pod object.
-pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
+pub(super) fn plan_for_deleted_pod(
+    pod: &Pod,
+    gone: bool,
+    observed: &Observed,
+    now: Timestamp,
+) -> Plan {
     let mut plan = Plan::default();
 
     // If nothing of the pod is left on this node, only the Pod object remains to be deleted.
@@ -51,13 +56,13 @@ pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
     }
 
     // Keep serving requests until the nodes have stopped sending new connections to the pod.
-    if let Some(until) = keeps_serving_until(pod, gone, observed, now) {
+    if let Some(until) = deleted_pod_stop_delayed_until(pod, gone, observed, now) {
         plan.plan_again_at(until);
         return plan;
     }
 
     // Stop the containers. When no container and no job is running any more, clean up.
-    let grace = grace_of_deleted_pod(pod, gone, observed, now);
+    let grace = grace_period_of_deleted_pod(pod, gone, observed, now);
     stop_all(pod, grace, "", observed, now, &mut plan);
     if plan.actions.is_empty() && observed.busy.is_empty() {
         plan.actions.push(Action::CleanUp);
@@ -67,7 +72,7 @@ pub(super) fn plan_end(pod: &Pod, gone: bool, observed: &Observed, now: Timestam
 
 /// Plans the next step for a pod that has finished, but still exists in the API. Running containers
 /// are stopped. Exited containers are kept for their logs, unless the pod was evicted.
-pub(super) fn plan_finished(
+pub(super) fn plan_for_finished_pod(
     pod: &Pod,
     outcome: Outcome,
     observed: &Observed,
@@ -82,7 +87,7 @@ pub(super) fn plan_finished(
     }
 
     // Stop the containers, and wait until no container and no job is running any more.
-    let grace = grace_of_finished_pod(pod, outcome, observed, now);
+    let grace = grace_period_of_finished_pod(pod, outcome, observed, now);
     stop_all(pod, grace, "", observed, now, &mut plan);
     if !plan.actions.is_empty() || !observed.busy.is_empty() || observed.cleaned {
         return plan;
@@ -172,7 +177,7 @@ fn is_ephemeral(pod: &Pod, name: &str) -> bool {
 
 /// Returns the time until which a deleted pod keeps running for late requests. Returns `None` if
 /// that time has passed, or if the pod does not need the delay. See [`SETTLE`].
-fn keeps_serving_until(
+fn deleted_pod_stop_delayed_until(
     pod: &Pod,
     gone: bool,
     observed: &Observed,
@@ -193,14 +198,19 @@ pub(crate) fn grace_left(
     now: Timestamp,
 ) -> Option<Duration> {
     if gone || pod.metadata.deletion_timestamp.is_some() {
-        return Some(grace_of_deleted_pod(pod, gone, observed, now));
+        return Some(grace_period_of_deleted_pod(pod, gone, observed, now));
     }
     let outcome = super::outcome(pod, observed, now)?;
-    Some(grace_of_finished_pod(pod, outcome, observed, now))
+    Some(grace_period_of_finished_pod(pod, outcome, observed, now))
 }
 
 /// Returns the grace period for the containers of a deleted pod.
-fn grace_of_deleted_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Duration {
+fn grace_period_of_deleted_pod(
+    pod: &Pod,
+    gone: bool,
+    observed: &Observed,
+    now: Timestamp,
+) -> Duration {
     let mut grace = deletion_grace_left(pod, gone, observed, now);
 
     // A shutdown of the machine or an eviction can shorten the grace period.
@@ -215,7 +225,7 @@ fn grace_of_deleted_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timesta
 
 /// Returns the grace period for the containers of a finished pod. This is the grace period in the
 /// pod's spec, unless an eviction or a shutdown of the machine shortens it.
-fn grace_of_finished_pod(
+fn grace_period_of_finished_pod(
     pod: &Pod,
     outcome: Outcome,
     observed: &Observed,

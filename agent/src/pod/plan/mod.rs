@@ -23,7 +23,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 pub(crate) use end::grace_left;
 pub use end::{SETTLE, spec_grace};
-use end::{plan_end, plan_finished, stop_all};
+use end::{plan_for_deleted_pod, plan_for_finished_pod, stop_all};
 use skiff_api::pod::{ephemeral_as_container, is_sidecar, spec};
 use skiff_api::reasons;
 use skiff_clock::later;
@@ -33,7 +33,7 @@ use super::model::{
     PULL_ERROR_SHOWN, SIGKILL_EXIT_CODE, TERMINATED, Work, known_end, known_restarts, waits_until,
 };
 use super::resize::other_limits;
-use super::restart_policy::{ended_for_good, is_once, restarts, restarts_after_attempt};
+use super::restart_policy::{ended_for_good, is_once, restarts, should_restart_after_exit};
 use crate::probe::KillRequest;
 use crate::runtime::{Limits, State, labels};
 
@@ -124,12 +124,12 @@ pub enum Outcome {
 
 /// Plans the next steps for `pod`. `gone` means that the pod no longer exists in the API.
 pub fn plan_pod(pod: &Pod, gone: bool, observed: &Observed, now: Timestamp) -> Plan {
-    plan_pod_with(pod, gone, observed, None, now)
+    plan_pod_with_restart_grace(pod, gone, observed, None, now)
 }
 
 /// Plans the next steps for `pod`, like [`plan_pod`]. An add-on can set `restart_grace`, which
 /// replaces the pod's grace period when a container is stopped for a restart.
-pub(crate) fn plan_pod_with(
+pub(crate) fn plan_pod_with_restart_grace(
     pod: &Pod,
     gone: bool,
     observed: &Observed,
@@ -138,17 +138,17 @@ pub(crate) fn plan_pod_with(
 ) -> Plan {
     // If the pod was deleted, stop its containers, clean up, and delete the Pod object.
     if gone || pod.metadata.deletion_timestamp.is_some() {
-        return plan_end(pod, gone, observed, now);
+        return plan_for_deleted_pod(pod, gone, observed, now);
     }
 
     // If the pod has finished, stop what is still running, but keep the containers' logs.
     if let Some(outcome) = outcome(pod, observed, now) {
-        return plan_finished(pod, outcome, observed, now);
+        return plan_for_finished_pod(pod, outcome, observed, now);
     }
 
     // Any other pod should be running, until it reaches its `activeDeadlineSeconds`.
     let restart_grace = restart_grace.unwrap_or_else(|| spec_grace(pod));
-    let mut plan = plan_run(PlanInput { pod, observed, now, restart_grace });
+    let mut plan = plan_for_active_pod(PodPlanningInput { pod, observed, now, restart_grace });
     if let Some(active_deadline) = deadline_of(pod) {
         plan.plan_again_at(active_deadline);
     }
@@ -221,7 +221,7 @@ fn outcome_from_main_containers(pod: &Pod, observed: &Observed) -> Option<Outcom
         if let Some(attempt) = observed.latest(&container.name) {
             // The container has finished only if it has exited and will not be restarted.
             let exit_code = attempt.exit_code()?;
-            if restarts_after_attempt(pod, container, attempt, observed) {
+            if should_restart_after_exit(pod, container, attempt, observed) {
                 return None;
             }
             has_failed |= exit_code != 0;
@@ -250,8 +250,8 @@ pub fn deadline_of(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// Plans the next steps for a pod that should be running.
-fn plan_run(input: PlanInput<'_>) -> Plan {
-    let PlanInput { pod, observed, .. } = input;
+fn plan_for_active_pod(input: PodPlanningInput<'_>) -> Plan {
+    let PodPlanningInput { pod, observed, .. } = input;
     let mut plan = Plan::default();
 
     // The sandbox comes first, because all containers use its network namespace.
@@ -276,13 +276,13 @@ fn plan_run(input: PlanInput<'_>) -> Plan {
         }
     }
 
-    plan.remove_old_attempts(observed);
+    plan.plan_removal_of_old_containers(observed);
     plan
 }
 
 /// Plans the set-up of the pod's sandbox. Returns `true` if the sandbox is ready for containers.
-fn plan_sandbox(input: PlanInput<'_>, plan: &mut Plan) -> bool {
-    let PlanInput { pod, observed, now, restart_grace } = input;
+fn plan_sandbox(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
+    let PodPlanningInput { pod, observed, now, restart_grace } = input;
 
     // If a job is already working on the sandbox, wait for its result.
     if observed.busy.contains_key(labels::SANDBOX) {
@@ -294,7 +294,7 @@ fn plan_sandbox(input: PlanInput<'_>, plan: &mut Plan) -> bool {
     if let Some(sandbox) = observed.live_sandbox() {
         let has_network = !observed.ips.is_empty() || spec(pod).host_network == Some(true);
         if !has_network {
-            plan.plan_set_up(sandbox.number, observed, now);
+            plan.plan_sandbox_set_up(sandbox.number, observed, now);
         }
         return has_network;
     }
@@ -304,7 +304,7 @@ fn plan_sandbox(input: PlanInput<'_>, plan: &mut Plan) -> bool {
     let message = "Pod sandbox changed, it will be killed and re-created.";
     stop_all(pod, restart_grace, message, observed, now, plan);
     if plan.actions.is_empty() && observed.busy.is_empty() {
-        plan.plan_set_up(next_sandbox_number(observed), observed, now);
+        plan.plan_sandbox_set_up(next_sandbox_number(observed), observed, now);
     }
     false
 }
@@ -343,22 +343,22 @@ fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed
 
     // Otherwise, wait if the container is going to be started in this sandbox.
     match observed.latest(&container.name) {
-        Some(attempt) => restarts_after_attempt(pod, container, attempt, observed),
+        Some(attempt) => should_restart_after_exit(pod, container, attempt, observed),
         None => !ended_for_good(pod, container),
     }
 }
 
 /// Plans the init containers in the order of the spec. Returns `true` if the main containers may
 /// start.
-fn plan_init(input: PlanInput<'_>, plan: &mut Plan) -> bool {
-    let PlanInput { pod, observed, .. } = input;
+fn plan_init(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
+    let PodPlanningInput { pod, observed, .. } = input;
     let spec = spec(pod);
     let init_containers = spec.init_containers.as_deref().unwrap_or_default();
 
     for (index, container) in init_containers.iter().enumerate() {
         // If a later container has begun in this sandbox, the pod has already passed this step.
         let mut later_containers = init_containers.iter().skip(index + 1).chain(&spec.containers);
-        let is_passed = later_containers.any(|other| has_begun_in_sandbox(other, observed));
+        let is_passed = later_containers.any(|other| is_started_or_starting(other, observed));
 
         if is_sidecar(container) {
             // A sidecar keeps running, so it is planned even after the pod has passed this step.
@@ -378,14 +378,14 @@ fn plan_init(input: PlanInput<'_>, plan: &mut Plan) -> bool {
 }
 
 /// Whether `container` was started in the running sandbox, or is being started now.
-fn has_begun_in_sandbox(container: &Container, observed: &Observed) -> bool {
+fn is_started_or_starting(container: &Container, observed: &Observed) -> bool {
     observed.current(&container.name).is_some()
         || observed.busy.get(&container.name) == Some(&Work::Starting)
 }
 
 /// Plans a sidecar, which is an init container that keeps running beside the main containers.
 /// Returns `true` if the sidecar has started, so that the next container may start.
-fn plan_sidecar(input: PlanInput<'_>, container: &Container, plan: &mut Plan) -> bool {
+fn plan_sidecar(input: PodPlanningInput<'_>, container: &Container, plan: &mut Plan) -> bool {
     plan.plan_container(input, container);
     let attempt = input.observed.current(&container.name);
     attempt.is_some_and(|attempt| input.observed.is_started(attempt))
@@ -393,14 +393,18 @@ fn plan_sidecar(input: PlanInput<'_>, container: &Container, plan: &mut Plan) ->
 
 /// Plans an ordinary init container. Returns `true` if the container has succeeded in the running
 /// sandbox, so that the next container may start.
-fn plan_init_container(input: PlanInput<'_>, container: &Container, plan: &mut Plan) -> bool {
+fn plan_init_container(
+    input: PodPlanningInput<'_>,
+    container: &Container,
+    plan: &mut Plan,
+) -> bool {
     let observed = input.observed;
 
     // An init container runs again in every new sandbox, regardless of its restart policy,
     // because the results of its earlier run may be lost.
     let Some(attempt) = observed.current(&container.name) else {
         if !observed.busy.contains_key(&container.name) {
-            plan.plan_start(input, container, observed.latest(&container.name));
+            plan.plan_container_start(input, container, observed.latest(&container.name));
         }
         return false;
     };
@@ -418,7 +422,7 @@ fn plan_init_container(input: PlanInput<'_>, container: &Container, plan: &mut P
 
 /// The inputs that the planner needs for a pod that should be running.
 #[derive(Clone, Copy)]
-struct PlanInput<'a> {
+struct PodPlanningInput<'a> {
     /// The pod as it should run.
     pod: &'a Pod,
     /// The containers and jobs that the pod has on this node.
@@ -439,7 +443,7 @@ impl Plan {
 
     /// Plans the set-up of the sandbox with the number `attempt`. After a failed set-up, the plan
     /// first waits for the back-off.
-    fn plan_set_up(&mut self, attempt: u32, observed: &Observed, now: Timestamp) {
+    fn plan_sandbox_set_up(&mut self, attempt: u32, observed: &Observed, now: Timestamp) {
         if let Some(failure) = &observed.setup_failure
             && failure.waits_until(now).is_some()
         {
@@ -463,8 +467,8 @@ impl Plan {
     }
 
     /// Plans the next step for one container that is allowed to run.
-    fn plan_container(&mut self, input: PlanInput<'_>, container: &Container) {
-        let PlanInput { pod, observed, .. } = input;
+    fn plan_container(&mut self, input: PodPlanningInput<'_>, container: &Container) {
+        let PodPlanningInput { pod, observed, .. } = input;
 
         // If a job is already working on the container, wait for its result.
         if observed.busy.contains_key(&container.name) {
@@ -474,7 +478,7 @@ impl Plan {
         // Start a missing container, unless it had finished before a user removed it.
         let Some(latest) = observed.latest(&container.name) else {
             if !ended_for_good(pod, container) {
-                self.plan_start(input, container, None);
+                self.plan_container_start(input, container, None);
             }
             return;
         };
@@ -487,8 +491,8 @@ impl Plan {
             }
             // The restart policy decides whether an exited container is started again.
             State::Exited { .. } => {
-                if restarts_after_attempt(pod, container, latest, observed) {
-                    self.plan_start(input, container, Some(latest));
+                if should_restart_after_exit(pod, container, latest, observed) {
+                    self.plan_container_start(input, container, Some(latest));
                 }
             }
         }
@@ -496,8 +500,13 @@ impl Plan {
 
     /// Plans a new attempt of `container`, or waits for its back-off. `last` is the container's
     /// newest attempt, if there is any.
-    fn plan_start(&mut self, input: PlanInput<'_>, container: &Container, last: Option<&Attempt>) {
-        let PlanInput { pod, observed, now, .. } = input;
+    fn plan_container_start(
+        &mut self,
+        input: PodPlanningInput<'_>,
+        container: &Container,
+        last: Option<&Attempt>,
+    ) {
+        let PodPlanningInput { pod, observed, now, .. } = input;
         let name = &container.name;
 
         // If the last start has failed, for example in the image pull, wait for the back-off.
@@ -533,19 +542,19 @@ impl Plan {
     /// failed, or if its spec has changed. It is resized if only its resource limits differ.
     fn plan_stop_or_resize(
         &mut self,
-        input: PlanInput<'_>,
+        input: PodPlanningInput<'_>,
         container: &Container,
         attempt: &Attempt,
     ) {
-        let PlanInput { pod, observed, restart_grace, .. } = input;
+        let PodPlanningInput { pod, observed, restart_grace, .. } = input;
 
         // A failed probe or postStart hook requests that the container is killed.
         if let Some(health) = observed.health.get(attempt.id())
             && let Some(request) = &health.kill_request
         {
             let grace = grace_of_kill_request(request).unwrap_or(restart_grace);
-            let message = message_of_kill_request(request, pod, container).to_owned();
-            self.plan_stop(container, attempt, grace, message);
+            let message = killing_event_message(request, pod, container).to_owned();
+            self.plan_container_stop(container, attempt, grace, message);
             return;
         }
 
@@ -553,7 +562,7 @@ impl Plan {
         if !attempt.is_made_from(container) {
             let message =
                 format!("Container {} definition changed, will be restarted", container.name);
-            self.plan_stop(container, attempt, restart_grace, message);
+            self.plan_container_stop(container, attempt, restart_grace, message);
             return;
         }
 
@@ -561,7 +570,7 @@ impl Plan {
     }
 
     /// Plans to stop one running container, without waiting for any other container.
-    fn plan_stop(
+    fn plan_container_stop(
         &mut self,
         container: &Container,
         attempt: &Attempt,
@@ -574,8 +583,8 @@ impl Plan {
     }
 
     /// Plans to change the resource limits of a running container, if they differ from the spec.
-    fn resize(&mut self, input: PlanInput<'_>, container: &Container, attempt: &Attempt) {
-        let PlanInput { pod, observed, now, .. } = input;
+    fn resize(&mut self, input: PodPlanningInput<'_>, container: &Container, attempt: &Attempt) {
+        let PodPlanningInput { pod, observed, now, .. } = input;
         let Some(limits) = other_limits(spec(pod), container, attempt) else { return };
 
         // If the last resize has failed, wait for the back-off.
@@ -593,7 +602,7 @@ impl Plan {
 
     /// Plans to remove the old attempts of each container. The two newest attempts are kept, so
     /// that users can read their logs.
-    fn remove_old_attempts(&mut self, observed: &Observed) {
+    fn plan_removal_of_old_containers(&mut self, observed: &Observed) {
         let mut ids = Vec::new();
         for (name, attempts) in &observed.containers {
             if observed.busy.contains_key(name) {
@@ -634,7 +643,7 @@ fn grace_of_kill_request(request: &KillRequest) -> Option<Duration> {
 
 /// Returns the Event message for a kill request. The message of a failed probe announces a
 /// restart. That announcement is removed if the restart policy forbids a restart.
-fn message_of_kill_request<'a>(
+fn killing_event_message<'a>(
     request: &'a KillRequest,
     pod: &Pod,
     container: &Container,

@@ -32,7 +32,7 @@ use super::model::{
 use super::plan::{Outcome, is_pull, outcome};
 use super::resize::{find_container_status, other_limits, restart_key};
 use super::resources::qos_class;
-use super::restart_policy::{ended_for_good, restarts, restarts_after_attempt};
+use super::restart_policy::{ended_for_good, restarts, should_restart_after_exit};
 use crate::pod::fields;
 use crate::runtime::State;
 use crate::time::to_api_time;
@@ -215,7 +215,7 @@ impl StatusBuilder<'_> {
             }
         }
         if is_finished {
-            self.mark_due_containers_terminated(&mut init_statuses, &mut main_statuses);
+            self.mark_finished_pod_containers_terminated(&mut init_statuses, &mut main_statuses);
         }
         main_statuses.sort_by(|a, b| a.name.cmp(&b.name));
 
@@ -273,7 +273,7 @@ impl StatusBuilder<'_> {
             ("Initialized", self.initialized_state(phase)),
             ("Ready", ready),
             ("ContainersReady", containers_ready),
-            ("PodScheduled", ConditionState::true_without_reason()),
+            ("PodScheduled", ConditionState::true_condition_without_reason()),
         ];
 
         // The other conditions exist only while they are true.
@@ -380,7 +380,7 @@ impl StatusBuilder<'_> {
             Some(failure) => {
                 ConditionState::with_reason(true, failure.reason, failure.message.clone())
             }
-            None => ConditionState::true_without_reason(),
+            None => ConditionState::true_condition_without_reason(),
         })
     }
 
@@ -538,7 +538,7 @@ impl StatusBuilder<'_> {
     /// Marks the containers of a finished pod as terminated, so that a container without a result
     /// counts as failed. Containers that were not yet due to start, because an earlier init
     /// container did not complete, are left unchanged.
-    fn mark_due_containers_terminated(
+    fn mark_finished_pod_containers_terminated(
         &self,
         init_statuses: &mut [ContainerStatus],
         main_statuses: &mut [ContainerStatus],
@@ -612,7 +612,7 @@ impl StatusBuilder<'_> {
         if let Some(failure) = self.observed.failures.get(&container.name) {
             return Some(self.state_after_failure(container.image.as_deref(), failure));
         }
-        if !restarts_after_attempt(self.pod, container, attempt, self.observed) {
+        if !should_restart_after_exit(self.pod, container, attempt, self.observed) {
             return None;
         }
         // The back-off is over if its time has passed, or if a job is already handling the
@@ -665,7 +665,7 @@ struct ConditionState {
 }
 
 impl ConditionState {
-    fn true_without_reason() -> Self {
+    fn true_condition_without_reason() -> Self {
         Self { is_true: true, reason: None, message: String::new() }
     }
 
@@ -673,7 +673,7 @@ impl ConditionState {
     /// lists these containers as having `status`, such as "unready".
     fn true_unless_waiting_for(reason: &'static str, status: &str, containers: &[&str]) -> Self {
         if containers.is_empty() {
-            return Self::true_without_reason();
+            return Self::true_condition_without_reason();
         }
         let message = format!("containers with {status} status: [{}]", containers.join(" "));
         Self::with_reason(false, reason, message)

@@ -108,9 +108,13 @@ async fn pods_do_not_start_without_their_limits() {
             && event["message"].as_str().is_some_and(|text| text.contains("read-only file system"))
     };
     let mut poll_count = 0;
-    while !node.api.objects_under("/events/").iter().any(is_failure_event) {
+    while !node.api.objects_with_path_containing("/events/").iter().any(is_failure_event) {
         poll_count += 1;
-        assert!(poll_count < 2000, "nobody said so: {:?}", node.api.objects_under("/events/"));
+        assert!(
+            poll_count < 2000,
+            "nobody said so: {:?}",
+            node.api.objects_with_path_containing("/events/")
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(node.containers().await.len(), 0);

@@ -122,7 +122,7 @@ async fn evictions_free_disk_space_without_the_api() {
     node.wait_for_pod("Ready", is_ready).await;
     let file = node.config().pod_dir("uid-p").join("volumes/v/file");
     std::fs::write(&file, vec![1; 2 << 20]).unwrap();
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     let shortage =
         Shortage { signal: Signal::Nodefs, least: 2 << 20, left: 1 << 20, is_hard: true };
     // During a real shortage, the pressure is reported again with each heartbeat.
@@ -136,7 +136,7 @@ async fn evictions_free_disk_space_without_the_api() {
     }
     assert!(!node.latest_container("a").await.is_running());
     node.pressures.send_replace(Pressures::default());
-    node.api.set_down(false);
+    node.api.set_api_server_down(false);
     let pod = node.wait_for_phase("Failed").await;
     assert_eq!(pod["status"]["reason"], "Evicted");
     assert!(pod["status"]["containerStatuses"][0]["state"]["terminated"].is_object(), "{pod:#}");
@@ -264,14 +264,14 @@ async fn without_the_api_the_layer_of_an_evicted_pod_goes_before_another_pod() {
     spec["containers"][0]["name"] = json!("b");
     node.apply_pod("other", spec);
     node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     let urgent = Some(Shortage { signal: Signal::Imagefs, least: 2, left: 1, is_hard: true });
     while node.runtime.spec(&large).is_some() {
         node.pressures.send_replace(Pressures { disk: true, urgent, ..Pressures::default() });
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert!(node.latest_container("b").await.is_running());
     }
-    node.api.set_down(false);
+    node.api.set_api_server_down(false);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(node.wait_for_phase("Failed").await["status"]["reason"], "Evicted");
     node.stop_agent().await;
@@ -325,7 +325,7 @@ async fn overfill_volumes_without_api(names: &[&str], signal: Signal) -> (bool, 
     node.apply_pod("other", spec);
     node.wait_for_object(OTHER, "the other is Ready", is_ready).await;
     let stop = format!("stop {}", node.latest_container("b").await.id);
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     let mut files = Vec::new();
     for name in names {
         let dir = crate::volume::volume_path(&node.config().pod_dir(&format!("uid-{name}")), "v");
@@ -349,7 +349,7 @@ async fn overfill_volumes_without_api(names: &[&str], signal: Signal) -> (bool, 
         pause(10).await;
     }
     let result = (node.runtime.calls().contains(&stop), left());
-    node.api.set_down(false);
+    node.api.set_api_server_down(false);
     node.stop_agent().await;
     result
 }

@@ -274,7 +274,7 @@ async fn a_restored_pod_gets_its_status_again() {
     let mut saved = node.wait_for_pod("Ready", is_ready).await;
     saved["metadata"]["resourceVersion"] = json!("0");
     saved["status"] = json!({"phase": "Pending"});
-    node.api.restore(POD, saved);
+    node.api.restore_old_object_version(POD, saved);
     node.wait_for_pod("Ready again", is_ready).await;
     node.stop_agent().await;
 }

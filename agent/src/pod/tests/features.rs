@@ -30,12 +30,12 @@ async fn unsupported_fields_are_reported() {
                 && event["message"].as_str().is_some_and(|text| text.contains(words))
         };
         let mut poll_count = 0;
-        while !node.api.objects_under("/events/").iter().any(is_failure_event) {
+        while !node.api.objects_with_path_containing("/events/").iter().any(is_failure_event) {
             poll_count += 1;
             assert!(
                 poll_count < max_polls(),
                 "nobody said {words}: {:?}",
-                node.api.objects_under("/events/")
+                node.api.objects_with_path_containing("/events/")
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -127,7 +127,7 @@ async fn exceeding_the_active_deadline_is_reported_once() {
     let pod = node.wait_for_phase("Failed").await;
     assert_eq!(pod["status"]["reason"], "DeadlineExceeded");
     node.wait_for_event("DeadlineExceeded").await;
-    let events = node.api.objects_under("/events/").into_iter();
+    let events = node.api.objects_with_path_containing("/events/").into_iter();
     let deadline_events: Vec<_> =
         events.filter(|event| event["reason"] == "DeadlineExceeded").collect();
     assert_eq!(

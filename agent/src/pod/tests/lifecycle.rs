@@ -111,12 +111,12 @@ async fn pods_missing_in_the_api_are_removed_after_a_full_list() {
     node.apply_pod("p", one_container_spec());
     node.wait_for_pod("Ready", is_ready).await;
     node.stop_agent().await;
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     node.api.remove(POD);
     node.start_agent();
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(node.containers().await.len(), 2, "an API that is away removes nothing");
-    node.api.set_down(false);
+    node.api.set_api_server_down(false);
     node.wait_for_no_containers().await;
     for _ in 0..max_polls() {
         if !node.config().pod_dir("uid-p").exists() {
@@ -264,7 +264,7 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     }
     let all_running = async {
         loop {
-            let pods = node.api.objects_under("/pods/");
+            let pods = node.api.objects_with_path_containing("/pods/");
             if pods.len() == PODS && pods.iter().all(is_ready) {
                 return;
             }
@@ -274,8 +274,8 @@ async fn pods_run_on_docker_and_restart_after_a_kill() {
     if tokio::time::timeout(scaled(Duration::from_secs(60)), all_running).await.is_err() {
         panic!(
             "pods do not run: {:#?} {:?}",
-            node.api.objects_under("/pods/p0"),
-            node.api.objects_under("/events/p0")
+            node.api.objects_with_path_containing("/pods/p0"),
+            node.api.objects_with_path_containing("/events/p0")
         );
     }
     let took = began.elapsed();
@@ -368,13 +368,13 @@ async fn a_crash_before_the_first_list_of_pods_is_noticed() {
     node.stop_agent().await;
     let app = node.latest_container("a").await;
     let calls = node.runtime.calls().len();
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     node.start_agent();
     while !node.runtime.calls()[calls..].iter().any(|call| call.starts_with("list")) {
         tokio::task::yield_now().await;
     }
     node.runtime.exit(&app.id, 1);
-    node.api.set_down(false);
+    node.api.set_api_server_down(false);
     node.wait_for_pod("a restart", |pod| {
         pod["status"]["containerStatuses"][0]["restartCount"] == 1
     })

@@ -245,7 +245,7 @@ impl<R: Runtime> TestNode<R> {
         let manifests = Some(self.static_dir()).filter(|dir| dir.exists());
         let manifests = manifests.map(|dir| ManifestDir::open(&dir, "n1").unwrap());
         let manager = Manager::new(ctx, workers, runtime_tx, Arc::default(), cancel.clone());
-        let manager = manager.paused_while_runtime_hangs(self.runtime_hangs.subscribe());
+        let manager = manager.pause_pod_watch_while_runtime_hangs(self.runtime_hangs.subscribe());
         tasks.spawn(manager.with_static_pods(manifests).run());
         self.agent = Some((cancel, tasks));
     }
@@ -333,7 +333,7 @@ impl<R: Runtime> TestNode<R> {
     }
 
     fn event_reasons(&self) -> Vec<String> {
-        let events = self.api.objects_under("/events/").into_iter();
+        let events = self.api.objects_with_path_containing("/events/").into_iter();
         events.map(|event| event["reason"].as_str().unwrap().to_owned()).collect()
     }
 

@@ -69,7 +69,7 @@ async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
     let mut restored = node.wait_for_pod("Ready", is_ready).await;
     node.stop_agent().await;
     node.api.remove(POD);
-    node.api.skip_revisions();
+    node.api.simulate_revision_gap_of_restore();
     restored["metadata"]["name"] = json!("older");
     restored["metadata"]["uid"] = json!("uid-older");
     node.api.put("/api/v1/namespaces/ns/pods/older", restored);
@@ -77,7 +77,9 @@ async fn a_restored_pod_waits_for_the_orderly_end_of_a_vanished_one() {
     node.start_agent();
     node.wait_for_event("FailedMount").await;
     assert!(
-        json!(node.api.objects_under("/events/")).to_string().contains("still has the claim c")
+        json!(node.api.objects_with_path_containing("/events/"))
+            .to_string()
+            .contains("still has the claim c")
     );
     // After another restart, the agent no longer detects the restore, but the new pod must still
     // wait.
@@ -186,7 +188,7 @@ async fn pods_restart_while_the_api_is_unavailable() {
     node.wait_for_pod("Ready", is_ready).await;
     let sandbox = node.latest_container(labels::SANDBOX).await;
     let app = node.latest_container("a").await;
-    node.api.set_down(true);
+    node.api.set_api_server_down(true);
     // Both containers exit, as happens during an upgrade of Docker.
     node.runtime.exit(&app.id, 137);
     node.runtime.exit(&sandbox.id, 137);

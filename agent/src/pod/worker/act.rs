@@ -35,7 +35,7 @@ impl Worker {
                 // An add-on can delay the start of all containers.
                 Action::Start { .. } if self.add_ons.requests.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
-                    self.spawn_start(container, *attempt, *crashes)
+                    self.spawn_container_start(container, *attempt, *crashes)
                 }
                 Action::Stop { container, id, grace, message, after } => {
                     // A failing liveness probe no longer matters for a container that is being
@@ -63,7 +63,7 @@ impl Worker {
                 Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
                     if self.removal.retry.is_waiting(now) => {}
                 Action::ReleaseSandbox => self.spawn_sandbox_release(),
-                Action::CleanUp => self.spawn_clean_up(now),
+                Action::CleanUp => self.spawn_pod_clean_up(now),
                 Action::DeleteObject => self.spawn_object_deletion(),
             }
         }
@@ -112,7 +112,7 @@ impl Worker {
     }
 
     /// Spawns the job that removes everything that belongs to the pod from this node.
-    fn spawn_clean_up(&mut self, now: Timestamp) {
+    fn spawn_pod_clean_up(&mut self, now: Timestamp) {
         // All containers have stopped, so other pods no longer have to wait for this pod.
         self.ctx.pods.unblock_waiting_pods(&self.inbox);
 
@@ -187,7 +187,7 @@ impl Worker {
     }
 
     /// Spawns the job that creates and starts a new attempt of the container `name`.
-    fn spawn_start(&mut self, name: &str, attempt: u32, crashes: u32) {
+    fn spawn_container_start(&mut self, name: &str, attempt: u32, crashes: u32) {
         let Some(sandbox) = self.observed.live_sandbox().cloned() else { return };
 
         // The volumes may not be prepared yet, for example after a restart of the agent. Prepare

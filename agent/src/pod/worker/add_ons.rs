@@ -19,7 +19,7 @@ use crate::runtime::{State, labels};
 
 /// Creates a companion for each add-on that wants to follow a pod. A companion can wake the pod's
 /// worker through `inbox`.
-pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn PodObserver>> {
+pub(super) fn create_pod_observers(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn PodObserver>> {
     let inbox = inbox.clone();
     let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
     let add_ons = ctx.pods.add_ons.get().into_iter().flatten();
@@ -29,7 +29,7 @@ pub(super) fn create_companions(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dy
 impl Worker {
     /// Shows the pod's sandbox to each add-on, and stores the add-ons' combined requests for the
     /// next plan.
-    pub(super) fn collect_add_on_requests(&mut self, now: Timestamp) {
+    pub(super) fn call_pod_observers(&mut self, now: Timestamp) {
         // Describe the sandbox for the add-ons.
         let observed = &self.observed;
         let has_begun = observed.containers.keys().any(|name| observed.current(name).is_some());
@@ -53,8 +53,8 @@ impl Worker {
 
         // Call each add-on, and combine the requests of all add-ons.
         let mut combined = PodObserverRequests::default();
-        for companion in &mut self.add_ons.companions {
-            let requests = companion.observe_pod(&self.pod, &sandbox, now);
+        for observer in &mut self.add_ons.observers {
+            let requests = observer.observe_pod(&self.pod, &sandbox, now);
             if let Some((reason, message)) = requests.warning {
                 self.ctx.recorder.pod(&self.pod, None, Severity::Warning, reason, message);
             }

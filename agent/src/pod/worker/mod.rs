@@ -62,7 +62,7 @@ use super::apply::Shared;
 use super::context::Context;
 use super::inbox::Inbox;
 use super::model::{Disruption, Observed};
-use super::plan::{Plan, outcome, plan_pod_with};
+use super::plan::{Plan, outcome, plan_pod_with_restart_grace};
 use super::report::ReportedStatus;
 use super::status::disruption_of;
 use crate::add_on::{PodObserver, PodObserverRequests};
@@ -120,7 +120,7 @@ pub struct Worker {
 
     // Between two passes, the worker waits for its inbox and for these two fields.
     /// The slow steps that are running in separate tasks.
-    jobs: Jobs,
+    jobs: PodBackgroundJobs,
     /// The timer for the next pass. It also detects whether the clock has jumped since the
     /// beginning of the last pass.
     timer: WallTimer,
@@ -129,7 +129,7 @@ pub struct Worker {
 /// The state through which add-ons influence the plan for one pod (see `add_ons.rs`).
 pub(super) struct AddOnState {
     /// One companion for each add-on that follows this pod. The worker calls them before each plan.
-    pub(super) companions: Vec<Box<dyn PodObserver>>,
+    pub(super) observers: Vec<Box<dyn PodObserver>>,
     /// The combined requests of all add-ons for the next plan.
     requests: PodObserverRequests,
 }
@@ -161,7 +161,7 @@ pub(super) struct Removal {
 
 /// The running jobs of one worker, and the state that these jobs share.
 #[derive(Default)]
-struct Jobs {
+struct PodBackgroundJobs {
     /// The pod's service account tokens, and the pending calls that create containers.
     shared: Shared,
     /// Announces the ids of the running containers. The stop job of a sidecar uses the ids to wait
@@ -205,7 +205,7 @@ impl Worker {
 
         Self {
             add_ons: AddOnState {
-                companions: add_ons::create_companions(&ctx, &inbox),
+                observers: add_ons::create_pod_observers(&ctx, &inbox),
                 requests: PodObserverRequests::default(),
             },
             ctx,
@@ -223,7 +223,7 @@ impl Worker {
                 ..StatusReporting::default()
             },
             removal: Removal::default(),
-            jobs: Jobs::default(),
+            jobs: PodBackgroundJobs::default(),
             timer: WallTimer::start(),
         }
     }
@@ -236,7 +236,7 @@ impl Worker {
             let now = self.read_clock();
 
             // Observe: complete the worker's knowledge of the pod and its containers.
-            self.observe(now).await;
+            self.update_observed_pod_state(now).await;
 
             // Plan: compare the pod with its containers, and decide on the next steps.
             let plan = self.plan(now);
@@ -262,7 +262,7 @@ impl Worker {
             }
 
             // Sleep until a message, a finished job or a deadline requires another pass.
-            let deadline = self.next_pass_deadline(&plan, now);
+            let deadline = self.next_wake_up_time(&plan, now);
             if self.wait_for_change(deadline, cancel).await.is_break() {
                 return;
             }
@@ -274,14 +274,14 @@ impl Worker {
     /// This step does not list the pod's containers. `wait_for_change` has already updated them
     /// from the messages and job results that woke the worker. This step adds the other facts that
     /// the plan needs.
-    async fn observe(&mut self, now: Timestamp) {
+    async fn update_observed_pod_state(&mut self, now: Timestamp) {
         // To stop a pod, the worker needs the start of the grace period and the pod's addresses.
         self.record_start_of_deletion(now);
-        self.restore_addresses_of_ending_pod(now);
+        self.read_ips_of_stopping_pod_from_status(now);
 
         // Find out what restricts the plan: an add-on may delay the start of containers, and a
         // resize may not fit on the node.
-        self.collect_add_on_requests(now);
+        self.call_pod_observers(now);
         self.admit_resize();
 
         // Tell the stop jobs and the probes which containers are running now. The probes start
@@ -298,7 +298,7 @@ impl Worker {
         if self.is_runtime_down {
             return Plan::default();
         }
-        plan_pod_with(
+        plan_pod_with_restart_grace(
             &self.desired,
             self.gone,
             &self.observed,
@@ -332,7 +332,7 @@ impl Worker {
 
     /// Returns the time at which the worker must run its next pass, even if nothing has changed.
     /// This is the earliest of all deadlines and retries.
-    fn next_pass_deadline(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
+    fn next_wake_up_time(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
         let deadlines = [
             plan.deadline,
             self.next_volume_refresh(now),
@@ -359,14 +359,14 @@ impl Worker {
             () = cancel.cancelled() => return ControlFlow::Break(()),
             () = inbox.wake.notified() => self.read_inbox().await,
             Some(joined) = self.jobs.tasks.join_next(), if !self.jobs.tasks.is_empty() => {
-                self.on_job_joined(joined).await;
+                self.on_background_task_ended(joined).await;
             }
             () = sleep => {}
         }
 
         // Handle all other finished jobs too, so that one pass covers all their results.
         while let Some(joined) = self.jobs.tasks.try_join_next() {
-            self.on_job_joined(joined).await;
+            self.on_background_task_ended(joined).await;
         }
         ControlFlow::Continue(())
     }
@@ -409,7 +409,7 @@ impl Worker {
     ///
     /// A worker normally learns the addresses by setting up the sandbox again. It skips the set-up
     /// for such a pod, but the preStop hooks and the final status still need the addresses.
-    fn restore_addresses_of_ending_pod(&mut self, now: Timestamp) {
+    fn read_ips_of_stopping_pod_from_status(&mut self, now: Timestamp) {
         let lacks_addresses =
             self.observed.live_sandbox().is_some() && self.observed.ips.is_empty();
         if !lacks_addresses {
@@ -437,7 +437,7 @@ impl Worker {
     }
 
     /// Handles a job whose task has finished, has panicked or was aborted.
-    async fn on_job_joined(&mut self, joined: Result<JobResult, JoinError>) {
+    async fn on_background_task_ended(&mut self, joined: Result<JobResult, JoinError>) {
         match joined {
             Ok(result) => self.on_job_result(result).await,
             // After a panic in a job, the pod's state is unknown. So the worker panics too, and is
