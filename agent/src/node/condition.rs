@@ -1,4 +1,5 @@
-//! Computes the conditions of the Node. This module does no I/O.
+//! Computes the conditions in the Node's status, such as `Ready` and `MemoryPressure`. This module
+//! does no I/O.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{NodeCondition, NodeStatus};

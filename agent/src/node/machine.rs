@@ -47,8 +47,8 @@ impl Machine {
                 .unwrap_or_default(),
             huge_pages: huge_pages(),
             boot_id: crate::boot::boot_id(),
-            // Fall back to the machine ID, because this file often cannot be read in virtual
-            // machines.
+            // Read the system's UUID from `product_uuid`. That file often cannot be read in virtual
+            // machines, so fall back to the machine ID.
             system_uuid: line("/sys/class/dmi/id/product_uuid")
                 .unwrap_or_else(|_| machine_id.clone()),
             machine_id,

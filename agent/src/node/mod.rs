@@ -147,7 +147,8 @@ impl NodeAgent {
 
     /// Adds devices to the node's capacity. Only the first call has an effect.
     pub fn set_devices(&self, devices: Arc<Devices>) {
-        // If the devices are already set, keep the first value.
+        // Store the node's devices. If an earlier call has already stored devices, `set` fails and
+        // keeps those. That error can be ignored.
         let _ = self.devices.set(devices);
     }
 

@@ -16,7 +16,8 @@ use crate::config::thresholds::Signal;
 pub struct Shortage {
     /// The eviction signal whose threshold was crossed.
     pub signal: Signal,
-    /// The threshold as an absolute amount, which is the least that should be available.
+    /// The eviction threshold of the resource, as an absolute amount such as a number of bytes. At
+    /// least this much should be available.
     pub least: u64,
     /// The amount of the resource that is still available.
     pub left: u64,
@@ -137,8 +138,8 @@ fn measure_disk(path: &Path) -> Option<DiskReadings> {
     })
 }
 
-/// Returns the free and the total number of process IDs. Each thread uses an ID, so threads count
-/// too.
+/// Returns the machine's limit on process IDs, and how many of these IDs are still free. Each
+/// thread uses one ID, so threads are counted as well as processes.
 pub(crate) fn count_free_process_ids() -> Option<ResourceMeasurement> {
     let limit = u64::try_from(crate::config::machine_pid_limit()?).ok()?;
     let load = fs::read_to_string("/proc/loadavg").ok()?;

@@ -20,7 +20,7 @@ use crate::config::thresholds::{Signal, Thresholds};
 pub(crate) struct ResourceMeasurement {
     /// The amount of the resource that is still available.
     pub left: u64,
-    /// The total capacity of the resource.
+    /// The node's total capacity of the measured resource, such as its memory or disk space.
     pub all: u64,
 }
 
@@ -31,18 +31,21 @@ pub(crate) struct PressureTracker {
     /// The time at which each currently crossed threshold was first crossed. The `bool` in the key
     /// is true for a hard threshold.
     crossed: HashMap<(Signal, bool), Instant>,
-    /// The time of the most recent shortage, by the type of its node condition.
+    /// For each of the node conditions `MemoryPressure`, `DiskPressure` and `PIDPressure`, the last
+    /// time at which the node was short of that resource.
     last_shortage_at: HashMap<&'static str, Instant>,
 }
 
 impl PressureTracker {
-    /// Creates a tracker that has not seen any measurement yet.
+    /// Creates a tracker that compares the node's free resources with the eviction `thresholds`. At
+    /// first, no threshold counts as crossed.
     pub(crate) fn new(thresholds: Thresholds) -> Self {
         Self { thresholds, crossed: HashMap::new(), last_shortage_at: HashMap::new() }
     }
 
-    /// Records a new measurement, and returns the resulting pressure. A signal without a reading is
-    /// not treated as short.
+    /// Compares new measurements of the node's free resources with the eviction thresholds, and
+    /// returns the resulting pressure conditions. If a resource is missing from `readings`, the
+    /// node is assumed to have enough of it.
     pub(crate) fn update(
         &mut self,
         readings: &BTreeMap<Signal, ResourceMeasurement>,
@@ -58,8 +61,9 @@ impl PressureTracker {
             let grace = soft_grace.get(signal).copied().filter(|_| !is_hard).unwrap_or_default();
             let short = readings.get(signal).and_then(|reading| {
                 let least = bound.of(reading.all);
-                // Once the threshold has taken effect, the shortage lasts until the minimum reclaim
-                // is available too.
+                // The user can configure an extra amount that evictions must free (the minimum
+                // reclaim). Once the threshold has taken effect, the shortage lasts until the
+                // threshold plus this extra amount is available.
                 let min_reclaim = reclaim.get(signal).filter(|_| {
                     self.crossed.get(&key).is_some_and(|since| now.duration_since(*since) >= grace)
                 });
@@ -82,8 +86,9 @@ impl PressureTracker {
                 urgent = Some(short);
             }
         }
-        // A shortage at this moment makes the condition true, even if the transition period is
-        // zero.
+        // A pressure condition, such as `MemoryPressure`, is true if the resource is short now, or
+        // was short within the transition period. The separate check for `now` is needed because
+        // that period may be zero.
         let is_under_pressure = |kind: Kind| {
             let last_shortage = self.last_shortage_at.get(kind.condition());
             last_shortage

@@ -18,8 +18,8 @@ use crate::{
     config::Config, devices, error::AgentStepError, events::Severity, publish::publish_if_changed,
 };
 
-/// The number of times that the Lease is renewed within its duration. With several renewals, the
-/// Lease does not expire if one or two of them are lost.
+/// The agent renews the node's Lease this many times per Lease duration. So the Lease does not
+/// expire if one or two renewals fail.
 const RENEWALS_PER_LEASE: u32 = 4;
 /// Time after a restart of the agent during which a node that was ready is still reported as ready.
 /// In this time, the agent connects to the runtime and finds its pods.
@@ -36,7 +36,8 @@ pub(super) struct Reconciler<'a> {
     api_back: Arc<Notify>,
     begun: Instant,
     next_heartbeat: Instant,
-    /// Whether the last heartbeat has failed.
+    /// Whether the API server is considered to be down, because the last attempt to renew the
+    /// node's Lease has failed.
     is_api_down: bool,
     watch: Reflector<Node>,
     observed: ObservedNode,
@@ -48,8 +49,9 @@ pub(super) struct Reconciler<'a> {
 }
 
 impl<'a> Reconciler<'a> {
-    /// Creates the loop's state, with `registered` as the first observed Node. Also records the
-    /// Events about a reboot and about missing cgroup controllers.
+    /// Prepares the loop that renews the node's Lease and writes the Node's status. `registered` is
+    /// the Node that the API server returned at registration. Also records Events if the machine
+    /// has rebooted or lacks cgroup controllers.
     pub(super) fn new(
         agent: &'a NodeAgent,
         registered: Node,
@@ -145,8 +147,8 @@ impl<'a> Reconciler<'a> {
         true
     }
 
-    /// Applies one event from the watch of the Node. Returns true if the event contained an
-    /// up-to-date Node.
+    /// Updates the agent's copy of its Node with one event from the watch. Returns true if the
+    /// event contained a Node that is not older than the agent's copy.
     fn apply_watch_event(&mut self, change: Change<Node>) -> bool {
         match change {
             Change::Put(node) => {
@@ -280,7 +282,8 @@ impl Health {
 #[derive(Default)]
 struct ObservedNode {
     revision: Option<Revision>,
-    /// Whether the API has since reported that the Node does not exist.
+    /// Whether the Node no longer exists in the API. This becomes true when the watch reports a
+    /// deletion or lists no Node, and false when a Node is received again.
     is_missing: bool,
     pod_cidr: Option<skiff_ip::Cidrs>,
     /// If the Node was created again and has no podCIDR yet, the time at which the agent noticed

@@ -58,8 +58,9 @@ impl NodeAgent {
                         format!("the API refuses to register node {}", self.config.node_name)
                     });
                 }
-                // Exit only at the node's first start. A node that has run before may be the master
-                // that an administrator needs in order to fix the problem.
+                // The API server forbids a node to set some of the configured labels. Exit with an
+                // error, but only at the node's first start. A node that has run before may also be
+                // the master, which an administrator needs in order to fix the problem.
                 Err(kube::Error::Api(status))
                     if status.message.contains("is not allowed to modify labels")
                         && !self.config.data_dir.join(POD_CIDR_FILE).exists() =>
@@ -71,8 +72,9 @@ impl NodeAgent {
                         self.config.node_name
                     );
                 }
-                // Keep trying instead of exiting, because this process may also be the master that
-                // is needed to remove the policy.
+                // An admission policy or a webhook rejects the Node. Keep trying instead of
+                // exiting, because this process may also run the API server, which an administrator
+                // needs in order to remove that policy or webhook.
                 Err(kube::Error::Api(status))
                     if is_admission_error(&status) && wait == RETRY_MAX =>
                 {
@@ -102,8 +104,9 @@ impl NodeAgent {
         let mut annotations = self.desired_annotations(&hardware);
         if let Some(known) = known {
             for outdated_label in outdated_hardware_labels(&known, &hardware) {
-                // Remove the label with `null`, unless the configuration sets a label with the same
-                // name.
+                // Put `null` into the patch, which removes the outdated hardware label from the
+                // Node. If `--node-labels` sets a label with the same name, keep that value
+                // instead.
                 labels
                     .as_object_mut()
                     .map(|labels| labels.entry(outdated_label).or_insert(Value::Null));
@@ -173,8 +176,8 @@ impl NodeAgent {
         }
     }
 
-    /// Saves the podCIDR in the data directory, so that the node can request it again if its Node
-    /// has to be re-created.
+    /// Saves the node's podCIDR in the data directory. If the Node object is deleted, the agent can
+    /// then request the same podCIDR for the new Node.
     fn save_pod_cidr(&self, cidr: Cidrs) {
         // The agent uses the first podCIDR that it gets for as long as it runs.
         let text = self.pod_cidr.get_or_init(|| cidr).to_string();
@@ -206,8 +209,9 @@ impl NodeAgent {
 
     /// Returns the annotations that the agent sets on its Node.
     ///
-    /// They tell the controller that creates local volumes which directory to use. They also list
-    /// the hardware labels, so that the next agent can remove outdated ones.
+    /// One annotation tells the controller for local volumes which directory to use. Another lists
+    /// the labels that the agent has derived from the machine's hardware, such as its GPUs. After a
+    /// restart, the agent uses this list to remove the labels that no longer apply.
     fn desired_annotations(&self, hardware: &Labels) -> Labels {
         let dir = &self.config.data_dir;
         let dir = volumes_dir(&std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));

@@ -19,7 +19,9 @@ use crate::runtime::{Image, Result, Runtime, RuntimeError, Version};
 const REFRESH_PERIOD: Duration = Duration::from_secs(300);
 /// Delay before the runtime is queried again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Timeout for listing the images while the node's readiness depends on the result of the request.
+/// Timeout for listing the container runtime's images, at the agent's start or after a failed
+/// request. The timeout is short, because the node cannot become ready until the runtime's version
+/// and images have been requested.
 const IMAGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of images that the Node's status lists.
 const MAX_IMAGES: usize = 50;
@@ -89,7 +91,8 @@ impl RuntimeVersionAndImages {
                 }
                 self.last_error = None;
             }
-            // Keep the version and the images from earlier responses.
+            // The request to the container runtime has failed. Store the error, but keep the
+            // runtime's last known version and list of images.
             Err(error) => self.last_error = Some(error.reason().to_owned()),
         }
     }
@@ -99,8 +102,9 @@ impl RuntimeVersionAndImages {
         self.has_finished_request
     }
 
-    /// Discards the last error and any pending request, so that a new request is due. Call this
-    /// when the runtime has gone down or come back.
+    /// Makes the agent ask the container runtime again for its version and images. Cancels any such
+    /// request that is still running, and forgets the last request's error. Call this when the
+    /// runtime has gone down or come back.
     pub(super) fn invalidate(&mut self) {
         self.last_error = None;
         self.requested_at = None;

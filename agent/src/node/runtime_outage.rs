@@ -31,8 +31,9 @@ impl RuntimeOutage {
     }
 }
 
-/// Returns whether the node had running containers, and all of their processes still exist. `node`
-/// contains the labels of the node's containers.
+/// Returns whether the node's containers are still running while the container runtime is down.
+/// This is true if the cached list of running containers is not empty, and all of their processes
+/// still exist. `node` is the label selector that matches this node's containers.
 pub(super) fn containers_still_running(
     runtime: &dyn Runtime,
     node: &BTreeMap<String, String>,

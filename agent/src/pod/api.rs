@@ -37,8 +37,8 @@ use skiff_clock::later;
 
 /// The cached service account tokens of one pod, by audience, path and requested lifetime.
 ///
-/// This type uses the standard library's mutex, because it is part of the crate's released public
-/// API.
+/// The mutex is that of the standard library, not of `parking_lot`. This type alias is public, so
+/// changing the mutex would break code that uses a released version of this crate.
 pub type Tokens = Arc<Mutex<BTreeMap<String, Token>>>;
 
 /// The lifetime of a service account token whose volume does not specify `expirationSeconds`.

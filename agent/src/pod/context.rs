@@ -38,7 +38,8 @@ use crate::runtime::Runtime;
 use skiff_api::pod::uid;
 use skiff_client::{Api, chain};
 
-/// The time for which admission waits when it reads the Node object from the API server.
+/// Timeout for the request with which the agent reads its Node from the API server, while it
+/// decides whether to accept a new pod.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects pods to the network.
@@ -122,7 +123,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns the installation, the node and the pod to which the pod's containers belong.
+    /// Returns the values that identify to whom the pod's containers belong: the ID of the agent's
+    /// data directory, the node's name and the pod.
     pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
         Owner { instance: &self.config.instance, node: &self.config.node_name, pod }
     }
@@ -134,8 +136,8 @@ impl Context {
         Ok(self.notify_add_ons(pod, SandboxStep::Detached).await?)
     }
 
-    /// Calls each add-on for one step in the life cycle of the pod's sandbox. Stops at the first
-    /// error.
+    /// Tells the agent's optional features (NetworkPolicies and the service mesh) about one step in
+    /// the setup or removal of the pod's network. Stops at the first error.
     pub(super) async fn notify_add_ons(
         &self,
         pod: &Pod,
@@ -147,7 +149,8 @@ impl Context {
         Ok(())
     }
 
-    /// Returns all add-ons of this node. The add-on for NetworkPolicies comes first.
+    /// Returns the agent's optional features that take part in a pod's lifecycle, such as the
+    /// service mesh. NetworkPolicies come first in the list.
     pub(super) fn add_ons(&self) -> Vec<&dyn AddOn> {
         let other_add_ons = self.pods.add_ons.get().into_iter().flatten().map(Arc::as_ref);
         self.policies.iter().map(|gate| gate as &dyn AddOn).chain(other_add_ons).collect()
@@ -165,11 +168,13 @@ impl Context {
         if let Some(refusal) = check_machine_can_run_pod(pod, &host, unsafe_sysctls) {
             return Some(refusal);
         }
-        // This call allocates the devices. It returns a refusal if the node has too few of them.
+        // Allocate the pod's devices, such as GPUs. `without_devices` does the allocation, and
+        // returns a refusal only if the node has too few devices.
         if let Some(refusal) = without_devices(&self.devices, pod) {
             return Some(refusal);
         }
-        // If the agent admitted the pod before a restart, it does not check the fit again.
+        // If the pod was already admitted before the agent restarted, do not check again whether
+        // the node has room for it.
         if was_taken(pod) {
             return None;
         }

@@ -14,7 +14,8 @@ pub fn is_on_disk(volume: &Volume) -> bool {
     empty_dir.medium.as_deref().is_none_or(str::is_empty)
 }
 
-/// Whether the pod has a disk limit, and may be evicted if it exceeds that limit.
+/// Returns whether the agent must monitor the pod's disk usage. That is the case if the pod can be
+/// evicted, and has an `ephemeral-storage` limit or an `emptyDir` on disk with a `sizeLimit`.
 pub fn has_disk_limits(pod: &Pod) -> bool {
     if !is_evictable(pod) {
         return false;

@@ -185,8 +185,9 @@ impl ResolvConf {
     /// a loopback address refers to the pod itself, so name servers with such an address are
     /// removed.
     ///
-    /// If no name server remains, the servers of `uplink` are used. If there is still none, the
-    /// cluster DNS is used, which forwards queries to the node's resolver.
+    /// If no name server remains, the servers in `uplink` are used. These are the servers to which
+    /// the node's local resolver forwards its queries. If there is still none, the cluster DNS is
+    /// used, which forwards queries to the node's resolver.
     fn without_loopback_servers(mut self, uplink: &Self, cluster_dns: IpAddr) -> Self {
         let is_reachable = |server: &String| {
             let is_loopback = server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());

@@ -89,8 +89,8 @@ impl ImageUsers {
         is_numeric_id.then_some(0)
     }
 
-    /// Returns the IDs of the user's supplementary groups, which are the groups that list the user
-    /// as a member.
+    /// Returns the IDs of the further groups that the user has in addition to the primary group.
+    /// These supplementary groups are the groups in `/etc/group` that list the user as a member.
     pub fn further_groups(&self, user: &str) -> Vec<i64> {
         let Some(entry) = self.find_user(user) else { return Vec::new() };
         let user_groups = self.groups.iter().filter(|group| group.members.contains(&entry.name));
@@ -110,8 +110,9 @@ pub struct ImageUsersCache {
     users_by_image_id: Mutex<HashMap<String, Arc<OnceCell<Arc<ImageUsers>>>>>,
 }
 
-// `ImageUsersCache` is public and was released as unwind safe. The locks of `parking_lot` do not
-// make it so automatically, so the traits are implemented by hand.
+// In released versions of this crate, `ImageUsersCache` implements `UnwindSafe` and
+// `RefUnwindSafe`, and other code may rely on that. The compiler does not derive these traits for a
+// type with a `parking_lot` mutex, so they are implemented explicitly.
 impl std::panic::UnwindSafe for ImageUsersCache {}
 impl std::panic::RefUnwindSafe for ImageUsersCache {}
 

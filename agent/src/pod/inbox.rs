@@ -1,11 +1,11 @@
-//! The inbox through which the rest of the agent sends messages to a pod's worker.
+//! The inbox through which the rest of the agent sends messages to the task that manages one pod
+//! (the pod's worker).
 //!
-//! A worker can be busy for some time, and the senders must not wait for it. A queue of messages
-//! could overflow meanwhile. So the inbox keeps only the newest message of each kind. That is
-//! enough, because the worker acts on the current state and not on the history.
+//! Senders never wait for a busy worker. The inbox cannot overflow, because it keeps only the
+//! newest message of each kind. That is enough, because the worker acts only on the current state.
 //!
-//! The inbox also contains the few facts about the pod that other tasks need to read, such as
-//! whether the pod still needs its resources.
+//! Other tasks also read the pod's state from the inbox, such as whether the pod still needs its
+//! CPU and memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::probe::Health;
 use crate::publish::publish_if_changed;
 use crate::runtime::Container;
 
-/// The unread messages for one pod worker, and the facts that the worker shares with other tasks.
+/// The unread messages for the task that manages one pod. The inbox also contains the state that
+/// this task shares with other tasks, such as the newest version of the Pod.
 #[derive(Default)]
 pub struct Inbox {
     /// The messages that the worker has not read yet.
@@ -30,18 +31,21 @@ pub struct Inbox {
     pub(super) wake: Notify,
     /// The newest known version of the pod. Other tasks read it to list the pods of the node.
     latest_pod: Mutex<Option<Arc<Pod>>>,
-    /// The pod's part in sharing the node's CPU and memory with other pods.
+    /// Says whether the pod still reserves its CPU and memory on the node, and whether a resize of
+    /// the pod is waiting or allowed.
     resources: ResourceFlags,
     /// Whether the pod was deleted from the API, in which case the worker removes it from the node.
     is_gone: AtomicBool,
-    /// Whether new pods may have to wait for this pod. That is the case if the pod has
-    /// [`super::vanished`] from the API, and its containers may still be running.
+    /// Whether new pods may have to wait until this pod has stopped. This is true if the restore of
+    /// a backup has removed the pod from the API (see [`super::vanished`]), but its containers may
+    /// still be running. A new pod could otherwise conflict with these containers.
     pub(super) blocks_other_pods: AtomicBool,
     /// Announces whether the pod has stopped because its machine is shutting down.
     shut_down_tx: watch::Sender<bool>,
 }
 
-/// The facts about a pod that the admission of new pods and of resizes depends on.
+/// The state of a pod's claim on the node's CPU and memory. The agent reads it to decide whether
+/// there is room for a new pod, or for the resize of a pod.
 #[derive(Default)]
 struct ResourceFlags {
     /// Whether new pods may already use the resources of this pod.
@@ -52,8 +56,9 @@ struct ResourceFlags {
     allowed_resize_generation: AtomicI64,
 }
 
-// `Inbox` is public and was released as unwind safe. The locks of `parking_lot` do not implement
-// this trait, so it is implemented by hand.
+// In released versions of this crate, `Inbox` implements `RefUnwindSafe`, and other code may rely
+// on that. The compiler does not derive this trait for a type with a `parking_lot` mutex, so it is
+// implemented explicitly.
 impl std::panic::RefUnwindSafe for Inbox {}
 
 /// The messages that have arrived since the worker last read its inbox.
@@ -67,7 +72,8 @@ pub(super) struct UnreadWorkerMessages {
     pub(super) disruption: Option<Disruption>,
     /// The new mirror pod of a static pod. `Some(None)` means that the API has no mirror pod.
     pub(super) mirror: Option<Option<Arc<Pod>>>,
-    /// All containers of the pod, if the agent has listed the runtime's containers again.
+    /// A new and complete list of the pod's containers from the container runtime, or `None` if no
+    /// new list has arrived.
     pub(super) containers: Option<Vec<Container>>,
     /// Whether the container runtime went down. The states of the containers are then unknown until
     /// the agent has listed the containers again.
@@ -93,7 +99,8 @@ impl Inbox {
         *self.latest_pod.lock() = Some(pod);
     }
 
-    /// Tells the worker that the pod has changed in the API.
+    /// Sends a new version of the Pod object to the pod's worker. Call this when the pod has
+    /// changed in the API.
     pub fn pod(&self, pod: Arc<Pod>) {
         self.set_latest_pod(pod.clone());
         self.send(|messages| messages.pod = Some(pod));
@@ -106,8 +113,9 @@ impl Inbox {
         self.send(|messages| messages.gone = true);
     }
 
-    /// Tells the worker that a restore of the cluster has removed the pod from the API. The worker
-    /// then stops the pod as after an ordinary deletion. Call this before [`Self::gone`].
+    /// Tells the worker that the pod has disappeared from the API, because the cluster was restored
+    /// from a backup that lacks the pod. The worker then stops the pod as after an ordinary
+    /// deletion. Call this before [`Self::gone`], because afterwards this call has no effect.
     pub(super) fn mark_pod_removed_by_restore(&self, ctx: &Context) {
         let Some(pod) = self.latest_pod() else { return };
         if self.is_gone() {
@@ -117,8 +125,9 @@ impl Inbox {
         let deleted_pod = Arc::new(super::vanished::mark_as_terminating(ctx, Pod::clone(&pod)));
         self.blocks_other_pods.store(true, Ordering::Relaxed);
 
-        // Send both changes in one message. Otherwise the worker could try to write the status
-        // of a pod that the API no longer has.
+        // Deliver the terminating version of the pod and the flag `gone` together. If the worker
+        // saw only the new version, it could try to write the status of a pod that the API no
+        // longer has.
         self.send(|messages| {
             messages.pod = Some(deleted_pod.clone());
             messages.gone = true;
@@ -153,8 +162,9 @@ impl Inbox {
         self.send(|messages| messages.mirror = Some(mirror));
     }
 
-    /// Gives the worker a complete list of the pod's containers. The list replaces all unread
-    /// events about single containers.
+    /// Sends the pod's worker a complete list of the pod's containers. Earlier messages that single
+    /// containers have started or exited are dropped if the worker has not read them yet, because
+    /// the list is newer.
     pub fn containers(&self, containers: Vec<Container>) {
         self.send(|messages| {
             messages.containers = Some(containers);
@@ -164,7 +174,8 @@ impl Inbox {
         });
     }
 
-    /// Drops an unread list of containers. The worker calls this before it lists the containers
+    /// Drops any list of the pod's containers that is still waiting in this inbox. The task that
+    /// manages the pod calls this before it requests a newer list from the container runtime
     /// itself.
     pub(super) fn discard_container_list(&self) {
         self.send(|messages| messages.containers = None);
@@ -221,7 +232,8 @@ impl Inbox {
     /// Whether the node has already allowed the resize that this generation of the pod requests.
     pub(super) fn is_resize_allowed(&self, pod: &Pod) -> bool {
         let allowed = self.resources.allowed_resize_generation.load(Ordering::Relaxed);
-        // The value is 0 until the first resize is allowed.
+        // `allowed` is 0 if no resize has been allowed yet, so 0 must not count as a matching
+        // generation.
         allowed > 0 && pod.metadata.generation == Some(allowed)
     }
 

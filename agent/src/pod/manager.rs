@@ -56,8 +56,8 @@ pub struct Manager {
     /// Publishes the error of the container runtime while the runtime is unavailable, and `None`
     /// otherwise. The Node's condition depends on this value.
     runtime_tx: watch::Sender<Option<String>>,
-    /// Notified when the API server is available again after an outage. The connection of the old
-    /// watch may be dead by then, so the manager starts a new watch.
+    /// Notified when the API server is available again after an outage. The agent then starts a new
+    /// watch of the node's pods, because the connection of the old watch may be dead.
     api_recovered: Arc<Notify>,
     /// Tells whether the container runtime has stopped responding.
     runtime_hangs_rx: watch::Receiver<bool>,
@@ -67,8 +67,9 @@ pub struct Manager {
     /// The containers from the runtime's last list, by pod UID. A pod's entry is handed to its
     /// worker when that worker starts.
     containers_by_pod: BTreeMap<String, Vec<Container>>,
-    /// The IDs of containers that changed after the runtime's last list, while their pod had no
-    /// worker yet.
+    /// The IDs of containers that have changed since the agent listed all containers, and whose pod
+    /// has no managing task (worker) yet. The pod's worker is told about these changes when it
+    /// starts.
     changed_container_ids: BTreeSet<String>,
     /// Whether the API server has sent a complete list of this node's pods at least once.
     has_full_pod_list: bool,
@@ -88,9 +89,9 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Creates a manager. Through `runtime_tx`, the manager reports whether the container runtime
-    /// is unavailable. The caller notifies `api_recovered` when the API server is available again
-    /// after an outage.
+    /// Creates the pod manager, which starts a worker task for each pod of this node. Through
+    /// `runtime_tx`, it reports whether the container runtime is unavailable. The caller notifies
+    /// `api_recovered` when the API server is available again after an outage.
     pub fn new(
         ctx: Arc<Context>,
         workers: Arc<PodWorkers>,
@@ -122,9 +123,12 @@ impl Manager {
         Self { manifests, ..self }
     }
 
-    /// Makes the manager postpone changes from the API while the container runtime hangs. In that
-    /// situation, the node controller marks the pods as not ready. The workers have only outdated
-    /// observations of their containers, so they would wrongly mark the pods as ready again.
+    /// Makes the pod manager postpone changes of pods from the API while the container runtime
+    /// hangs.
+    ///
+    /// When the runtime hangs, the node controller marks the node's pods as not ready. The agent
+    /// still remembers their containers as running. If it reacted to that change, it would wrongly
+    /// mark the pods as ready again.
     pub(crate) fn pause_pod_watch_while_runtime_hangs(
         self,
         runtime_hangs_rx: watch::Receiver<bool>,
@@ -132,7 +136,8 @@ impl Manager {
         Self { runtime_hangs_rx, ..self }
     }
 
-    /// Runs the manager until it is cancelled. The pods' containers keep running after that.
+    /// Starts and supervises a worker task for each pod of this node, until the agent is cancelled.
+    /// The pods' containers keep running after that.
     pub async fn run(mut self) {
         let cancel = self.cancel.clone();
         // List the existing containers before the first pod is handled, so that the workers adopt
@@ -275,8 +280,10 @@ impl Manager {
     /// Handles the end of a complete list of pods. Stops the pods that are missing from the list,
     /// and admits the new pods.
     async fn on_pod_list_complete(&mut self, listed_uids: &BTreeSet<String>) {
-        // After a restore of the cluster, a missing pod gets its grace period. Without a restore,
-        // the pod was deleted by force, and its replacement may already be running.
+        // A pod that runs on this node may be missing from the API's list. Find out why. If the
+        // cluster was restored from a backup, the pod gets its grace period to stop. Otherwise, the
+        // pod was deleted by force. It then gets no grace period, because its replacement may
+        // already be running.
         let revision = restores::fetch_cluster_revision(&self.ctx).await;
         let is_restored = match revision {
             Some(revision) => restores::was_restored_since_last_list(&self.ctx, revision),
@@ -294,8 +301,9 @@ impl Manager {
                 inbox.gone();
             }
         }
-        // Start the workers of orphaned containers first, so that the listed pods can find the old
-        // pods for which they have to wait.
+        // Start to remove the containers of pods that are no longer in the API. Do this before the
+        // pods from the API's list are started. A new pod may have to wait until such an old pod
+        // has stopped, and can only do so if the old pod is already known.
         let orphan_uids: Vec<String> =
             self.containers_by_pod.keys().filter(|uid| !pod_exists(uid)).cloned().collect();
         for uid in orphan_uids {
@@ -339,8 +347,8 @@ impl Manager {
         {
             mirror.take_if(|known_mirror| uid(known_mirror) == uid(pod));
         }
-        // Update the mirror pods of all static pods, because a new static pod may be waiting for
-        // the name that has just become free.
+        // A mirror pod was deleted, so tell the workers of all static pods. A new static pod with
+        // the same name could not create its own mirror pod while the old one existed.
         self.send_mirror_pods_to_workers();
     }
 
@@ -403,9 +411,11 @@ impl Manager {
         is_static(pod) && self.workers.pods().iter().any(|other| has_same_name(other, pod))
     }
 
-    /// Whether a pod from the API is a mirror pod. A pod that already has a worker never becomes a
-    /// mirror pod by getting the annotation. Otherwise its containers would keep running after its
-    /// object is deleted.
+    /// Returns whether a pod from the API is a mirror pod, which only represents a static pod.
+    ///
+    /// If the agent already runs a pod, adding the mirror annotation to that pod has no effect. The
+    /// agent must still treat it as an ordinary pod, so that it stops the pod's containers when the
+    /// pod is deleted.
     fn is_mirror_pod(&self, pod: &Pod) -> bool {
         mirrored_uid(pod).is_some() && self.workers.get(uid(pod)).is_none()
     }
@@ -464,8 +474,9 @@ impl Manager {
             if self.is_new_on_node(&pod) { self.admit_catching_panics(&pod).await } else { None };
         let uid = uid(&pod).to_owned();
         if is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some() {
-            // Mark the pod's devices as being released now, because the next pod may arrive before
-            // this pod's worker reacts.
+            // Record that this pod's devices, such as GPUs, will soon be free. A new pod then waits
+            // for them instead of being rejected. Do this here, because the new pod may arrive
+            // before this pod has begun to stop.
             self.ctx.devices.ends(&uid);
         }
         let has_disk_limits = disk_limits::has_disk_limits(&pod);
@@ -503,7 +514,9 @@ impl Manager {
         if refusal.is_some() {
             inbox.release_resources();
         }
-        // Register the inbox, so that all lists of this node's pods include this pod from now on.
+        // Add the pod to the node's table of pod workers, so that all lists of this node's pods
+        // include it from now on. The table's entry is the `Inbox` through which the worker
+        // receives messages.
         inbox.set_latest_pod(pod.clone());
         self.workers.inboxes.lock().insert(uid.clone(), inbox.clone());
         let containers = self.containers_by_pod.remove(&uid).unwrap_or_default();
@@ -579,9 +592,11 @@ impl Manager {
         }
     }
 
-    /// Starts a worker that removes the leftovers of a pod, unless the pod already has a worker. If
-    /// `was_restored_since_last_list` is true, a restore has removed the pod, and its running containers get their
-    /// grace period.
+    /// Starts a worker that removes the containers and files of a pod that is no longer in the API.
+    /// Does nothing if the pod already has a worker.
+    ///
+    /// `is_restored` is true if the pod is missing because the cluster was restored from a backup.
+    /// In that case, its running containers get their grace period to stop.
     fn remove_orphan(&mut self, uid: String, is_restored: bool) {
         if uid.is_empty() || self.workers.get(&uid).is_some() {
             return;

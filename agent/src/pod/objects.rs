@@ -231,7 +231,8 @@ async fn watch_single_object<K>(
         let version_of = |object: &Option<Arc<K>>| {
             object.as_ref().and_then(|object| object.meta().resource_version.clone())
         };
-        // The published version is `None` until the first response has been published.
+        // Skip the update if the object's `resourceVersion` is the same as the one that was last
+        // sent to `newest_tx`. `published_version` is `None` if nothing has been sent yet.
         let published_version = newest_tx.borrow().as_ref().map(version_of);
         if published_version.as_ref() == Some(&version_of(&newest)) {
             continue;

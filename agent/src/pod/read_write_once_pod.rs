@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 use skiff_api::pod::{is_terminal, spec, uid};
 use skiff_api::volume::claim_name;
 
-/// Records which pod on this node owns each `ReadWriteOncePod` claim. The records are lost when the
-/// agent restarts. A claim without a record belongs to the running pod that uses it.
+/// Tracks which pod on this node uses each PersistentVolumeClaim with the access mode
+/// `ReadWriteOncePod`. This data is only kept in memory. After a restart of the agent, a claim
+/// belongs to the pod that is already running with it.
 #[derive(Debug, Default)]
 pub struct ReadWriteOncePodClaims {
     /// The UID of the pod that owns each claim, by the claim's namespace and name.
@@ -32,7 +33,7 @@ impl ReadWriteOncePodClaims {
         let key = (namespace, claim.to_owned());
         let mut owners = self.owners.lock();
 
-        // Forget the owners that are no longer on this node.
+        // Release the claims of pods that are no longer on this node.
         let is_on_node = |pod_uid: &str| others.iter().any(|other| uid(other) == pod_uid);
         owners.retain(|_, owner_uid| is_on_node(owner_uid));
 
@@ -43,7 +44,8 @@ impl ReadWriteOncePodClaims {
             }
             match recorded_owner {
                 Some(owner_uid) => owner_uid == uid(other),
-                // The record is lost when the agent restarts. Then a running pod is the owner.
+                // No pod is recorded as the user of this claim, for example because the agent has
+                // restarted. In that case, the other pod has the claim if it is already running.
                 None => has_running_container(other),
             }
         };

@@ -17,9 +17,9 @@ use crate::pod::fields;
 use crate::revision::{Revision, revision_of};
 use crate::runtime::labels;
 
-/// The longest delay for a status update whose only change is to acknowledge the pod's deletion.
-/// The containers usually exit within this time. Then one update reports both changes, which saves
-/// a request.
+/// When a pod is deleted, at first only `observedGeneration` changes in its status. The agent
+/// delays this status update by at most this time. The containers usually exit meanwhile, so one
+/// update can report both changes, which saves a request.
 const DELETION_ACK_DELAY: SignedDuration = SignedDuration::from_secs(5);
 
 /// A pod status that the agent has successfully written to the API.
@@ -45,8 +45,9 @@ impl ReportedStatus {
     }
 }
 
-/// Returns the phase and the status of each of the agent's conditions, as pairs of name and value.
-/// These are the agent's fields that other clients may overwrite.
+/// Returns the pod's phase, and the status of each pod condition that the agent maintains, as pairs
+/// of name and value. The agent compares these values to detect that a controller has changed them
+/// in the API.
 fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
     let conditions =
         status.conditions.iter().flatten().filter(|condition| is_agent_condition(condition));
@@ -67,8 +68,8 @@ impl Worker {
         {
             return;
         }
-        // While the worker removes the pod's containers, the status cannot be computed from those
-        // containers.
+        // Report no status while the pod's containers are being removed, or after they have been
+        // removed. The status is computed from the containers, so it would be wrong without them.
         if self.observed.cleaned || self.observed.busy.get(labels::SANDBOX) == Some(&Work::Clearing)
         {
             return;
@@ -147,15 +148,18 @@ impl Worker {
                 continue;
             }
             let (severity, message) = if back_off.reason == status::CRASH_BACK_OFF {
-                // The message omits the growing delay, so that repeated Events are identical and
-                // are counted together.
+                // The Event's message does not include the delay before the container's next
+                // restart. That delay grows with each crash. Without it, repeated Events are
+                // identical and are counted together.
                 let subject = format!(
                     "container {name} in pod {}",
                     fields::kubelet_pod_reference(current_pod)
                 );
                 (Severity::Warning, format!("Back-off restarting failed {subject}"))
             } else {
-                // A container without a failure of its own is waiting for the image of a volume.
+                // The container waits for an image pull. Name the container's image in the Event
+                // only if the pull of that image has failed. Otherwise, the container is waiting
+                // for the image of one of the pod's volumes.
                 let failed_container =
                     self.observed.failures.get(name).and(container_named(current_pod, name));
                 let image =
@@ -168,9 +172,9 @@ impl Worker {
         }
     }
 
-    /// Returns the pod with its newest known status. The watch may lag behind the agent's own
-    /// writes. So the agent's fields come from its last status update, and the fields of other
-    /// clients come from `api_pod`.
+    /// Returns the pod with its newest known status. `api_pod` comes from the watch, and may not
+    /// yet show the agent's last status update. So the status fields that the agent writes are
+    /// taken from that update. The fields that other clients write are taken from `api_pod`.
     fn pod_with_latest_status(&self, api_pod: &Pod) -> Pod {
         let mut pod = api_pod.clone();
         let last_write = match &self.reporting.last_accepted {
@@ -247,7 +251,8 @@ fn resize_event(
         return Some((Severity::Warning, event, format!("Pod resize {reason}: {message}")));
     }
 
-    // Otherwise, report a resize that has just failed, started or completed.
+    // No resize has newly become pending. Report a resize that has just failed, started or
+    // completed.
     let old_progress = details_of(old_status, status::RESIZE_IN_PROGRESS);
     let new_progress = details_of(Some(computed), status::RESIZE_IN_PROGRESS);
     let failed_with = |message| ResizeConditionDetails { reason: Some("Error".into()), message };
@@ -292,8 +297,9 @@ fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
         return false;
     }
 
-    // Other clients also set the condition `DisruptionTarget`, so the comparison above ignores it.
-    // It matters only if the agent has such a condition to report.
+    // So far, only the conditions that the agent alone maintains were compared. `computed` may also
+    // contain `DisruptionTarget`, which other clients set too. Check that the old status already
+    // has every condition in `computed`.
     let is_reported = |new: &PodCondition| {
         let mut old_conditions = old_status.conditions.iter().flatten();
         old_conditions.any(|old| old.type_ == new.type_ && old.status == new.status)
@@ -301,8 +307,9 @@ fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
     computed.conditions.iter().flatten().all(is_reported)
 }
 
-/// If a status update only acknowledges the pod's deletion, returns the time until which the update
-/// is delayed. Returns `None` if the update must be written now.
+/// Returns the time until which a status update of a terminating pod may be delayed, or `None` if
+/// the update must be written now. An update is delayed only if it changes nothing but
+/// `observedGeneration`.
 fn update_delayed_until(
     old_status: Option<&PodStatus>,
     computed: &PodStatus,
@@ -325,8 +332,8 @@ fn differs_only_in_observed_generation(old_status: &PodStatus, computed: &PodSta
     is_status_up_to_date(old_status, &with_old_generation)
 }
 
-/// A container's back-off before its next restart or image pull. The restart count tells one
-/// back-off from the next.
+/// Identifies one wait (back-off) of a container before its next restart or image pull. The restart
+/// count is included, so that the wait after a new crash differs from the previous wait.
 #[derive(PartialEq)]
 struct ContainerBackOff<'a> {
     reason: &'a str,

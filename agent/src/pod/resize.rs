@@ -67,8 +67,8 @@ fn shows_current_resources(container_status: &ContainerStatus) -> bool {
     container_status.resources.is_some() || container_status.container_id.is_some()
 }
 
-/// Whether a resize is requested: the pod's spec asks for other resources than the status `given`
-/// shows.
+/// Returns whether the user has asked for a resize of the pod. That is the case if the resources in
+/// the pod's spec differ from the containers' current resources, which the status `given` shows.
 pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
     let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -185,7 +185,8 @@ pub fn used_by_others<'a>(
     // Start with the resources that each pod currently has.
     let current_usage = queue.iter().map(|(queued_pod, is_resize_allowed)| {
         let mut amounts = requests(queued_pod, queued_pod.status.as_ref());
-        // The status shows an allowed resize only later, so count the larger of both amounts.
+        // If the pod's resize is already allowed, its status may still show the old requests. So
+        // count the larger of the requests in the status and the requests in the spec.
         if *is_resize_allowed {
             raise(&mut amounts, requests(queued_pod, None));
         }
@@ -193,7 +194,8 @@ pub fn used_by_others<'a>(
     });
     let mut usage: Vec<_> = current_usage.collect();
 
-    // Each pod before `pod` gets the resources for its resize, if that resize fits.
+    // Go through the pods that are ahead of `pod` in the queue for resizes. If such a pod waits for
+    // a resize that fits on the node, count its new requests as used.
     for (index, (earlier_pod, _)) in queue.iter().enumerate().take(pod_position) {
         let wants_resize = earlier_pod.metadata.deletion_timestamp.is_none()
             && earlier_pod.status.as_ref().is_some_and(|status| is_asked(earlier_pod, status));
@@ -219,7 +221,8 @@ fn resize_order_key(pod: &Pod) -> impl Ord + use<> {
     let pending_since =
         condition(pod, RESIZE_PENDING).and_then(|pending| pending.last_transition_time.clone());
     let priority = spec(pod).priority.unwrap_or_default();
-    // A pod whose resize is not pending yet comes after the pods that are already waiting.
+    // In the queue for resizes, a pod that has only just asked for a resize comes after the pods
+    // that are already waiting.
     let is_not_pending = pending_since.is_none();
     (Reverse(priority), qos_order, is_not_pending, pending_since, pod.metadata.uid.clone())
 }

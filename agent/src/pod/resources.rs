@@ -165,7 +165,8 @@ pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u
     match qos_class(spec) {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
-        // A `Burstable` container gets a lower score the more of the node's memory it requests.
+        // For a `Burstable` pod, the more of the node's memory the container requests, the lower
+        // its `oom_score_adj` is. The kernel is then less likely to kill it when memory runs out.
         _ => {
             let request_bytes = memory_request_for_oom_score(spec, container);
             let node_bytes = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
@@ -185,8 +186,8 @@ fn memory_request_for_oom_score(spec: &PodSpec, container: &Container) -> i64 {
     let init_containers = spec.init_containers.as_deref().unwrap_or_default();
     let sidecars = || init_containers.iter().filter(|init| is_sidecar(init));
 
-    // A sidecar counts with at least the request of the smallest main container, so that the
-    // kernel does not kill the sidecar before that container.
+    // For the out-of-memory score, treat a sidecar as if it requested at least as much memory as
+    // the smallest main container. The kernel then does not kill the sidecar before that container.
     let container_is_sidecar = sidecars().any(|sidecar| sidecar.name == container.name);
     let minimum_request = if container_is_sidecar {
         spec.containers.iter().map(request_of).min().unwrap_or(0)
@@ -195,7 +196,8 @@ fn memory_request_for_oom_score(spec: &PodSpec, container: &Container) -> i64 {
     };
     let container_request = request_of(container).max(minimum_request);
 
-    // Divide the unclaimed part of the pod-level request equally among all containers.
+    // Subtract the containers' own memory requests from the pod-level request, and divide the rest
+    // equally among all containers.
     let pod_request = memory_bytes_in(requests_in(spec.resources.as_ref())).unwrap_or(0);
     let claimed_requests = sidecars().chain(&spec.containers).map(request_of);
     let unclaimed = claimed_requests.fold(pod_request, i64::saturating_sub);

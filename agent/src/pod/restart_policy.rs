@@ -73,23 +73,26 @@ pub(super) fn should_restart_after_exit(
 ) -> bool {
     let Some(exit_code) = attempt.exit_code() else { return false };
 
-    // A kill request, for example after a failed liveness probe, stops the container for a restart.
-    // After a failed `postStart` hook, however, the exit code decides as usual.
+    // Check whether the agent killed the container in order to restart it, for example after a
+    // failed liveness probe. A kill after a failed `postStart` hook does not count. In that case,
+    // the restart policy and the exit code decide as usual.
     let health = observed.health.get(attempt.id());
     let kill_request = health.and_then(|health| health.kill_request.as_ref());
     let is_restart_requested = kill_request.is_some_and(|request| request.message != FAILED_HOOK);
-    // Kill requests are lost when the agent restarts, but the pod's status keeps the decision.
+    // If the agent itself has restarted, it no longer knows why it killed the container. But the
+    // pod's status still shows that the container is waiting for its restart.
     let is_stopped_for_restart = is_restart_requested || status_shows_pending_restart(pod, attempt);
 
-    // With the policy `Never`, such a container restarts only if its spec has changed.
+    // With the restart policy `Never`, a container that the agent has killed restarts only if its
+    // spec has changed.
     let may_restart = RestartPolicy::for_container(pod, container) != RestartPolicy::Never
         || !attempt.is_made_from(container);
 
     (is_stopped_for_restart && may_restart) || restarts(pod, container, exit_code)
 }
 
-/// Whether the pod's status shows that this attempt has terminated, and that the container is now
-/// waiting for its restart.
+/// Returns whether the pod's status shows that this run of a container (`attempt`) has terminated,
+/// and that the container is now waiting for its restart.
 fn status_shows_pending_restart(pod: &Pod, attempt: &Attempt) -> bool {
     let Some(status) = attempt.status_in(pod) else { return false };
     let is_waiting = status.state.as_ref().is_some_and(|state| state.waiting.is_some());
@@ -114,7 +117,8 @@ fn rule_matches_exit_code(rule: &ContainerRestartRule, exit_code: i32) -> bool {
     }
 }
 
-/// Whether an init container runs again when the pod gets a new sandbox. This is always true.
+/// Always returns `true`, because every init container runs again when its pod gets a new sandbox.
+/// The function is deprecated, and callers no longer need it.
 #[deprecated(note = "always true, because every init container runs again in a new sandbox")]
 pub fn prepares_again(_pod: &Pod, _init: &Container) -> bool {
     true

@@ -13,9 +13,9 @@ use skiff_api::restore::is_leap;
 
 use super::context::Context;
 
-/// The file that contains the saved revision, relative to the data directory. It is in
-/// `agent/shared`, because every release of Skiff deletes that whole directory when it purges its
-/// data.
+/// The file in which the agent saves the cluster's `resourceVersion` after it has listed its pods.
+/// The path is relative to the data directory. Every release of Skiff deletes `agent/shared` when
+/// it purges its data, so even an older release will not leave this file behind.
 const SAVED_REVISION_FILE: &str = "agent/shared/revision";
 /// The time for which the agent waits when it requests the cluster's revision. The pod manager
 /// handles no pods during this time.
@@ -35,8 +35,8 @@ pub(super) async fn fetch_cluster_revision(ctx: &Context) -> Option<u64> {
     list["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }
 
-/// Whether the cluster was restored since the agent last saved the revision. `revision` is the
-/// current revision.
+/// Returns whether the cluster was restored from a backup since the agent last listed its pods. A
+/// restore shows as a very large jump from the saved revision to the current `revision`.
 ///
 /// No revision may have been saved, for example because an older version of the agent ran before.
 /// In that case, any restore since the cluster was created counts.
@@ -52,8 +52,8 @@ pub(super) fn was_restored_since_last_list(ctx: &Context, revision: u64) -> bool
     is_leap(revision.abs_diff(saved_revision), age)
 }
 
-/// Saves the cluster's revision in a file, for the comparison after the next list of pods. A
-/// failure is only logged.
+/// Saves the cluster's revision in a file. After the next list of pods, the agent compares the new
+/// revision with this one, to detect the restore of a backup. A failure is only logged.
 pub(super) fn save_revision(ctx: &Context, revision: u64) {
     let file = ctx.config.data_dir.join(SAVED_REVISION_FILE);
     let dir_created = match file.parent() {

@@ -26,8 +26,10 @@ use crate::volume;
 
 const STOP_FILE: &str = "stop.json";
 
-/// Writes the pod's stop file, unless the file exists or the pod is a static pod. A failure is only
-/// logged, because the agent must adopt a running pod even if the disk is full.
+/// Saves the parts of the pod's spec that are needed to stop the pod in `stop.json`, in case the
+/// pod later disappears from the API. Does nothing if the file exists, or if the pod is a static
+/// pod. A failure is only logged, because the agent must take over a running pod even if the disk
+/// is full.
 pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     let file = pod_dir.join(STOP_FILE);
     if is_static(pod) || file.exists() {
@@ -37,8 +39,8 @@ pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     drop(crate::blocking::spawn(move || save_pod_spec_for_stopping(&pod, &file)).await);
 }
 
-/// Writes the pod to a temporary file and then renames that file, so that the stop file is never
-/// incomplete.
+/// Saves `pod` as JSON in `file`. The text is first written to a temporary file, which is then
+/// renamed, so that `file` is never incomplete.
 fn save_pod_spec_for_stopping(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
     let temp_file = file.with_extension("new");
@@ -70,7 +72,8 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
         return pod;
     }
 
-    // Without a stop file, only the containers' labels describe the pod.
+    // No copy of the pod's spec was saved in `stop.json`, so build the pod from the labels of its
+    // containers.
     let label_value = |key| containers.first().map_or("", |first| first.label(key)).to_owned();
     let stop_timeouts = containers
         .iter()
@@ -84,7 +87,8 @@ pub(super) fn reconstruct_pod(ctx: &Context, uid: &str, containers: &[Container]
 }
 
 /// Gives the pod a deletion timestamp and a grace period, as a normal deletion would. The deadline
-/// is saved in the stop file, so that it survives a restart of the agent.
+/// is saved in the file `stop.json` in the pod's directory, so that it survives a restart of the
+/// agent.
 pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     let grace_seconds = spec_grace(&pod).as_secs().cast_signed();
     let deadline =
@@ -96,11 +100,13 @@ pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
     pod
 }
 
-/// If `pod` cannot start until a vanished pod has stopped, returns a message that explains why.
+/// The restore of a backup can remove a pod from the API while its containers still run. If `pod`
+/// conflicts with such an old pod and must wait until it has stopped, returns a message that
+/// explains why.
 pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     ctx.pods.vanished_pods().iter().find_map(|old| {
-        // If the vanished pod had no stop file, its claims are unknown. It may then be using any
-        // claim of its namespace.
+        // If the old pod's spec was not saved on disk, it is unknown which PersistentVolumeClaims
+        // the pod uses. It may then be using any claim of its namespace.
         let has_unknown_claims = spec(old).containers.is_empty()
             && volume::has_volumes_to_tear_down(&ctx.config.pod_dir(uid(old)));
         let conflict = find_conflict(pod, old, has_unknown_claims)?;
@@ -114,8 +120,9 @@ pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     })
 }
 
-/// Looks for a claim, a host path, a host port or a name that `pod` and the vanished pod `old` must
-/// not use at the same time. Returns a description of the first such conflict.
+/// Looks for a PersistentVolumeClaim, a host path, a host port or a name that both `pod` and `old`
+/// use. `old` is a pod that is no longer in the API, but may still be running. Returns a
+/// description of the first such conflict.
 fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
     let old_volumes = || spec(old).volumes.iter().flatten();
     let old_pod_uses_claim = |claim: &String| {
@@ -153,8 +160,9 @@ fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
     mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
-/// Returns a copy of the pod with only the fields that its stop file needs. Environment variables
-/// and arguments are left out, because they may contain secrets.
+/// Returns a copy of the pod with only the fields that are needed to stop it, and to detect
+/// conflicts with new pods. The copy is saved to disk, so environment variables and arguments are
+/// left out, because they may contain secrets.
 fn copy_fields_needed_to_stop_pod(pod: &Pod) -> Pod {
     let reduce_container = |container: &v1::Container| v1::Container {
         name: container.name.clone(),

@@ -33,8 +33,9 @@ pub struct PodWorkers {
     pub(super) resize_lock: Mutex<()>,
     /// The volume drivers that set up and tear down the pods' volumes.
     pub(crate) drivers: Drivers,
-    /// The add-ons of the agent, except for NetworkPolicies. This is not set if the pod network is
-    /// a fake.
+    /// The agent's optional features that take part in a pod's lifecycle, such as the service mesh.
+    /// NetworkPolicies are stored separately. This field is not set if the agent runs with a fake
+    /// pod network, as in tests.
     pub(crate) add_ons: OnceLock<Vec<Arc<dyn AddOn>>>,
     /// The unsafe sysctls that pods may set. See
     /// [`crate::config::ContainerOptions::allowed_unsafe_sysctls`].
@@ -57,7 +58,8 @@ impl PodWorkers {
         }
     }
 
-    /// Makes the pod's worker call the drivers of the pod's volumes again.
+    /// Marks the volumes of the pod `uid` as outdated, and wakes the pod's worker. The worker then
+    /// asks the volume drivers to set up these volumes again.
     pub(crate) fn volumes_changed(&self, uid: &str) {
         self.drivers.mark_volumes_outdated(uid);
         self.objects_changed(uid);
@@ -88,15 +90,17 @@ impl PodWorkers {
             .collect()
     }
 
-    /// Call this when all containers of a pod have stopped. If the pod had vanished from the API,
-    /// other pods may be waiting for it, so every worker retries its set-up.
+    /// Call this when all containers of a pod have stopped. If the restore of a backup had removed
+    /// that pod from the API, new pods may be waiting for its volumes, host ports or name. In that
+    /// case, every pod's worker is told to retry its set-up.
     pub(super) fn unblock_waiting_pods(&self, stopped_pod: &Inbox) {
         let was_blocking = stopped_pod.blocks_other_pods.swap(false, Ordering::Relaxed);
         if !was_blocking {
             return;
         }
         for inbox in self.inboxes.lock().values() {
-            // This message also makes a worker retry a failed set-up at once.
+            // Tell the worker that its pod's ConfigMaps or Secrets have changed. They have not, but
+            // this notification also makes a worker retry a failed set-up at once.
             inbox.objects();
         }
     }
@@ -124,9 +128,9 @@ impl PodWorkers {
         }
     }
 
-    /// Waits until these pods have stopped for a shutdown of the machine. A pod has stopped when
-    /// none of its containers is running and its status is written, unless the API server is
-    /// unavailable.
+    /// Waits until all pods in `uids` have finished stopping for a shutdown of the machine. A pod
+    /// has finished when none of its containers is running and its status is written to the API. If
+    /// the API server is unavailable, the status is not needed.
     pub async fn all_over(&self, uids: &[&str]) {
         let inboxes = uids.iter().filter_map(|uid| self.get(uid));
         let receivers: Vec<_> = inboxes.map(|inbox| inbox.watch_shut_down()).collect();
@@ -136,7 +140,8 @@ impl PodWorkers {
         }
     }
 
-    /// Waits until a pod that has disk limits is added or changed.
+    /// Waits until a pod with limits on its disk usage is added to this node or is changed. These
+    /// limits are `ephemeral-storage` and the `sizeLimit` of an `emptyDir`.
     pub async fn limited_pod_changed(&self) {
         self.disk_limited_pod_changed.notified().await;
     }
@@ -176,8 +181,8 @@ impl PodWorkers {
         network.addresses(uid(pod))?.iter().next()
     }
 
-    /// Returns every pod that has a worker, together with whether the node has allowed the resize
-    /// that the pod requests.
+    /// Returns every pod on this node, each with a flag. The flag is true if the agent has already
+    /// allowed the resize that the pod requests.
     pub(super) fn pods_with_resize_permission(&self) -> Vec<(Arc<Pod>, bool)> {
         let mut pods = Vec::new();
         for inbox in self.inboxes.lock().values() {

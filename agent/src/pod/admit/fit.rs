@@ -69,9 +69,9 @@ impl<'a> Place<'a> {
     }
 }
 
-/// Whether the pod is one of Skiff's built-in daemons and replaces an older pod of the same daemon
-/// with equal requests. During an update, the two pods share their resources. See
-/// [`built_in_daemon`].
+/// Returns whether the pod is one of Skiff's built-in daemons, and replaces an older pod of the
+/// same daemon. Both pods must request the same resources. During an update, the two pods then
+/// share these resources. See [`built_in_daemon`].
 fn replaces_built_in_daemon(pod: &Pod, place: &Place<'_>) -> bool {
     fn daemon_name(pod: &Pod) -> Option<&str> {
         built_in_daemon(pod.metadata.namespace.as_deref()?, spec(pod))
@@ -159,8 +159,9 @@ fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
         .map(|_| refusal_for_failed_check(TAINT_TOLERATION, message))
 }
 
-/// Returns the amount of a resource that a pod uses, in thousandths. During a resize, this is the
-/// smaller of the requested amount and the allocated amount.
+/// Returns how much of a resource a pod has reserved on the node through its requests, in
+/// thousandths. During a resize, the requests in the pod's spec and in its status differ, and the
+/// smaller amount counts.
 fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
     let amount = |status| requests(pod, status).get(resource).copied().unwrap_or_default();
     let requested = amount(None);

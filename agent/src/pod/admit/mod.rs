@@ -60,8 +60,9 @@ pub fn was_taken(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-/// Allocates the devices that the pod requests. Returns a refusal if the node has too few devices,
-/// and `None` otherwise.
+/// Tries to allocate the devices, such as GPUs, that the pod requests. Returns `None` if that
+/// succeeds, or will succeed when terminating pods have stopped. If the pod would have to run
+/// without its devices, returns the reason for rejecting it.
 pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     match devices.allocate(pod) {
         // `NotYet` means that other pods are about to release the devices. The pod is admitted, and
@@ -87,8 +88,8 @@ pub struct Host {
     pub shutting_down: bool,
 }
 
-/// Checks the pod against the state and the features of the machine. Returns the reason why `pod`
-/// must not run on this node, or `None` if it may run.
+/// Returns the reason why this node must refuse to run `pod`, or `None` if the pod may run. Checks
+/// the machine's state, such as resource pressure, and its features, such as AppArmor.
 pub fn refusal(pod: &Pod, host: &Host) -> Option<Refusal> {
     check_machine_can_run_pod(pod, host, &[])
 }

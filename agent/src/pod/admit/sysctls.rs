@@ -42,7 +42,8 @@ pub fn sysctl_pattern(text: &str) -> Result<String, &'static str> {
     let is_valid_name = name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
     let is_namespaced = name.starts_with(NETWORK_SYSCTL_PREFIX)
         || IPC_SYSCTL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    // If the flag is set to an empty list, it yields one empty pattern, which matches nothing.
+    // Also accept an empty pattern, which matches nothing. It occurs if `--allowed-unsafe-sysctls`
+    // is set to an empty list.
     if (is_valid_name && is_namespaced) || pattern.is_empty() {
         return Ok(pattern);
     }
@@ -63,7 +64,8 @@ pub(super) fn forbidden_sysctl_message(spec: &PodSpec, allowed: &[String]) -> Op
         let is_allowed = SAFE_SYSCTLS.contains(&name.as_str()) || allowed.iter().any(matches_name);
         let is_network_sysctl = name.starts_with(NETWORK_SYSCTL_PREFIX);
 
-        // If the pod shares the host's namespace, even an allowed sysctl would change the host.
+        // Reject a sysctl that is not on the list. Also reject an allowed sysctl if the pod uses
+        // the host's network or IPC namespace, because the sysctl would then change the host.
         let reason = if !is_allowed {
             "not allowlisted"
         } else if is_network_sysctl && spec.host_network == Some(true) {

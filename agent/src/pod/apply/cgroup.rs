@@ -39,8 +39,9 @@ pub(super) fn warn_of_unenforceable_limits(
     container: &str,
     limits: &Limits,
 ) {
-    // Every container has a default limit of processes, which the user did not request. So warn
-    // about processes only if the node is configured with a process limit for pods.
+    // Skiff gives every container a default limit on its number of processes. The user did not ask
+    // for that limit, so it deserves no warning. Replace it by the process limit for pods from the
+    // node's configuration, if there is one.
     let limits = Limits { pids: ctx.config.pod_pids, ..limits.clone() };
     for controller in ctx.cgroups.missing() {
         if !controller.is_needed_for(&limits) {
@@ -106,7 +107,7 @@ async fn check_usage_fits_memory_limit(
     let resources = desired.and_then(|desired| desired.resources.as_ref());
     let Some(limit) = memory_limit_of(pod_spec, resources) else { return Ok(()) };
 
-    // Compare that limit with the memory that the container uses now.
+    // Compare the container's new memory limit with the memory that the container uses now.
     let used = ctx.runtime.stats(id).await?.memory_bytes;
     if i64::try_from(used).is_ok_and(|used| used < limit) {
         return Ok(());

@@ -24,11 +24,15 @@ use crate::volume::declared::{
     normalize_container_path, volume_name_at,
 };
 
-/// The reason of the Event which warns that the files in an image's `VOLUME` are not on the claim.
+/// The reason of a warning Event. The Event says that the files in a directory that the image
+/// declares as `VOLUME` are not stored on the pod's persistent volume, and can be lost.
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
-/// The reason of the Event which warns that the claim hides files of the image.
+/// The reason of a warning Event. A directory of a persistent volume is mounted at a path where the
+/// image has files too. The Event says that the container therefore does not see the image's
+/// version of a file.
 const IMAGE_FILES_HIDDEN: &str = "ImageFilesHidden";
-/// The errors with which a claim rejects files that root writes. Some NFS exports do this.
+/// The errors that show that a persistent volume does not let the agent write files as root. Some
+/// NFS exports forbid such writes.
 const WRITE_REFUSED_ERRORS: [ErrorKind; 2] =
     [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
@@ -51,22 +55,25 @@ pub(super) async fn prepare_mounts(
     let declared = ctx.runtime.declared_volumes(&spec.image).await?;
     let mut paths: Vec<_> = declared.iter().map(|path| normalize_container_path(path)).collect();
     paths.retain(|path| mount_table.is_inside_mounted_claim(path));
-    // Handle outer paths first. Otherwise, creating an inner directory would make its parent look
-    // as if it were already in use.
+    // Sort the paths, so that `/a` is handled before `/a/b`. Otherwise, creating the directory for
+    // `/a/b` would make the directory for `/a` look as if it already had data. It would then not
+    // get the image's files.
     paths.sort();
     paths.dedup();
 
     let container = NewContainer { ctx, pod, start, spec, image_id };
     let mut extra_mounts = Vec::new();
     for (index, path) in paths.iter().enumerate() {
-        // Prepare the directory on the claim that corresponds to this path.
+        // The image declares `path` as a `VOLUME`. Prepare the directory on the persistent volume
+        // that will store the files at this path.
         let old_volumes = find_old_volumes(ctx, pod, desired, path).await?;
         let directory =
             container.prepare_claim_dir_for_image_volume(&mount_table, path, &old_volumes).await?;
         container.warn_of_files_not_copied_to_claim(directory.as_ref(), path, &old_volumes).await;
         let Some(directory) = directory else { continue };
 
-        // Bind the directory to a path on the host, from where Docker mounts it.
+        // Bind-mount the prepared directory of the persistent volume to a path on the host. Docker
+        // mounts that path into the container.
         let relative_path =
             format!("subpaths/{}/{}/declared-{index}", directory.volume, start.name);
         let host_path = ctx.config.pod_dir(uid(pod)).join(relative_path);
@@ -84,7 +91,8 @@ fn error_context(path: &Path) -> String {
     format!("cannot keep the image's VOLUME {path:?} on its claim")
 }
 
-/// A container that is about to be created, and whose `VOLUME`s must be put on its claims.
+/// A container that is about to be created. Its image declares directories as `VOLUME`, and their
+/// files must be stored on the pod's persistent volumes instead of in Docker's temporary volumes.
 struct NewContainer<'a> {
     ctx: &'a Context,
     pod: &'a Pod,
@@ -95,8 +103,11 @@ struct NewContainer<'a> {
 }
 
 impl NewContainer<'_> {
-    /// Finds the claim's directory for the `VOLUME` at `path`, and gives a new directory its first
-    /// files. Returns `None` if the container must use Docker's anonymous volume instead.
+    /// The image declares `path` as a `VOLUME`. Returns the directory on the persistent volume that
+    /// stores the files at this path. If that directory is new, the files that the container would
+    /// have seen at `path` are copied into it.
+    ///
+    /// Returns `None` if the container must use Docker's anonymous volume instead.
     async fn prepare_claim_dir_for_image_volume(
         &self,
         mount_table: &ContainerMountTable,
@@ -121,8 +132,9 @@ impl NewContainer<'_> {
             return Ok(has_files.then_some(directory));
         }
 
-        // A directory that is already in use keeps its files, which may hide files of the image.
-        // That only leads to a warning, so the container starts even if the comparison fails.
+        // The directory on the persistent volume already has files, and keeps them. Compare them
+        // with the image's files at this path, and warn if the container will miss some of those.
+        // The container starts even if this comparison fails.
         if let Err(error) = self.warn_if_claim_hides_image_files(&directory, path).await {
             let error = format!("{error:#}");
             tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
@@ -130,11 +142,12 @@ impl NewContainer<'_> {
         Ok(Some(directory))
     }
 
-    /// Copies the first files into a new directory on the claim. They come from `old_volume` if
-    /// there is one, and otherwise from the image.
+    /// Fills a new directory on a persistent volume with its initial files. They are copied from
+    /// the Docker volume of an earlier container (`old_volume`) if there is one, and otherwise from
+    /// the image.
     ///
-    /// Returns `false` if the claim does not accept files, or if a running container still uses
-    /// the old volume.
+    /// Returns `false` if the persistent volume cannot be written, or if a running container still
+    /// uses the old volume.
     async fn copy_initial_files_to_claim(
         &self,
         directory: &ClaimDirectory,
@@ -169,8 +182,9 @@ impl NewContainer<'_> {
         }
     }
 
-    /// Records a warning Event if this container's previous attempt had an anonymous volume at
-    /// `path`, unless that volume is known to have been copied to `directory` on the claim.
+    /// Warns the user about files that may get lost. The previous run of this container may have
+    /// stored its files at `path` in an anonymous Docker volume. If so, records a warning Event,
+    /// unless these files are known to have been copied to `directory` on the persistent volume.
     async fn warn_of_files_not_copied_to_claim(
         &self,
         directory: Option<&ClaimDirectory>,
@@ -201,8 +215,9 @@ impl NewContainer<'_> {
         directory: &ClaimDirectory,
         path: &Path,
     ) -> Result<()> {
-        // For the comparison, Docker must copy the image's files. Skip this work if the directory
-        // got its files from this image, or if the container only restarts with the same image.
+        // To compare the image's files with those on the persistent volume, Docker must first copy
+        // them out of the image. Skip this work if the directory got its files from this image, or
+        // if the container only restarts with the same image.
         if directory.is_from_image(self.image_id).await {
             return Ok(());
         }
@@ -215,7 +230,9 @@ impl NewContainer<'_> {
             return Ok(());
         }
 
-        // Search for a hidden file, except where the container has other mounts below `path`.
+        // Search for a file of the image that the container will not see, because the persistent
+        // volume is mounted over it. Skip the subdirectories of `path` at which the container has
+        // other mounts.
         let image_dir = create_volume_from_image(self.ctx, self.start, self.spec, path).await?;
         let mut inner_mount_points = Vec::new();
         for mount in &self.spec.mounts {
@@ -240,14 +257,15 @@ impl NewContainer<'_> {
         Ok(())
     }
 
-    /// Records a warning Event about this container.
+    /// Records a Kubernetes Event of the type `Warning` about the container that is being created.
     fn record_warning(&self, reason: &str, message: String) {
         self.ctx.recorder.pod(self.pod, Some(&self.start.name), Severity::Warning, reason, message);
     }
 }
 
-/// Calls [`warn_of_anonymous_volumes`] for each running container of a pod that the agent has
-/// adopted. The containers keep running.
+/// Checks a pod that was already running when the agent started. Records a warning Event if a
+/// container stores files in a temporary Docker volume, although their path is inside one of the
+/// pod's persistent volumes. The containers keep running.
 pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     if !has_storage_volume(pod) {
         return;
@@ -300,10 +318,13 @@ fn storage_volume_names(pod: &Pod) -> impl Iterator<Item = &String> {
     volumes.filter(|volume| is_persistent_storage(volume)).map(|volume| &volume.name)
 }
 
-/// Returns the names of the pod's containers that see the same directory of a claim at `path` as
-/// the container `desired`. Main containers come before init containers.
+/// Returns the names of the pod's containers that share the files at `path` with the container
+/// `desired`, because they mount the same PersistentVolumeClaim in the same way. Main containers
+/// come before init containers.
 fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -> Vec<&'a str> {
-    // Two containers share the directory if these fields of their mounts are equal.
+    // This closure describes how a container mounts the claim that contains `path`. Two containers
+    // see the same files at `path` if their volume name, mount point, subpath and read-only flag
+    // are equal.
     let mount_key = |container: &Spec| {
         let mount = claim_mount_at(pod, container, path)?.clone();
         let mount_point = normalize_container_path(&mount.mount_path);
@@ -328,8 +349,8 @@ struct OldVolume {
     host_dir: PathBuf,
 }
 
-/// Finds the anonymous volumes that earlier containers have at `path`. Looks at the last attempt
-/// of each container that shares this directory with the container `desired`.
+/// Finds the anonymous Docker volumes that the pod's earlier containers have at `path`. Checks the
+/// most recent run of `desired`, and of each other container that mounts the same claim there.
 async fn find_old_volumes(
     ctx: &Context,
     pod: &Pod,
@@ -347,7 +368,8 @@ async fn find_old_volumes(
     Ok(volumes)
 }
 
-/// Returns the newest attempt of the container `name`, ignoring attempts that were only created.
+/// Each restart creates a new Docker container. Returns the newest one for the pod's container
+/// `name`, ignoring those that were created but never started.
 fn last_started_attempt<'a>(containers: &'a [Container], name: &str) -> Option<&'a Container> {
     containers
         .iter()
@@ -364,9 +386,9 @@ async fn create_volume_from_image(
     spec: &ContainerSpec,
     path: &Path,
 ) -> Result<PathBuf> {
-    // Docker copies the image's files when it creates a container, so create a temporary container
-    // that never starts. The real container has the same name and replaces it, just as after an
-    // interrupted start.
+    // Docker copies an image's files into an anonymous volume only when it creates a container. So
+    // create a temporary container, and never start it. The real container will have the same name
+    // and replace it, just as after an interrupted start.
     let id = create_container(ctx, spec, &start.shared).await?;
     anonymous_volume_dir(ctx, &id, path).await?.with_context(|| {
         format!("Docker did not create an anonymous volume for the image's VOLUME {path:?}")

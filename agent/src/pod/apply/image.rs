@@ -99,7 +99,8 @@ enum LocalImage<'a> {
     Usable(Image),
     /// The node does not have the image.
     Missing,
-    /// The node has the image, but these pull secrets of the pod are not known to give access.
+    /// The node has the image, but the image is private. The registry has not yet accepted any of
+    /// the pod's pull secrets for it. The value contains these secrets.
     Denied(PullSecrets<'a>),
 }
 
@@ -210,7 +211,8 @@ impl ImageRequest<'_> {
         self.ctx.recorder.pod(self.pod, self.container, severity, reason, message);
     }
 
-    /// Records the warning Events for `error`, and converts the error into the failure of the step.
+    /// Records warning Events about `error`. Returns the error as a `Failed`, whose reason (such as
+    /// `ErrImagePull`) appears in the container's status.
     fn record_failure(&self, error: &ImageError) -> Failed {
         let failed = Failed::new(error.reason(), error);
         let (reason, message) = match error {

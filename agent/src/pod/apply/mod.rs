@@ -50,7 +50,8 @@ pub struct Failed {
     pub reason: &'static str,
     /// The error message for the user.
     pub message: String,
-    /// The container, if the step had created it before the failure.
+    /// The container that was created before the failure, for example if Docker could create it but
+    /// not start it.
     pub container: Option<Container>,
 }
 
@@ -78,7 +79,7 @@ pub struct Start {
     pub name: String,
     /// The number of earlier containers with this name in the pod. The first attempt is 0.
     pub attempt: u32,
-    /// The number of consecutive restarts of the container before this attempt.
+    /// The number of times in a row that the container has restarted before this start.
     pub crashes: u32,
     /// The sandbox whose namespaces the container joins.
     pub sandbox: Attempt,
@@ -90,7 +91,8 @@ pub struct Start {
     /// of that target, or `None` if the spec sets no target. An error explains why the target is
     /// not available.
     pub target: Result<Option<String>, String>,
-    /// The state that this job shares with the pod's other jobs.
+    /// The state that all background tasks for this pod share, such as the pod's service account
+    /// tokens.
     pub shared: Shared,
 }
 
@@ -130,7 +132,7 @@ async fn create_container(
         ..spec.clone()
     };
 
-    // Call the runtime in a separate task, which keeps running if this job is dropped.
+    // Create the container in a separate task, which keeps running if the caller drops this future.
     let runtime = ctx.runtime.clone();
     let task_name = format!("container {}", spec.name);
     let creation = async move { create_or_adopt(runtime.as_ref(), &spec).await };
@@ -151,7 +153,8 @@ async fn create_or_adopt(
     runtime: &dyn Runtime,
     spec: &ContainerSpec,
 ) -> Result<String, RuntimeError> {
-    // Usually the name is free, and this call is all that is needed.
+    // Try to create the container. This usually succeeds. The rest of the function handles the case
+    // that a container with the same name already exists.
     let conflict_message = match runtime.create(spec).await {
         Err(RuntimeError::Conflict(message)) => message,
         result => return result,

@@ -55,7 +55,8 @@ pub async fn set_up(
 
     let has_running_sandbox = old_sandbox.as_ref().is_some_and(Attempt::is_running);
     if !has_running_sandbox {
-        // Do not start while a pod that has vanished from the API still uses what this pod needs.
+        // The restore of a backup can remove a pod from the API while it still runs. Do not start
+        // this pod while such an old pod uses the same volume, host port or name.
         if let Some(message) = vanished::reason_to_wait(ctx, pod) {
             return Err(Failed::new(reasons::FAILED_MOUNT, message));
         }
@@ -132,8 +133,9 @@ async fn build_sandbox_spec(
     let spec = container::sandbox(&ctx.owner(pod), attempt, &ctx.sandbox_image, netns, hostname);
     let spec = ContainerSpec { cgroup_parent, ..with_devices_label(ctx, pod, spec) };
 
-    // Choose the OCI runtime. A pod's handler never changes, so a replacement copies it from the
-    // dead sandbox. That also works while the API server is unavailable.
+    // Choose the OCI runtime, which is the `handler` of the pod's RuntimeClass. It never changes
+    // for a pod, so a new sandbox copies it from the label of the pod's dead sandbox. That also
+    // works while the API server is unavailable.
     let handler = match dead_sandbox {
         Some(dead_sandbox) => dead_sandbox.container.label(labels::HANDLER).to_owned(),
         None => runtime_class_handler(ctx, pod).await?,
@@ -189,14 +191,14 @@ async fn attach_to_network(
     Ok(ips)
 }
 
-/// Converts an error into a failed step with Kubernetes' reason for a sandbox that cannot be
-/// created.
+/// Wraps `cause` in a `Failed` with the reason `FailedCreatePodSandBox`, which Kubernetes reports
+/// if a pod's sandbox cannot be created.
 fn sandbox_failure(cause: impl ToString) -> Failed {
     Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, cause)
 }
 
-/// Adds the label that records which devices are assigned to the pod. Returns `spec` unchanged if
-/// there is nothing to record.
+/// Adds a Docker label to the container `spec`, which lists the devices (such as GPUs) that are
+/// assigned to the pod. Returns `spec` unchanged if the pod has no such devices.
 pub(super) fn with_devices_label(
     ctx: &Context,
     pod: &Pod,
@@ -224,19 +226,21 @@ async fn runtime_class_handler(ctx: &Context, pod: &Pod) -> Result<String, Faile
 
 /// Starts a sandbox with a seccomp filter, which limits the system calls that it may make.
 ///
-/// The first choice is Skiff's short filter. Another version of runc may need more system calls
-/// than that filter allows, so Docker's filter is the fallback.
+/// The first choice is Skiff's own filter, which allows only a few system calls. Another version of
+/// runc may need more system calls than that, so Docker's default filter is the fallback.
 ///
-/// A sandbox must never run without a filter. A container that can trace the sandbox could then
-/// make any system call through it, even a container of another pod with `hostPID`.
+/// A sandbox must never run without a filter. Another container could attach to the sandbox's
+/// process with `ptrace`, and make any system call through it. Even a container of another pod
+/// could do this if that pod has `hostPID`.
 async fn start_with_seccomp_filter(
     ctx: &Context,
     spec: &ContainerSpec,
     attempt: u32,
     shared: &Shared,
 ) -> Result<Container, RuntimeError> {
-    // Use the short filter only for the first attempt, because it may be the reason why an earlier
-    // sandbox died. It also lacks the system calls for other OCI runtimes and added capabilities.
+    // Use Skiff's own, minimal seccomp filter only for the pod's first sandbox, because the filter
+    // may be the reason why an earlier sandbox died. The filter also lacks the system calls for
+    // other OCI runtimes and added capabilities.
     let fits_short_filter = attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty();
     if fits_short_filter && ctx.runtime.has_stock_seccomp().await.unwrap_or(false) {
         let mut short_filter_spec = spec.clone();
@@ -255,7 +259,8 @@ async fn start_with_seccomp_filter(
         }
     }
 
-    // Without a filter in the spec, Docker applies its own filter.
+    // Start the sandbox without Skiff's seccomp filter. Docker then applies its default seccomp
+    // filter.
     create_and_start_sandbox(ctx, spec, shared).await
 }
 
@@ -324,7 +329,7 @@ async fn etc_file_text(
             files::resolv_conf(pod, ctx.config.cluster_dns, domain, &node_conf, &systemd_conf)
         }
         "hostname" => effective_hostname(ctx, pod)? + "\n",
-        // The remaining file is `etc-hosts`.
+        // Any other `name` must be `etc-hosts`, which the containers see as `/etc/hosts`.
         _ if uses_host_network(pod) => files::node_hosts(pod, &read_node_file("/etc/hosts").await),
         _ => files::hosts(pod, ips, domain),
     };
@@ -381,8 +386,9 @@ pub async fn prepare_volumes(
     // Save on disk what the agent needs to stop the pod, in case the pod vanishes from the API.
     vanished::ensure_stop_file(pod, &pod_dir).await;
 
-    // The pod worker may skip `set_up` if the sandbox is already running. So the files for `/etc`
-    // of a pod on the host's network are also checked here.
+    // If the pod uses the host's network, write its `/etc/hosts`, `/etc/resolv.conf` and
+    // `/etc/hostname` if they are missing. Normally `set_up` does this, but the agent may skip
+    // `set_up` if the sandbox is already running.
     if uses_host_network(pod) {
         ensure_etc_files(ctx, pod, &[]).await.map_err(mount_failure)?;
     }
@@ -410,8 +416,8 @@ pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), Ag
     result
 }
 
-/// Returns the facts about the node and the pod that environment variables and volumes can refer
-/// to: their IP addresses, and the node's allocatable resources.
+/// Returns the values that the downward API offers to environment variables and volumes: the IP
+/// addresses of the node and of the pod, and the node's allocatable resources.
 pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources {
     let ips = if uses_host_network(pod) { &ctx.node_ips } else { ips };
     Sources {

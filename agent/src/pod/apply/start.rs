@@ -90,8 +90,8 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         ctx.metrics.restarts.inc();
     }
 
-    // Read the container's new state, even if the start has failed. The container is then kept as
-    // the record of the failed attempt.
+    // Read the container's new state from the runtime, even if the start has failed. A container
+    // that failed to start is kept, so that the pod's status can show the failure.
     let inspect_result = ctx.runtime.inspect(&id).await;
     ctx.metrics.start_errors.inc_by(start_result.is_err().into());
     if let Err(error) = start_result {
@@ -192,13 +192,16 @@ async fn build_container_spec(
     let requested_image = desired.image.as_deref().unwrap_or_default();
     spec.labels.insert(labels::IMAGE.into(), images::reference(requested_image, image));
 
-    // Let the optional features add their settings and mounts.
+    // Add the settings and mounts for device plug-ins, volume drivers, seccomp, SELinux and the
+    // agent's add-ons, such as the service mesh.
     plugin_devices.apply_to_spec(&mut spec);
     volume_access.add_groups_and_devices(desired, &mut spec);
     apply_seccomp_and_selinux(ctx, pod, desired, start, &mut spec).await.map_err(config_error)?;
     apply_add_on_settings(ctx, pod, desired, &mut spec).await?;
 
-    // Keep the image's `VOLUME`s on the pod's claims. This step must see all other mounts.
+    // The image may declare a directory as `VOLUME` inside one of the pod's persistent volumes. Add
+    // a mount that stores its files on that persistent volume, instead of in a temporary Docker
+    // volume. Do this last, because it depends on all other mounts.
     let declared_mounts =
         Box::pin(declared_volumes::prepare_mounts(ctx, pod, desired, start, &spec, &image.id))
             .await
@@ -207,8 +210,8 @@ async fn build_container_spec(
     Ok(spec)
 }
 
-/// Prepares the mounts that add-ons such as log collectors need. Then lets each of the agent's own
-/// add-ons change `spec`.
+/// Prepares the mounts that cluster add-ons, such as log collectors, need. Then lets the optional
+/// features inside the agent, such as the service mesh, change `spec`.
 async fn apply_add_on_settings(
     ctx: &Context,
     pod: &Pod,
@@ -241,8 +244,9 @@ async fn read_image_users_if_needed(
     result.map_err(|error| config_error(format!("cannot read the image's users: {error}")))
 }
 
-/// Returns the failure for a container whose configuration cannot be computed, for example
-/// because a ConfigMap is missing.
+/// Returns a failure with the reason `CreateContainerConfigError`. It means that the agent cannot
+/// gather the container's settings, for example because a ConfigMap for its environment variables
+/// is missing.
 fn config_error(cause: impl ToString) -> Failed {
     Failed::new("CreateContainerConfigError", cause)
 }

@@ -1,8 +1,11 @@
-//! Stops containers, and removes a pod from the node.
+//! Stops a pod's containers gracefully, and removes a pod from the node.
 //!
-//! An application needs time to finish its work before it exits. So a container is stopped in
-//! steps: its `preStop` hook runs, then it gets the stop signal, and it is killed only when its
-//! grace period is over.
+//! An application needs time to finish its work before it exits. So a container is stopped in three
+//! steps:
+//!
+//! 1. Its `preStop` hook runs.
+//! 2. It gets the stop signal.
+//! 3. It is killed if it is still running when its grace period is over.
 //!
 //! This file also reads the termination message of an exited container, and runs lifecycle hooks.
 
@@ -40,10 +43,11 @@ const MAX_LOG_MESSAGE_LINES: i64 = 80;
 /// hook has used up the grace period. The kubelet does the same.
 const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
-/// The time that a killed container gets to exit before its CPU limit is removed.
+/// A killed container needs CPU time to exit, so its CPU limit can make the exit very slow. If the
+/// container has not exited this long after the kill, the agent removes its CPU limit.
 ///
-/// Even thousands of processes normally exit in less time. While the limit is in force, they do not
-/// slow down other containers.
+/// Even thousands of processes normally exit in less time. Until then, the limit keeps them from
+/// slowing down other containers.
 const EXIT_TIME_AFTER_KILL: Duration = Duration::from_secs(5);
 
 /// Returns the termination message of an exited container, in which the container can explain why
@@ -62,7 +66,8 @@ pub async fn termination_message(
         return String::from_utf8_lossy(&written).into_owned();
     }
 
-    // If the container has failed, its spec can request the end of its log as the message.
+    // The container has written no termination message. If the container has failed and its policy
+    // is `FallbackToLogsOnError`, use the end of its log as the termination message.
     let falls_back_to_logs = container_named(pod, name).is_some_and(|container| {
         container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
     });
@@ -112,8 +117,8 @@ pub async fn discard(
     Ok(())
 }
 
-/// A container's place in the order in which a pod's containers stop. It delays the container's
-/// stop signal until certain other containers have exited.
+/// Makes a container wait for its turn to stop. Some containers, such as sidecars, may get their
+/// stop signal only after certain other containers of the pod have exited.
 #[derive(Debug)]
 pub struct Turn {
     /// The ids of the containers that must exit before this container gets its stop signal.
@@ -150,7 +155,8 @@ pub struct Stop {
     pub message: String,
     /// The pod's IP addresses, to which an HTTP `preStop` hook is sent.
     pub ips: Vec<IpAddr>,
-    /// Delays the stop signal until the containers that must stop first have exited.
+    /// Tells when it is this container's turn to get the stop signal, which is after the containers
+    /// that must stop first have exited.
     pub turn: Turn,
 }
 
@@ -236,7 +242,8 @@ async fn stop_even_if_throttled(
     }
 
     if let Err(error) = remove_cpu_limit().await {
-        // The container may have just exited. If not, it exits later even with its CPU limit.
+        // Only log the error, because the container may have just exited. If it is still running,
+        // it will exit anyway, only more slowly.
         tracing::debug!(error, container = id, "cannot remove the CPU limit of a killed container");
     }
     stopping.await

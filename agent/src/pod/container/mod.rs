@@ -134,8 +134,10 @@ pub fn sandbox(
     let spec = spec(owner.pod);
     let host_network = spec.host_network == Some(true);
 
-    // Docker's `host` network is the namespace in which Docker runs. If the node has a different
-    // namespace, it is mounted into the sandbox, and the sandbox's process joins it.
+    // A `hostNetwork` pod must use the node's network namespace. Docker's network mode `host` gives
+    // the namespace in which Docker runs, which may be a different one. In that case, mount the
+    // file that represents the node's namespace into the sandbox. The sandbox's process uses this
+    // file to join the namespace.
     let netns_to_join = netns.filter(|_| host_network);
     let mut mounts = Vec::new();
     let mut args = Vec::new();
@@ -319,8 +321,9 @@ fn resolve_user_and_groups(
         verify_non_root(pod, container, run_as_user, image)?;
     }
 
-    // Docker adds the image's supplementary groups only if the user has no explicit group. In
-    // Kubernetes, `supplementalGroupsPolicy` decides this instead, so two cases need a correction.
+    // Docker adds the user's supplementary groups from the image only if no primary group is
+    // specified. Kubernetes instead adds them unless `supplementalGroupsPolicy` is `Strict`. The
+    // code below corrects Docker's behaviour where these two rules disagree.
     let requested = RequestedUser::new(pod, context, image);
     let mut primary_group = run_as_group;
     let mut groups = pod_context.supplemental_groups.unwrap_or_default();
@@ -376,8 +379,9 @@ fn verify_non_root(
 pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
     let context = container.security_context.clone().unwrap_or_default();
     let requested = RequestedUser::new(pod, &context, image);
-    // Docker leaves out the image's groups only if the user has an explicit group. The agent must
-    // step in whenever this differs from what the policy asks for.
+    // Docker leaves out the image's supplementary groups if a primary group is specified.
+    // Kubernetes leaves them out if `supplementalGroupsPolicy` is `Strict`. The agent needs the
+    // image's files only if these two rules give different results.
     requested.is_strict != requested.has_explicit_group
 }
 
@@ -410,7 +414,8 @@ impl RequestedUser {
             None if image_user.is_empty() => "0".to_owned(),
             None => image_user.to_owned(),
         };
-        // The image's group applies only together with the image's user.
+        // The container runs with the group that the image specifies only if it also runs as the
+        // image's user. `runAsUser` overrides both.
         let uses_image_group = run_as_user.is_none() && !image_group.is_empty();
 
         Self {

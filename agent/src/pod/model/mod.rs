@@ -48,7 +48,8 @@ pub struct Observed {
     pub sandbox: Option<Attempt>,
     /// The pod's IP addresses. The list is empty until the pod is connected to the network.
     pub ips: Vec<IpAddr>,
-    /// The attempts of each container, by container name. The oldest attempt comes first.
+    /// All runs of each container, by container name. Each restart adds a new run. The oldest run
+    /// comes first.
     pub containers: BTreeMap<String, Vec<Attempt>>,
     /// The last failure to start each container, by container name.
     pub failures: BTreeMap<String, Failure>,
@@ -64,12 +65,14 @@ pub struct Observed {
     pub resize_pending: Option<Pending>,
     /// The last failure to change the resource limits of each container, by container name.
     pub resize_failures: BTreeMap<String, Failure>,
-    /// The job that is running for each container, by container name. The key [`labels::SANDBOX`]
-    /// is used for jobs that work on the sandbox with its volumes and network, or on the whole pod.
+    /// The operation that is in progress for each container, such as a start or a stop, by
+    /// container name. An operation on the sandbox, the volumes, the network or the whole pod has
+    /// the key [`labels::SANDBOX`].
     pub busy: BTreeMap<String, Work>,
     /// The time at which this node noticed that the pod is terminating.
     pub ending_since: Option<Timestamp>,
-    /// Whether a Service selected the pod when this node noticed that the pod is terminating.
+    /// Whether the pod is behind a Service. The value is determined once, when the agent notices
+    /// that the pod is terminating.
     pub served: bool,
     /// Whether the pod was completely removed from this node.
     pub cleaned: bool,
@@ -78,13 +81,16 @@ pub struct Observed {
 /// One run of a container. Each restart of the container is a new attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Attempt {
-    /// The container of this attempt, as the container runtime reports it.
+    /// The Docker container for this run of the pod's container, as the container runtime reports
+    /// it.
     pub container: Container,
     /// The number of earlier attempts of the same container.
     pub number: u32,
-    /// The number of consecutive restarts before this attempt. The back-off grows with this number.
+    /// The number of times in a row that the container has crashed and restarted before this run.
+    /// The delay before the next restart grows with this number.
     pub crashes: u32,
-    /// The attempt number of the sandbox in which this attempt was started.
+    /// Identifies the sandbox in which this container was started. A pod's first sandbox has the
+    /// number 0, and each replacement gets a higher number.
     pub sandbox: u32,
     /// The termination message that the container has left. It is empty until the worker has read
     /// it.
@@ -96,14 +102,14 @@ pub struct Attempt {
 /// The kind of job that is running for a container or for the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// The job starts the container, or sets up the sandbox.
+    /// The agent is starting the container, or is setting up the pod's sandbox.
     Starting,
-    /// The job changes the container's resource limits.
+    /// The agent is changing the container's resource limits.
     Resizing,
-    /// The job stops the container. The timestamp is the end of the grace period.
+    /// The agent is stopping the container. The timestamp is the end of the grace period.
     Stopping(Timestamp),
-    /// The job removes the sandbox or the whole pod. A refresh of the volumes also uses this
-    /// variant.
+    /// The agent is removing the pod's sandbox or the whole pod. This variant is also used while
+    /// the agent updates the files in the pod's volumes.
     Clearing,
 }
 
@@ -112,15 +118,16 @@ pub enum Work {
 pub struct Failure {
     /// The reason as Kubernetes spells it, such as `ErrImagePull`.
     pub reason: &'static str,
-    /// The error message of the failed step.
+    /// The error message of the failed operation, such as an image pull or a container's start.
     pub message: String,
-    /// The time at which the step failed.
+    /// The time at which the operation, such as an image pull, last failed.
     pub at: Timestamp,
-    /// The number of times in a row that the step has failed.
+    /// The number of times in a row that the operation, such as an image pull, has failed.
     pub count: u32,
 }
 
-/// If a container runs for this long, its earlier crashes no longer count for the back-off.
+/// The length of the quiet period, without a crash, that resets a container's restart delay. If a
+/// container runs for this long, its earlier crashes no longer count for the back-off.
 pub const QUIET: SignedDuration = SignedDuration::from_mins(10);
 /// The back-off after the first failure.
 pub const BACK_OFF_MIN: SignedDuration = SignedDuration::from_secs(10);
@@ -150,9 +157,12 @@ struct BackOffRules {
 }
 
 impl BackOffRules {
-    /// The default rules, which are the same as in Kubernetes.
+    /// The default rules for the delay before a crashed container restarts. They are the same as in
+    /// Kubernetes.
     const KUBERNETES: Self = Self { reset_after: QUIET, delay_doubles: true, kill_is_crash: true };
-    /// The rules for a container that must restart quickly. See [`labels::STEADY`].
+    /// The rules for the restart delay of a container that must restart quickly, such as the mesh
+    /// proxy. The delay stays steady instead of doubling. A container selects these rules with the
+    /// label value [`labels::STEADY`].
     const STEADY: Self = Self {
         reset_after: SignedDuration::from_secs(1),
         delay_doubles: false,
@@ -185,8 +195,8 @@ pub fn waits_until(since: Timestamp, wait: SignedDuration, now: Timestamp) -> Op
 }
 
 impl Failure {
-    /// Whether the step failed because an image is missing. The image pull has already recorded an
-    /// Event for such a failure.
+    /// Returns whether this is a failure to get a container's image, such as a failed pull or an
+    /// invalid image name. An Event about such a failure has already been recorded.
     pub fn is_of_image(&self) -> bool {
         matches!(
             self.reason,
@@ -194,9 +204,10 @@ impl Failure {
         )
     }
 
-    /// Returns the time of the next retry, or `None` if the step may be retried now.
+    /// Returns the time at which the failed operation, such as an image pull or a container's
+    /// start, may be retried. Returns `None` if it may be retried now.
     ///
-    /// Image pulls use the full back-off. Other steps are retried at least every 20 seconds,
+    /// Image pulls use the full back-off. Other operations are retried at least every 20 seconds,
     /// because a change in the API or on the node may remove the cause.
     pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         let wait = match self.reason {
@@ -208,8 +219,9 @@ impl Failure {
 }
 
 impl Attempt {
-    /// If the start of this attempt has just failed, returns the error and the time until which the
-    /// pod's status shows that error.
+    /// After a container has failed to start, the pod's status shows the error for a few seconds.
+    /// During that time, this function returns the error and the end of that time. Otherwise it
+    /// returns `None`.
     pub(super) fn recent_start_error(&self, now: Timestamp) -> Option<(&str, Timestamp)> {
         let State::Exited { started: None, error, finished, .. } = &self.container.state else {
             return None;
@@ -218,8 +230,8 @@ impl Attempt {
         Some((error, shown_until))
     }
 
-    /// Creates the attempt that `container` represents. The counters come from the container's
-    /// labels.
+    /// Describes `container` as one run of a pod's container. The run's number, its count of
+    /// crashes and its sandbox's number are read from the container's labels.
     pub fn new(container: Container) -> Self {
         let number_in_label = |key| container.label(key).parse().unwrap_or(0);
         Self {
@@ -232,26 +244,27 @@ impl Attempt {
         }
     }
 
-    /// Returns the id of this attempt's container in the container runtime.
+    /// Returns the ID that the container runtime has given to this container.
     pub fn id(&self) -> &str {
         &self.container.id
     }
 
-    /// Returns the container status in `pod` that describes this attempt. Returns `None` if the
-    /// status is missing or describes another attempt.
+    /// Returns the entry of the pod's status that describes this run of the container. Returns
+    /// `None` if there is no entry, or if the entry has the container ID of another run.
     pub(super) fn status_in<'a>(&self, pod: &'a Pod) -> Option<&'a ContainerStatus> {
         let status = container_status_in_api(pod, self.container.label(labels::CONTAINER))?;
         let id_in_status = status.container_id.as_ref()?.strip_prefix("docker://")?;
         if id_in_status == self.id() { Some(status) } else { None }
     }
 
-    /// Whether this attempt's container is running.
+    /// Returns whether this container is currently running.
     pub fn is_running(&self) -> bool {
         self.container.is_running()
     }
 
-    /// Whether this attempt has exited, and `other` shows the same container before that exit. This
-    /// happens if the result of a job arrives after a newer event of the runtime.
+    /// Returns whether `other` is an outdated view of the same container: this value shows that the
+    /// container has exited, but `other` still shows it running. This happens if the runtime's
+    /// event about the exit arrives before the response to an earlier request.
     fn is_newer_than(&self, other: &Self) -> bool {
         match (&self.container.state, &other.container.state) {
             (State::Exited { finished, .. }, State::Running { started, .. }) => {
@@ -277,8 +290,9 @@ impl Attempt {
         }
     }
 
-    /// Whether the container's earlier crashes no longer count after this attempt. That is the case
-    /// if the attempt ran for long enough, or if it was killed and kills do not count as crashes.
+    /// Returns whether this run of the container resets the restart delay, so that earlier crashes
+    /// no longer count. That is the case if the container ran for long enough. If the container's
+    /// back-off rules do not treat `SIGKILL` as a crash, such a kill resets the delay too.
     fn resets_back_off(&self) -> bool {
         let rules = self.restart_delay_rules();
         let State::Exited { exit_code, oom_killed, started, finished, .. } = self.container.state
@@ -293,7 +307,8 @@ impl Attempt {
         started.is_some_and(|started| finished.duration_since(started) >= rules.reset_after)
     }
 
-    /// Returns the back-off rules that the container's label selects.
+    /// Returns the rules for the delay before this container restarts. They are Kubernetes' rules,
+    /// unless the container's label `labels::BACK_OFF` asks for a short delay that does not grow.
     fn restart_delay_rules(&self) -> BackOffRules {
         match self.container.label(labels::BACK_OFF) {
             labels::STEADY => BackOffRules::STEADY,
@@ -301,16 +316,18 @@ impl Attempt {
         }
     }
 
-    /// Whether this attempt was created from the spec `container`. After a change of the spec, the
-    /// crashes of older attempts no longer count.
+    /// Returns whether this Docker container was created from the given version of the container's
+    /// spec. If not, the spec has changed since, and the earlier crashes no longer count for the
+    /// restart delay.
     pub fn is_made_from(&self, container: &ContainerSpec) -> bool {
         self.container.label(labels::SPEC_HASH) == spec_hash(container)
     }
 
-    /// Returns the number of consecutive restarts for the attempt that follows this attempt. `next`
-    /// is the spec from which the following attempt is created.
+    /// Returns the count of consecutive crashes that the container will have in its next run. This
+    /// count determines the restart delay. `next` is the container's spec for that run.
     pub fn crashes_of_next(&self, next: &ContainerSpec) -> u32 {
-        // A changed spec starts without a back-off.
+        // If the container's spec has changed, for example to a new image, forget its earlier
+        // crashes.
         if !self.is_made_from(next) {
             return 0;
         }
@@ -320,8 +337,8 @@ impl Attempt {
         self.crashes + 1
     }
 
-    /// Returns the end of the back-off before the next attempt, which is created from the spec
-    /// `next`. Returns `None` if no back-off is running, or if this attempt has not exited.
+    /// Returns the time until which this exited container must wait before it restarts with the
+    /// spec `next`. Returns `None` if it need not wait, or if it has not exited.
     pub fn successor_waits_until(&self, next: &ContainerSpec, now: Timestamp) -> Option<Timestamp> {
         let State::Exited { finished, .. } = self.container.state else { return None };
         if !self.is_made_from(next) {
@@ -334,7 +351,8 @@ impl Attempt {
 }
 
 impl Observed {
-    /// Creates the observed state from a pod's containers, which it groups by name and attempt.
+    /// Creates the observed state from a pod's Docker containers. They are grouped by their name in
+    /// the pod's spec, and each group is sorted from the oldest run to the newest.
     pub fn new(containers: impl IntoIterator<Item = Container>) -> Self {
         let mut observed = Self::default();
         for container in containers {
@@ -354,7 +372,8 @@ impl Observed {
         }
     }
 
-    /// Replaces the known sandbox by `sandbox`, unless the known sandbox is newer.
+    /// Records `sandbox` as the pod's current sandbox. Does nothing if a newer sandbox, or a newer
+    /// state of the same sandbox, is already recorded.
     fn insert_sandbox(&mut self, sandbox: Attempt) {
         if let Some(known) = &self.sandbox
             && (known.number > sandbox.number || known.is_newer_than(&sandbox))
@@ -364,7 +383,8 @@ impl Observed {
         self.sandbox = Some(sandbox);
     }
 
-    /// Adds an attempt of the container `name`, or updates the attempt if it is already known.
+    /// Adds one run of the container `name` to the list of its runs. If that run is already in the
+    /// list, updates its state instead.
     fn insert_container_run(&mut self, name: String, attempt: Attempt) {
         let attempts = self.containers.entry(name).or_default();
         let Some(known) = attempts.iter_mut().find(|known| known.id() == attempt.id()) else {
@@ -376,7 +396,8 @@ impl Observed {
             return;
         }
 
-        // The worker reads the termination message and the user separately, so keep both.
+        // Update the container's state, but keep its termination message and its user. The new data
+        // from the runtime lacks these two values, because the agent reads them separately.
         let message = std::mem::take(&mut known.message);
         let user = known.user.take();
         *known = Attempt { message, user, ..attempt };
@@ -395,14 +416,16 @@ impl Observed {
         self.health.remove(id);
     }
 
-    /// Forgets all failures, so that the failed steps are retried at once.
+    /// Forgets all failures to set up the pod, and to start or resize its containers. These
+    /// operations are then retried at once, without a back-off.
     pub fn forget_failures(&mut self) {
         self.failures.clear();
         self.resize_failures.clear();
         self.setup_failure = None;
     }
 
-    /// Finds the attempt with this container id. Returns the container's name and the attempt.
+    /// Finds the run of a container that has the Docker ID `id`. Returns the container's name in
+    /// the pod's spec, together with that run.
     pub fn find(&self, id: &str) -> Option<(&str, &Attempt)> {
         for (name, attempts) in &self.containers {
             if let Some(attempt) = attempts.iter().find(|attempt| attempt.id() == id) {
@@ -412,13 +435,13 @@ impl Observed {
         None
     }
 
-    /// Returns the newest attempt of the container `name`.
+    /// Returns the most recent run of the container `name`. Each restart is a new run.
     pub fn latest(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.last()
     }
 
-    /// Returns the exit code of the newest attempt of the container `name`, or `None` if that
-    /// attempt has not exited.
+    /// Returns the exit code from the most recent run of the container `name`, or `None` if that
+    /// run has not exited.
     pub(super) fn exit_code(&self, pod: &Pod, name: &str) -> Option<i32> {
         if let Some(attempt) = self.latest(name) {
             return attempt.exit_code();
@@ -428,9 +451,9 @@ impl Observed {
         Some(exit_code)
     }
 
-    /// Moves the deadlines of the running stop jobs by `jump`, after the clock was set back.
-    /// Otherwise the deadlines would seem too late, and the plan would restart these jobs and their
-    /// preStop hooks.
+    /// Call this after the system clock was set back by `jump`. It moves the deadlines of the
+    /// containers that are being stopped by the same amount. Otherwise these deadlines would seem
+    /// too late, and the agent would begin the stops again, including the preStop hooks.
     pub(super) fn shift_stop_deadlines(&mut self, jump: SignedDuration) {
         for work in self.busy.values_mut() {
             if let Work::Stopping(until) = work {
@@ -439,7 +462,7 @@ impl Observed {
         }
     }
 
-    /// Returns the second newest attempt of the container `name`.
+    /// Returns the run of the container `name` that came before its most recent restart.
     pub fn previous(&self, name: &str) -> Option<&Attempt> {
         self.containers.get(name)?.iter().rev().nth(1)
     }
@@ -456,8 +479,8 @@ impl Observed {
         self.latest(name).filter(|attempt| attempt.sandbox == sandbox.number)
     }
 
-    /// Returns every running attempt together with its container's name. The sandbox is not
-    /// included.
+    /// Returns all running containers of the pod, each with its name in the pod's spec. The sandbox
+    /// is not included.
     pub fn running(&self) -> impl Iterator<Item = (&str, &Attempt)> {
         self.containers.iter().flat_map(|(name, attempts)| {
             attempts
@@ -472,7 +495,8 @@ impl Observed {
         self.running().next().is_some()
     }
 
-    /// Whether a job is starting a container or is setting up the sandbox.
+    /// Returns whether the agent is currently starting one of the pod's containers, or setting up
+    /// its sandbox.
     pub(super) fn has_start_job(&self) -> bool {
         self.busy.values().any(|work| *work == Work::Starting)
     }
@@ -508,8 +532,8 @@ impl Observed {
         waits_until(attempt.started()?, SETTLED, now)
     }
 
-    /// Returns the next time at which a container without probes becomes ready because it has run
-    /// for long enough.
+    /// A container without probes becomes ready when it has "settled", which means that it has run
+    /// for [`SETTLED`]. Returns the next time at which this happens to one of the pod's containers.
     pub fn settled_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.running().filter_map(|(_, attempt)| self.readiness_delay_end(attempt, now)).min()
     }
@@ -542,8 +566,9 @@ fn state_of_removed_container(status: &ContainerStatus) -> Option<ContainerState
     Some(last_seen.clone())
 }
 
-/// Returns the status in the API and the exit code of a container that a user has removed from the
-/// runtime. Returns `None` if the status shows the container neither as running nor as terminated.
+/// Finds out how a container has ended, after a user has removed it from Docker. Returns the
+/// container's entry in the pod's status, and its exit code. Returns `None` if that entry shows the
+/// container neither as running nor as terminated.
 pub fn known_end<'a>(pod: &'a Pod, name: &str) -> Option<(&'a ContainerStatus, i32)> {
     let status = container_status_in_api(pod, name)?;
     let terminated = state_of_removed_container(status)?.terminated?;

@@ -17,8 +17,8 @@ use super::super::model::{Disruption, Observed, Work, waits_until};
 use super::{Action, Outcome, Plan};
 use crate::config::thresholds::EVICTION_GRACE;
 
-/// The grace period of a pod that has disappeared from the API without a grace period. A grace
-/// period that is running out also never shrinks below this value.
+/// The time that containers get to exit if their pod has disappeared from the API without a normal
+/// deletion. It is also the minimum time for a container whose grace period is almost used up.
 const SHORT_GRACE: Duration = Duration::from_secs(1);
 /// The grace period of a pod whose spec has no `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
@@ -49,7 +49,8 @@ pub(super) fn plan_for_deleted_pod(
         return plan;
     }
 
-    // Abort running starts first, because they could create more containers.
+    // If containers or the sandbox are still being started, abort that first. Otherwise, new
+    // containers could appear while the pod is stopped.
     if observed.has_start_job() {
         plan.actions.push(Action::Abandon);
         return plan;
@@ -61,7 +62,8 @@ pub(super) fn plan_for_deleted_pod(
         return plan;
     }
 
-    // Stop the containers. When no container and no job is running any more, clean up.
+    // Stop the containers. Clean up when no container is running, and the agent has no operation on
+    // the pod in progress.
     let grace = grace_period_of_deleted_pod(pod, gone, observed, now);
     stop_all(pod, grace, "", observed, now, &mut plan);
     if plan.actions.is_empty() && observed.busy.is_empty() {
@@ -80,13 +82,15 @@ pub(super) fn plan_for_finished_pod(
 ) -> Plan {
     let mut plan = Plan::default();
 
-    // Abort running starts first, because they could create more containers.
+    // If containers or the sandbox are still being started, abort that first. Otherwise, new
+    // containers could appear while the pod is stopped.
     if observed.has_start_job() {
         plan.actions.push(Action::Abandon);
         return plan;
     }
 
-    // Stop the containers, and wait until no container and no job is running any more.
+    // Stop the containers. Go on only when no container is running, and the agent has no operation
+    // on the pod in progress.
     let grace = grace_period_of_finished_pod(pod, outcome, observed, now);
     stop_all(pod, grace, "", observed, now, &mut plan);
     if !plan.actions.is_empty() || !observed.busy.is_empty() || observed.cleaned {
@@ -128,9 +132,10 @@ pub(super) fn stop_all(
             continue;
         }
 
-        // The stop signal waits for the containers that come earlier in the order. It does not
-        // wait for ephemeral containers, because a debugging shell ignores its stop signal and
-        // would use up the whole grace period.
+        // Collect the containers that must exit before this container gets its stop signal.
+        // Ordinary containers stop first, and then the sidecars in reverse order. Do not wait for
+        // ephemeral containers, because a debugging shell ignores its stop signal and would use up
+        // the whole grace period.
         let order = stop_order(name, &sidecars);
         let mut after = Vec::new();
         for &(other_name, other_attempt) in &running {
@@ -159,12 +164,14 @@ fn stop_order(name: &str, sidecars: &[&Container]) -> usize {
     }
 }
 
-/// Whether the running container `name` needs a new stop job in order to stop by `deadline`.
+/// Returns whether the agent must now begin to stop the running container `name`, so that it exits
+/// by `deadline`. The result is `false` if the container is already being stopped in time, or if
+/// another operation on it is in progress.
 fn needs_stop_job(name: &str, deadline: Timestamp, observed: &Observed) -> bool {
     match observed.busy.get(name) {
         None => true,
-        // A running stop job is replaced only if it could take clearly longer than the new grace
-        // period allows, for example after a forced deletion.
+        // The container is already being stopped. Begin a new stop only if the current one may end
+        // more than a second after `deadline`. This happens, for example, after a forced deletion.
         Some(Work::Stopping(until)) => *until > later(deadline, SignedDuration::from_secs(1)),
         Some(Work::Starting | Work::Resizing | Work::Clearing) => false,
     }
@@ -175,8 +182,9 @@ fn is_ephemeral(pod: &Pod, name: &str) -> bool {
     spec(pod).ephemeral_containers.iter().flatten().any(|container| container.name == name)
 }
 
-/// Returns the time until which a deleted pod keeps running for late requests. Returns `None` if
-/// that time has passed, or if the pod does not need the delay. See [`SETTLE`].
+/// After a pod is deleted, other nodes still send it new connections for a moment, so the pod keeps
+/// running briefly. Returns the end of this delay. Returns `None` if the delay is over, or if the
+/// pod does not need it. See [`SETTLE`].
 fn deleted_pod_stop_delayed_until(
     pod: &Pod,
     gone: bool,

@@ -40,7 +40,8 @@ use crate::runtime::{Limits, State, labels};
 /// The steps that the worker should start now, and the time at which it should plan again.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Plan {
-    /// The steps to start now. They do not depend on each other.
+    /// The actions to start now for the pod, such as starting or stopping a container. They do not
+    /// depend on each other.
     pub actions: Vec<Action>,
     /// The time at which the worker must plan again, even if nothing has changed.
     pub deadline: Option<Timestamp>,
@@ -54,7 +55,7 @@ pub enum Action {
         /// The attempt number of the sandbox.
         attempt: u32,
     },
-    /// Create and start a new attempt of a container.
+    /// Create and start a container, either for the first time or as a restart.
     Start {
         /// The container's name in the pod's spec.
         container: String,
@@ -146,7 +147,8 @@ pub(crate) fn plan_pod_with_restart_grace(
         return plan_for_finished_pod(pod, outcome, observed, now);
     }
 
-    // Any other pod should be running, until it reaches its `activeDeadlineSeconds`.
+    // The pod is neither deleted nor finished, so it should be running. Check it again when it
+    // reaches its `activeDeadlineSeconds`.
     let restart_grace = restart_grace.unwrap_or_else(|| spec_grace(pod));
     let mut plan = plan_for_active_pod(PodPlanningInput { pod, observed, now, restart_grace });
     if let Some(active_deadline) = deadline_of(pod) {
@@ -157,12 +159,13 @@ pub(crate) fn plan_pod_with_restart_grace(
 
 /// Returns how the pod has finished, or `None` if the pod should still run.
 pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome> {
-    // Once the API shows a terminal phase, the outcome never changes again.
+    // If the pod's phase in the API is already `Succeeded` or `Failed`, that result is final.
     if let Some(outcome) = outcome_from_status(pod) {
         return Some(outcome);
     }
 
-    // The node can finish a pod regardless of the state of its containers.
+    // The node itself can end a pod, whatever the state of its containers is. It does so in an
+    // eviction or a shutdown, if it rejects the pod, or at the pod's `activeDeadlineSeconds`.
     match &observed.disruption {
         Some(Disruption::Evicted { .. } | Disruption::Preempted) => return Some(Outcome::Evicted),
         Some(Disruption::Shutdown { .. }) => return Some(Outcome::Terminated),
@@ -175,7 +178,8 @@ pub fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Option<Outcome
         return Some(Outcome::DeadlineExceeded);
     }
 
-    // Otherwise the outcome depends on how the containers have exited.
+    // The node has not ended the pod. So the exit codes of its containers decide whether the pod
+    // has succeeded, has failed or should still run.
     if has_failed_init_container(pod, observed) {
         return Some(Outcome::Failed);
     }
@@ -284,7 +288,8 @@ fn plan_for_active_pod(input: PodPlanningInput<'_>) -> Plan {
 fn plan_sandbox(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
     let PodPlanningInput { pod, observed, now, restart_grace } = input;
 
-    // If a job is already working on the sandbox, wait for its result.
+    // If the agent is already setting up or removing the sandbox, or updating the pod's volumes,
+    // wait until that has finished.
     if observed.busy.contains_key(labels::SANDBOX) {
         return false;
     }
@@ -312,7 +317,8 @@ fn plan_sandbox(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
 /// Returns the attempt number for a new sandbox, which is higher than every number in use.
 fn next_sandbox_number(observed: &Observed) -> u32 {
     let mut highest = observed.sandbox.as_ref().map(|sandbox| sandbox.number);
-    // The old sandbox may have been removed, but its containers still carry its number.
+    // Each container has the number of its sandbox in a label. Check these numbers too, because the
+    // old sandbox itself may have been removed.
     for attempt in observed.containers.values().flatten() {
         highest = highest.max(Some(attempt.sandbox));
     }
@@ -333,7 +339,8 @@ fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed
         return false;
     }
 
-    // If the container exists in this sandbox, wait while it is starting or its hook is pending.
+    // If the container already exists in the current sandbox, the later containers must wait until
+    // it has started and its postStart hook has finished.
     if let Some(attempt) = observed.current(&container.name) {
         let is_starting = observed.busy.get(&container.name) == Some(&Work::Starting);
         let health = observed.health.get(attempt.id());
@@ -341,7 +348,8 @@ fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed
         return is_starting || (attempt.is_running() && is_hook_pending);
     }
 
-    // Otherwise, wait if the container is going to be started in this sandbox.
+    // The container does not exist in the current sandbox yet. The later containers must wait if it
+    // is still going to be started.
     match observed.latest(&container.name) {
         Some(attempt) => should_restart_after_exit(pod, container, attempt, observed),
         None => !ended_for_good(pod, container),
@@ -356,18 +364,21 @@ fn plan_init(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
     let init_containers = spec.init_containers.as_deref().unwrap_or_default();
 
     for (index, container) in init_containers.iter().enumerate() {
-        // If a later container has begun in this sandbox, the pod has already passed this step.
+        // If a container that comes later in the spec has already been started in the current
+        // sandbox, this init container no longer needs to be waited for.
         let mut later_containers = init_containers.iter().skip(index + 1).chain(&spec.containers);
         let is_passed = later_containers.any(|other| is_started_or_starting(other, observed));
 
         if is_sidecar(container) {
-            // A sidecar keeps running, so it is planned even after the pod has passed this step.
+            // A sidecar must keep running. So start or restart it if necessary, even if later
+            // containers have already been started.
             let has_started = plan_sidecar(input, container, plan);
             if !has_started && !is_passed {
                 return false;
             }
         } else if !is_passed {
-            // An ordinary init container must succeed before the next container is planned.
+            // An ordinary init container must exit successfully before the next container may
+            // start.
             let has_succeeded = plan_init_container(input, container, plan);
             if !has_succeeded {
                 return false;
@@ -377,22 +388,25 @@ fn plan_init(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
     true
 }
 
-/// Whether `container` was started in the running sandbox, or is being started now.
+/// Returns whether the agent is starting `container` now, or has already started it in the pod's
+/// current sandbox. A run in an earlier sandbox does not count.
 fn is_started_or_starting(container: &Container, observed: &Observed) -> bool {
     observed.current(&container.name).is_some()
         || observed.busy.get(&container.name) == Some(&Work::Starting)
 }
 
-/// Plans a sidecar, which is an init container that keeps running beside the main containers.
-/// Returns `true` if the sidecar has started, so that the next container may start.
+/// Adds the next action for a sidecar to `plan`, such as starting it. A sidecar is an init
+/// container that keeps running beside the main containers. Returns `true` if the sidecar has
+/// started, so that the next container may start.
 fn plan_sidecar(input: PodPlanningInput<'_>, container: &Container, plan: &mut Plan) -> bool {
     plan.plan_container(input, container);
     let attempt = input.observed.current(&container.name);
     attempt.is_some_and(|attempt| input.observed.is_started(attempt))
 }
 
-/// Plans an ordinary init container. Returns `true` if the container has succeeded in the running
-/// sandbox, so that the next container may start.
+/// Adds the next action for an init container that is not a sidecar to `plan`, such as starting it.
+/// Returns `true` if the container has exited successfully since the pod's current sandbox was
+/// created. The next container may then start.
 fn plan_init_container(
     input: PodPlanningInput<'_>,
     container: &Container,
@@ -423,18 +437,19 @@ fn plan_init_container(
 /// The inputs that the planner needs for a pod that should be running.
 #[derive(Clone, Copy)]
 struct PodPlanningInput<'a> {
-    /// The pod as it should run.
+    /// The Pod object, whose spec is the desired state.
     pod: &'a Pod,
-    /// The containers and jobs that the pod has on this node.
+    /// The pod's containers on this node, and the operations on them that are in progress.
     observed: &'a Observed,
-    /// The time for which the plan is made.
+    /// The current time, with which back-offs and deadlines are compared.
     now: Timestamp,
     /// The grace period of a container that is stopped in order to be restarted.
     restart_grace: Duration,
 }
 
 impl Plan {
-    /// Makes the worker plan again at `time`, unless the plan already has an earlier deadline.
+    /// Asks the pod's worker to check the pod again at `time`. If an earlier check is already
+    /// requested, only the earlier time is kept.
     fn plan_again_at(&mut self, time: Timestamp) {
         if self.deadline.is_none_or(|deadline| time < deadline) {
             self.deadline = Some(time);
@@ -453,7 +468,8 @@ impl Plan {
         self.actions.push(Action::SetUp { attempt });
     }
 
-    /// Sets the plan's deadline while a failed step waits for its back-off.
+    /// Call this while a failed operation, such as an image pull, may not be retried yet. It
+    /// schedules the next check of the pod, at the latest for the end of the back-off.
     fn wait_for_retry(&mut self, failure: &Failure, now: Timestamp) {
         // After a failed image pull, the status first shows the error and then the back-off.
         // The worker must wake up to report that change.
@@ -470,7 +486,8 @@ impl Plan {
     fn plan_container(&mut self, input: PodPlanningInput<'_>, container: &Container) {
         let PodPlanningInput { pod, observed, .. } = input;
 
-        // If a job is already working on the container, wait for its result.
+        // If the agent is already starting, stopping or resizing the container, wait until that has
+        // finished.
         if observed.busy.contains_key(&container.name) {
             return;
         }
@@ -498,8 +515,9 @@ impl Plan {
         }
     }
 
-    /// Plans a new attempt of `container`, or waits for its back-off. `last` is the container's
-    /// newest attempt, if there is any.
+    /// Adds an action that starts `container`. If the container must still wait for its back-off,
+    /// schedules a later check instead. `last` is the container's most recent run, if it has run
+    /// before.
     fn plan_container_start(
         &mut self,
         input: PodPlanningInput<'_>,
@@ -517,8 +535,9 @@ impl Plan {
             return;
         }
 
-        // If the last attempt has exited in this sandbox, wait for the crash back-off. An attempt
-        // that was lost together with an older sandbox does not count as a crash.
+        // If the container has exited in the current sandbox, wait for the crash back-off before
+        // restarting it. If it only stopped because an older sandbox was lost, that does not count
+        // as a crash.
         let mut crashes = 0;
         if let Some(crashed) = last
             && observed.current(name).is_some()
@@ -558,7 +577,8 @@ impl Plan {
             return;
         }
 
-        // A changed spec, such as a new image, requires a new attempt.
+        // If the container's spec has changed, for example to a new image, stop the container so
+        // that it restarts with the new spec.
         if !attempt.is_made_from(container) {
             let message =
                 format!("Container {} definition changed, will be restarted", container.name);
@@ -600,18 +620,21 @@ impl Plan {
         self.actions.push(Action::Resize { container, id, limits });
     }
 
-    /// Plans to remove the old attempts of each container. The two newest attempts are kept, so
-    /// that users can read their logs.
+    /// Each restart leaves an exited Docker container behind. This adds an action that removes the
+    /// old ones. The two most recent runs of each container are kept, so that users can read their
+    /// logs.
     fn plan_removal_of_old_containers(&mut self, observed: &Observed) {
         let mut ids = Vec::new();
         for (name, attempts) in &observed.containers {
             if observed.busy.contains_key(name) {
                 continue;
             }
-            // The newest attempt has the age 0, and is never removed.
+            // Go through the container's runs from the newest to the oldest. `age` is the position
+            // in that order. Skip the newest run, which is never removed.
             for (age, attempt) in attempts.iter().rev().enumerate().skip(1) {
-                // An old attempt can run again after `docker restart`. It must be removed,
-                // because it would share ports and volumes with the newest attempt.
+                // Remove all runs except the two most recent. Also remove the previous run if a
+                // user has started it again with `docker restart`, because it would share ports and
+                // volumes with the newest run.
                 if age > 1 || attempt.is_running() {
                     ids.push(attempt.id().to_owned());
                 }
@@ -623,12 +646,14 @@ impl Plan {
     }
 }
 
-/// Returns the number for a new attempt of the container `name`, whose newest attempt is `last`.
+/// Returns the sequence number for the next run of the container `name`. The first run has the
+/// number 0. `last` is the container's most recent run.
 fn next_attempt_number(pod: &Pod, name: &str, last: Option<&Attempt>) -> u32 {
     if let Some(last) = last {
         return last.number.saturating_add(1);
     }
-    // If a user has removed the earlier attempts, the pod's status still has their count.
+    // A user may have removed the container's earlier runs from Docker. In that case, continue from
+    // the restart count in the pod's status.
     match known_restarts(pod, name) {
         Some((restart_count, _)) => restart_count.saturating_add(1),
         None => 0,

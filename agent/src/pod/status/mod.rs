@@ -56,8 +56,9 @@ const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// The reason of the condition `DisruptionTarget` if the node itself terminates the pod.
 const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
-/// Reads from the pod's status why this node is terminating the pod, if it is. With this, a
-/// restarted agent continues an eviction or a shutdown.
+/// Reads from the pod's status why this node is terminating the pod, such as an eviction or a
+/// shutdown. Returns `None` if the node is not terminating the pod. After a restart, the agent uses
+/// the result to continue the termination.
 pub fn disruption_of(pod: &Pod) -> Option<Disruption> {
     let disruption_target = condition(pod, DISRUPTION_TARGET)?;
     let is_set_by_node = disruption_target.status == "True"
@@ -140,8 +141,9 @@ impl StatusBuilder<'_> {
         // can run again.
         let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
 
-        // Otherwise, no container may be running. Background jobs of the worker that only stop or
-        // remove containers do not delay the terminal phase.
+        // Unless the API already shows a terminal phase, the pod reaches such a phase only when
+        // none of its containers is running. Operations that only stop or remove containers may
+        // still be in progress.
         let has_running_container = self.observed.running().next().is_some();
         let is_teardown = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
         let has_stopped = !has_running_container && self.observed.busy.values().all(is_teardown);
@@ -178,9 +180,11 @@ impl StatusBuilder<'_> {
         let uses_node_ips = spec(self.pod).host_network == Some(true) && is_active_or_has_sandbox;
         let ips = if uses_node_ips { node_ips } else { &self.observed.ips };
 
-        // If no address is known, the status keeps the old addresses in two cases. A finished or
-        // terminating pod still shows its addresses after its network is removed. And if the setup
-        // of an adopted pod fails, the containers in its sandbox still use the old addresses.
+        // The agent may currently know no IP address for the pod. The status then keeps its old
+        // addresses in two cases:
+        // - The pod is finished or terminating, and its network has been removed.
+        // - The pod was already running when the agent started, and the agent has failed to set it
+        //   up again. Its containers still use the old addresses.
         let is_terminating = self.pod.metadata.deletion_timestamp.is_some();
         let has_containers_in_sandbox =
             self.observed.containers.keys().any(|name| self.observed.current(name).is_some());
@@ -201,8 +205,8 @@ impl StatusBuilder<'_> {
         let mut init_statuses = Vec::new();
         let mut main_statuses = Vec::new();
 
-        // A rejected pod never has container statuses. Nor does a pod that has reached its final
-        // result without any containers.
+        // A pod that the node has rejected gets no container statuses. Neither does a pod that has
+        // ended before any of its containers was created, for example because it was evicted.
         let is_rejected = self.observed.refused.is_some();
         let has_containers =
             old.container_statuses.is_some() || !self.observed.containers.is_empty();
@@ -276,7 +280,8 @@ impl StatusBuilder<'_> {
             ("PodScheduled", ConditionState::true_condition_without_reason()),
         ];
 
-        // The other conditions exist only while they are true.
+        // Add the conditions about a resize or a disruption. They appear in the status only while
+        // they are true.
         if let Some(pending) = &self.observed.resize_pending {
             let state = ConditionState::with_reason(true, pending.reason, pending.message.clone());
             states.push((RESIZE_PENDING, state));
@@ -455,7 +460,8 @@ impl StatusBuilder<'_> {
             return status;
         }
 
-        // For any other removed container, the API still has the restart count and the last state.
+        // If a user has removed the container from Docker but it will run again, take its restart
+        // count and last state from the pod's status in the API.
         let (removed_restart_count, removed_last_state) =
             known_restarts(self.pod, &container.name).filter(|_| latest.is_none()).unzip();
 
@@ -492,7 +498,8 @@ impl StatusBuilder<'_> {
         let restart_count =
             restart_count.and_then(|count| i32::try_from(count).ok()).unwrap_or_default();
 
-        // If the image in the spec changes, the status keeps showing the image of this attempt.
+        // If the image in the spec has changed, keep reporting the old image until the container
+        // has restarted with the new one.
         let reported_status = latest.and_then(|attempt| attempt.status_in(self.pod));
         let image = match reported_status {
             Some(status) => status.image.clone(),
@@ -545,7 +552,8 @@ impl StatusBuilder<'_> {
     ) {
         let init_containers = spec(self.pod).init_containers.as_deref().unwrap_or_default();
         let completed = init_containers.iter().take_while(|init| self.is_initialized(init)).count();
-        // The first incomplete init container was due to start too.
+        // Mark the completed init containers, and also the first incomplete one, because the pod
+        // ended while it was that container's turn to run.
         for status in init_statuses.iter_mut().take(completed + 1) {
             mark_as_terminated(status);
         }
@@ -560,8 +568,8 @@ impl StatusBuilder<'_> {
         if let Some(failure) = self.observed.failures.get(&container.name) {
             return self.state_after_failure(container.image.as_deref(), failure);
         }
-        // If the image of a volume is missing, every container shows that failure, in the same way
-        // as for its own image.
+        // A volume of the type `image` gets its files from a container image. If that image cannot
+        // be pulled, every container of the pod reports the failure, as it would for its own image.
         if let Some(failure) = &self.observed.setup_failure
             && failure.is_of_image()
         {
@@ -573,9 +581,9 @@ impl StatusBuilder<'_> {
         } else {
             reasons::POD_INITIALIZING
         };
-        // If a volume's ConfigMap or Secret is missing, the kubelet reports this only in an Event.
-        // Skiff also puts it into the status, so that the StatefulSet controller can tell a stuck
-        // pod from a slow pod.
+        // If a ConfigMap or Secret for one of the pod's volumes is missing, put the error into the
+        // container's `waiting` message. The kubelet reports this error only in an Event. With the
+        // message, the StatefulSet controller can tell a stuck pod from a slow pod.
         let message = match &self.observed.setup_failure {
             Some(failure) if messages::lacks_configuration(&failure.message) => {
                 failure.message.clone()
@@ -615,8 +623,8 @@ impl StatusBuilder<'_> {
         if !should_restart_after_exit(self.pod, container, attempt, self.observed) {
             return None;
         }
-        // The back-off is over if its time has passed, or if a job is already handling the
-        // container.
+        // The container is no longer in its back-off if the delay has passed, or if the agent is
+        // already working on the container, for example to restart it.
         let is_job_running = self.observed.busy.contains_key(&container.name);
         let back_off_end = attempt.successor_waits_until(container, self.now);
         let Some(back_off_end) = back_off_end.filter(|_| !is_job_running) else {
@@ -629,7 +637,8 @@ impl StatusBuilder<'_> {
             return was_killed.then(|| waiting_state(reasons::CONTAINER_CREATING, String::new()));
         };
 
-        // A failed start shows its own error for a short time, and then shows the back-off.
+        // If the container has failed to start, its status reports `RunContainerError` for a few
+        // seconds, and `CrashLoopBackOff` after that.
         if let Some((error, _)) = attempt.recent_start_error(self.now) {
             return Some(waiting_state("RunContainerError", error.to_owned()));
         }
@@ -669,8 +678,9 @@ impl ConditionState {
         Self { is_true: true, reason: None, message: String::new() }
     }
 
-    /// Returns a true state if `containers` is empty. Otherwise the state is false, and its message
-    /// lists these containers as having `status`, such as "unready".
+    /// Builds a pod condition that is `True` if the list `containers` is empty. Otherwise the
+    /// condition is `False`, and its message lists these containers as having `status`, such as
+    /// "unready".
     fn true_unless_waiting_for(reason: &'static str, status: &str, containers: &[&str]) -> Self {
         if containers.is_empty() {
             return Self::true_condition_without_reason();

@@ -1,12 +1,17 @@
-//! Starts the steps of a pod worker's plan.
+//! Starts the actions that the planner has chosen for a pod, such as starting or stopping a
+//! container.
 //!
-//! Most steps are slow: an image pull can take minutes, and a stop can take the whole grace period.
-//! The worker must react to changes meanwhile, so it does not wait for these steps.
+//! Most actions are slow: an image pull can take minutes, and a stop can take the whole grace
+//! period. The task that manages the pod (the worker) must react to changes meanwhile. So it runs
+//! each slow action in a background task, which is called a job.
 //!
-//! Each `spawn_*` function in this file follows the same pattern. It records in `observed.busy`
-//! that the step is in progress, so that the next plan does not repeat the step. It copies the data
-//! that the step needs. Then it spawns a job, which does the work by calling `pod/apply` or the API
-//! server. `results.rs` handles the job's result later.
+//! Each `spawn_*` function in this file follows the same pattern:
+//!
+//! 1. It records in `observed.busy` that the action is in progress, so that the planner does not
+//!    choose it again.
+//! 2. It copies the data that the action needs.
+//! 3. It spawns a job, which does the work by calling `pod/apply` or the API server. `results.rs`
+//!    handles the job's result later.
 
 use jiff::Timestamp;
 use skiff_api::pod::{spec, uid};
@@ -26,13 +31,15 @@ use crate::runtime::{Limits, labels};
 use crate::volume;
 
 impl Worker {
-    /// Starts the steps of the plan, and keeps the pod's volumes up to date. Returns `true` if the
-    /// worker must plan again at once, because it has aborted jobs.
+    /// Starts the actions in `plan`, such as starting or stopping containers, and keeps the pod's
+    /// volumes up to date. Returns `true` if it has aborted background tasks. The caller must then
+    /// compute a new plan at once.
     pub(super) async fn act(&mut self, plan: &Plan, now: Timestamp) -> bool {
         for action in &plan.actions {
             match action {
                 Action::SetUp { attempt } => self.spawn_set_up(*attempt),
-                // An add-on can delay the start of all containers.
+                // Skip the start while a feature such as the service mesh asks to delay all of the
+                // pod's containers.
                 Action::Start { .. } if self.add_ons.requests.holds_starts => {}
                 Action::Start { container, attempt, crashes } => {
                     self.spawn_container_start(container, *attempt, *crashes)
@@ -59,7 +66,8 @@ impl Worker {
                     self.abort_start_jobs().await;
                     return true;
                 }
-                // The remaining steps remove the pod. After a failure, they wait for the back-off.
+                // These three actions remove the pod's sandbox, its files or its Pod object. If one
+                // of them has failed recently, do nothing until the back-off is over.
                 Action::ReleaseSandbox | Action::CleanUp | Action::DeleteObject
                     if self.removal.retry.is_waiting(now) => {}
                 Action::ReleaseSandbox => self.spawn_sandbox_release(),
@@ -70,10 +78,10 @@ impl Worker {
         self.ensure_volumes(plan, now)
     }
 
-    /// Releases the volumes that drivers have set up for a pod that no longer needs its volumes.
+    /// Has the volume drivers tear down the volumes of a pod that no longer needs them.
     ///
-    /// The release of the sandbox normally does this. But if a pod has finished without a sandbox,
-    /// the plan contains no such step.
+    /// Normally this happens when the pod's sandbox is removed. This function handles a pod that
+    /// has finished without a sandbox.
     pub(super) fn release_leftover_volumes(&mut self, plan: &Plan, now: Timestamp) {
         let has_other_work = !plan.actions.is_empty() || !self.observed.busy.is_empty();
         if has_other_work || self.is_runtime_down || self.removal.retry.is_waiting(now) {
@@ -84,8 +92,9 @@ impl Worker {
         }
     }
 
-    /// Removes containers that are no longer needed, even if a user has started them again. The
-    /// worker waits for this step instead of spawning a job.
+    /// Removes containers that are no longer needed, even if a user has started them again. Unlike
+    /// most actions on a pod, this one does not run in a background task, so the caller waits for
+    /// it.
     async fn remove_containers(&mut self, ids: &[String]) {
         for id in ids {
             let Some((name, attempt)) = self.observed.find(id) else { continue };
@@ -116,7 +125,8 @@ impl Worker {
         // All containers have stopped, so other pods no longer have to wait for this pod.
         self.ctx.pods.unblock_waiting_pods(&self.inbox);
 
-        // The final status is computed from the containers, so it must be written first.
+        // Write the pod's final status before its containers are removed, because the status is
+        // computed from them.
         if !self.ensure_final_status(now) {
             return;
         }
@@ -190,8 +200,9 @@ impl Worker {
     fn spawn_container_start(&mut self, name: &str, attempt: u32, crashes: u32) {
         let Some(sandbox) = self.observed.live_sandbox().cloned() else { return };
 
-        // The volumes may not be prepared yet, for example after a restart of the agent. Prepare
-        // them first. A later plan will start the container.
+        // The volumes may not be prepared yet, for example after a restart of the agent. In that
+        // case, only prepare them now. The container is started in a later iteration of the
+        // worker's loop.
         let Some(volumes) = self.volumes.prepared.clone() else {
             self.volumes.is_stale = true;
             self.spawn_volume_refresh();
@@ -221,9 +232,9 @@ impl Worker {
         self.jobs.starts.insert(name.to_owned(), job);
     }
 
-    /// Returns the id of the container whose process namespace the ephemeral container `name`
-    /// shares. Returns `Ok(None)` if there is no `targetContainerName`, and an error if the target
-    /// is not running.
+    /// An ephemeral container can share the process namespace of another container, its
+    /// `targetContainerName`. Returns the ID of that target for the container `name`. Returns
+    /// `Ok(None)` if there is no target, and an error if the target is not running.
     fn target_container_id(&self, name: &str) -> Result<Option<String>, String> {
         let ephemeral_containers = spec(&self.pod).ephemeral_containers.iter().flatten();
         let target = ephemeral_containers
@@ -256,7 +267,8 @@ impl Worker {
 
     /// Spawns the job that stops a container. It replaces an older stop job of that container.
     fn spawn_stop(&mut self, stop: apply::Stop, now: Timestamp) {
-        // Only a stop for a restart has a message. Record the message, so that the container is
+        // `stop.message` is set only if the container is stopped in order to restart it, for
+        // example after a failed liveness probe. Record that reason, so that the container is
         // restarted even if it exits with the code 0.
         if !stop.message.is_empty() {
             self.record_kill_request(&stop.id, &stop.message);
@@ -277,7 +289,8 @@ impl Worker {
             JobResult::Stop { name, id, result }
         }));
 
-        // An older stop job has a longer grace period, which no longer applies.
+        // If an earlier task is already stopping this container, abort that task. Its longer grace
+        // period no longer applies.
         let older_job = self.jobs.stops.insert(job_key, job);
         if let Some(older_job) = older_job {
             older_job.abort();
@@ -300,8 +313,9 @@ impl Worker {
             self.observed.busy.remove(&name);
         }
 
-        // The runtime completes a call that creates a container, even if the job was aborted.
-        // Wait for these calls, so that the new list includes their containers.
+        // An aborted task may already have asked Docker to create a container, and Docker finishes
+        // such a request anyway. Wait for these requests before listing the pod's containers, so
+        // that the list is complete.
         self.jobs.shared.created().await;
         match apply::containers_of(&self.ctx, &self.pod).await {
             Ok(containers) => self.observe_container_list(containers).await,

@@ -1,9 +1,12 @@
-//! Lets the agent's add-ons influence the plan for a pod.
+//! Lets the agent's optional features (add-ons), such as the service mesh, influence how a pod is
+//! run.
 //!
-//! An add-on may need to delay a pod's containers, for example until the add-on has prepared the
-//! pod's network. The planner should not know about any particular add-on. So each add-on can give
-//! the worker a companion. Before each plan, the worker shows the pod's sandbox to every companion,
-//! and combines their requests into plain data.
+//! An add-on may need to delay a pod's containers, for example until it has prepared the pod's
+//! network. The code that decides on a pod's actions should not know about any particular add-on.
+//! So each add-on can provide a `PodObserver` for the pod.
+//!
+//! Before each decision, the task that manages the pod shows the pod's sandbox to every observer.
+//! It combines their requests into plain data.
 
 use std::sync::Arc;
 
@@ -17,8 +20,8 @@ use crate::add_on::{PodObserver, PodObserverRequests, Sandbox, WakeWorker};
 use crate::events::Severity;
 use crate::runtime::{State, labels};
 
-/// Creates a companion for each add-on that wants to follow a pod. A companion can wake the pod's
-/// worker through `inbox`.
+/// Creates a `PodObserver` for each optional feature, such as the service mesh, that needs to know
+/// a pod's state. Through `inbox`, an observer can wake the task that manages the pod.
 pub(super) fn create_pod_observers(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box<dyn PodObserver>> {
     let inbox = inbox.clone();
     let wake: WakeWorker = Arc::new(move || inbox.wake.notify_one());
@@ -27,18 +30,20 @@ pub(super) fn create_pod_observers(ctx: &Context, inbox: &Arc<Inbox>) -> Vec<Box
 }
 
 impl Worker {
-    /// Shows the pod's sandbox to each add-on, and stores the add-ons' combined requests for the
-    /// next plan.
+    /// Shows the pod's state to each optional feature that observes the pod, such as the service
+    /// mesh. Stores what these features ask for, such as delaying the start of containers.
     pub(super) fn call_pod_observers(&mut self, now: Timestamp) {
-        // Describe the sandbox for the add-ons.
+        // Collect the state of the pod's sandbox, which is shown to features such as the service
+        // mesh.
         let observed = &self.observed;
         let has_begun = observed.containers.keys().any(|name| observed.current(name).is_some());
         let live_sandbox = match observed.live_sandbox() {
             Some(attempt) if !observed.cleaned => Some(&attempt.container),
             _ => None,
         };
-        // An adopted pod has no observed addresses until it is set up again, and the set-up may
-        // wait a long time for volumes. Until then, use the addresses in the pod's status.
+        // If the pod was already running before the agent started, its addresses are unknown until
+        // the agent has repeated its set-up. That may wait a long time for volumes. Until then, use
+        // the addresses in the pod's status.
         let is_adopted = has_begun && observed.ips.is_empty();
         let sandbox = Sandbox {
             pid: live_sandbox.and_then(|container| match container.state {

@@ -79,13 +79,11 @@ use volumes::VolumeState;
 
 /// The worker that manages one pod on this node.
 pub struct Worker {
-    // These fields connect the worker to the rest of the agent.
     /// The services that all workers share, such as the API client and the container runtime.
     pub(super) ctx: Arc<Context>,
     /// The messages that other parts of the agent send to this worker.
     inbox: Arc<Inbox>,
 
-    // These fields describe the desired state of the pod.
     /// The newest version of the pod that the worker has received.
     pub(super) pod: Arc<Pod>,
     /// The pod as it should run now. It is the same as `pod`, except that it keeps the old
@@ -94,15 +92,12 @@ pub struct Worker {
     /// Whether the pod no longer exists in the API or, for a static pod, in its manifest file.
     pub(super) gone: bool,
 
-    // These fields describe the observed state of the pod.
     /// The pod's containers on this node, with their probe results and recent failures.
     pub(super) observed: Observed,
     /// Whether the container runtime is down. The worker then plans nothing until it gets a new
     /// list of the containers.
     is_runtime_down: bool,
 
-    // These fields belong to the features in `mirror.rs`, `volumes.rs`, `probes.rs` and
-    // `add_ons.rs`.
     /// The mirror pod that shows a static pod in the API.
     mirror: MirrorTracker,
     /// The pod's prepared volumes, and the state of their refresh.
@@ -118,19 +113,21 @@ pub struct Worker {
     /// The state of the pod's removal from this node and from the API.
     pub(super) removal: Removal,
 
-    // Between two passes, the worker waits for its inbox and for these two fields.
-    /// The slow steps that are running in separate tasks.
+    /// The background tasks that perform slow operations on the pod, such as starting or stopping a
+    /// container.
     jobs: PodBackgroundJobs,
-    /// The timer for the next pass. It also detects whether the clock has jumped since the
-    /// beginning of the last pass.
+    /// The timer that wakes the worker for the next iteration of its loop. It also detects whether
+    /// the system clock has jumped since the last iteration began.
     timer: WallTimer,
 }
 
 /// The state through which add-ons influence the plan for one pod (see `add_ons.rs`).
 pub(super) struct AddOnState {
-    /// One companion for each add-on that follows this pod. The worker calls them before each plan.
+    /// One observer for each optional feature, such as the service mesh, that needs to know this
+    /// pod's state. The worker calls the observers each time before it decides on its next actions.
     pub(super) observers: Vec<Box<dyn PodObserver>>,
-    /// The combined requests of all add-ons for the next plan.
+    /// What the pod's observers last asked the worker to do, combined into one value. An example is
+    /// not to start containers until the pod has joined the mesh.
     requests: PodObserverRequests,
 }
 
@@ -139,7 +136,7 @@ pub(super) struct AddOnState {
 pub(super) struct StatusReporting {
     /// The last status of the pod that the API server has accepted.
     pub(super) last_accepted: Option<ReportedStatus>,
-    /// Whether a job is writing the pod's status now.
+    /// Whether a request that writes the pod's status to the API is in progress.
     pub(super) is_writing: bool,
     /// The back-off after a failed write of the pod's status.
     pub(super) retry: Retry,
@@ -159,21 +156,23 @@ pub(super) struct Removal {
     pub(super) has_deleted_object: bool,
 }
 
-/// The running jobs of one worker, and the state that these jobs share.
+/// The background tasks (jobs) that perform slow operations on one pod, such as starting a
+/// container. Also contains the state that these tasks share.
 #[derive(Default)]
 struct PodBackgroundJobs {
-    /// The pod's service account tokens, and the pending calls that create containers.
+    /// The data that all background tasks of the pod share. It caches the pod's service account
+    /// tokens, and tracks the Docker calls that are still creating containers.
     shared: Shared,
-    /// Announces the ids of the running containers. The stop job of a sidecar uses the ids to wait
-    /// until other containers have exited.
+    /// Publishes the IDs of the pod's running containers. The task that stops a sidecar watches
+    /// these IDs, because it must wait until the other containers have exited.
     running_tx: watch::Sender<BTreeSet<String>>,
-    /// The tasks of all running jobs.
+    /// All background tasks that are currently running for this pod.
     tasks: JoinSet<JobResult>,
-    /// The jobs that start a container or the sandbox, by container name. They are aborted if the
-    /// pod should no longer run.
+    /// Handles for the tasks that are starting a container or the sandbox, by container name. These
+    /// tasks are aborted if the pod should no longer run.
     starts: BTreeMap<String, AbortHandle>,
-    /// The newest stop job of each container, by container name. It is aborted if a more urgent
-    /// stop job replaces it.
+    /// For each container name, a handle for the newest task that stops the container. The task is
+    /// aborted if a stop with a shorter grace period replaces it.
     stops: BTreeMap<String, AbortHandle>,
 }
 
@@ -197,9 +196,10 @@ impl Worker {
             ctx.recorder.pod(&pod, None, Severity::Warning, reason, message.clone());
         }
 
-        // The tokens and objects in the volumes may have changed while no agent was running.
-        // An adopted sandbox is normally set up again to get its address, which also updates the
-        // volumes. A sandbox in the host's network skips that step, so it needs a refresh.
+        // If the pod was already running before this agent started, the tokens, ConfigMaps and
+        // Secrets in its volumes may be outdated. Normally the agent repeats the pod's set-up to
+        // learn its address, which also updates the volumes. It skips that set-up for a pod with
+        // `hostNetwork`, so mark the volumes of such a pod as stale.
         let are_volumes_stale =
             observed.live_sandbox().is_some() && spec(&pod).host_network == Some(true);
 
@@ -241,7 +241,8 @@ impl Worker {
             // Plan: compare the pod with its containers, and decide on the next steps.
             let plan = self.plan(now);
 
-            // Apply: start the steps. Slow steps continue as jobs in the background.
+            // Apply: begin the planned actions, such as starting or stopping containers. Slow
+            // actions continue in background tasks.
             self.release_unused_devices(now);
             let must_plan_again = self.act(&plan, now).await;
 
@@ -250,7 +251,8 @@ impl Worker {
             self.report_status(now);
             self.inbox.set_shut_down(self.has_shut_down());
 
-            // If a job was aborted, the observed state has already changed, so do not wait.
+            // If `act` has aborted background tasks, the pod's observed state has already changed.
+            // Repeat the loop at once, instead of sleeping until the next event.
             if must_plan_again {
                 continue;
             }
@@ -261,7 +263,8 @@ impl Worker {
                 return;
             }
 
-            // Sleep until a message, a finished job or a deadline requires another pass.
+            // Sleep until a message arrives, a background task finishes or a deadline is reached.
+            // Then repeat the loop.
             let deadline = self.next_wake_up_time(&plan, now);
             if self.wait_for_change(deadline, cancel).await.is_break() {
                 return;
@@ -269,24 +272,25 @@ impl Worker {
         }
     }
 
-    /// Performs the observe step of a pass.
+    /// Updates the worker's knowledge of the pod, before the worker decides on its next actions.
+    /// This covers the start of a deletion, the requests of features such as the mesh, a requested
+    /// resize, and the probes.
     ///
-    /// This step does not list the pod's containers. `wait_for_change` has already updated them
-    /// from the messages and job results that woke the worker. This step adds the other facts that
-    /// the plan needs.
+    /// The function does not list the pod's containers. `wait_for_change` has already updated them
+    /// from the messages and task results that woke the worker.
     async fn update_observed_pod_state(&mut self, now: Timestamp) {
         // To stop a pod, the worker needs the start of the grace period and the pod's addresses.
         self.record_start_of_deletion(now);
         self.read_ips_of_stopping_pod_from_status(now);
 
-        // Find out what restricts the plan: an add-on may delay the start of containers, and a
-        // resize may not fit on the node.
+        // Check whether any action must wait. A feature such as the service mesh may delay the
+        // start of containers, and a resize may not fit on the node.
         self.call_pod_observers(now);
         self.admit_resize();
 
-        // Tell the stop jobs and the probes which containers are running now. The probes start
-        // before the plan is made. Otherwise a new container would count as started before it has
-        // passed its startup probe.
+        // Publish which containers are running now, for the tasks that are stopping sidecars. Then
+        // stop and start probes to match. Do this before deciding on the next actions. Otherwise a
+        // new container would count as started before it has passed its startup probe.
         self.publish_running_containers();
         self.stop_obsolete_probes().await;
         self.start_missing_probes().await;
@@ -317,12 +321,13 @@ impl Worker {
         skiff_clock::now()
     }
 
-    /// Corrects the worker's timestamps after the clock was set back by `jump`.
+    /// Call this after the system clock was set back by `jump`. It moves the deadlines of the pod's
+    /// stopping containers, and has the pod's service account tokens renewed.
     fn on_clock_set_back(&mut self, jump: SignedDuration) {
         self.observed.shift_stop_deadlines(jump);
 
-        // The pod's service account tokens now seem to come from the future, so they are not valid
-        // yet. Renew the tokens at once.
+        // The clock was set back, so the pod's service account tokens may seem to be issued in the
+        // future, and thus not valid yet. Renew the tokens at once.
         let mut tokens = self.jobs.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
         for token in tokens.values_mut() {
             token.renew_at = Timestamp::MIN;
@@ -330,8 +335,8 @@ impl Worker {
         self.volumes.is_stale |= !tokens.is_empty();
     }
 
-    /// Returns the time at which the worker must run its next pass, even if nothing has changed.
-    /// This is the earliest of all deadlines and retries.
+    /// Returns the time at which the agent must check this pod again, even if nothing has changed.
+    /// This is the earliest of all deadlines and retry times.
     fn next_wake_up_time(&self, plan: &Plan, now: Timestamp) -> Option<Timestamp> {
         let deadlines = [
             plan.deadline,
@@ -346,8 +351,9 @@ impl Worker {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Waits for a message, for a finished job or until `deadline`, and updates the observed state
-    /// with the news. Returns `Break` if the worker was cancelled.
+    /// Sleeps until a message about the pod arrives, a background task finishes, or `deadline` is
+    /// reached. Then updates the pod's observed state from the message or the task's result.
+    /// Returns `Break` if `cancel` fires.
     async fn wait_for_change(
         &mut self,
         deadline: Option<Timestamp>,
@@ -364,7 +370,8 @@ impl Worker {
             () = sleep => {}
         }
 
-        // Handle all other finished jobs too, so that one pass covers all their results.
+        // Also handle the results of all other background tasks that have finished, so that one
+        // iteration of the loop reacts to all of them.
         while let Some(joined) = self.jobs.tasks.try_join_next() {
             self.on_background_task_ended(joined).await;
         }
@@ -387,8 +394,8 @@ impl Worker {
         self.observed.busy.is_empty() && !self.observed.has_running_containers()
     }
 
-    /// Tells the stop jobs which containers are still running, because the stop of a sidecar waits
-    /// for other containers.
+    /// Publishes which of the pod's containers are still running. The task that stops a sidecar
+    /// needs this, because it waits until the other containers have exited.
     fn publish_running_containers(&self) {
         let running_ids = self.observed.running().map(|(_, attempt)| attempt.id().to_owned());
         publish_if_changed(&self.jobs.running_tx, running_ids.collect());
@@ -404,10 +411,10 @@ impl Worker {
         }
     }
 
-    /// Reads the addresses of an adopted pod from the pod's status, if the pod is deleted or has
-    /// finished.
+    /// Reads the IP addresses of a deleted or finished pod from its status in the API, if the agent
+    /// does not know them. This happens if the pod was started before the agent restarted.
     ///
-    /// A worker normally learns the addresses by setting up the sandbox again. It skips the set-up
+    /// The agent normally learns the addresses by setting up the sandbox again. It skips the set-up
     /// for such a pod, but the preStop hooks and the final status still need the addresses.
     fn read_ips_of_stopping_pod_from_status(&mut self, now: Timestamp) {
         let lacks_addresses =
@@ -440,8 +447,8 @@ impl Worker {
     async fn on_background_task_ended(&mut self, joined: Result<JobResult, JoinError>) {
         match joined {
             Ok(result) => self.on_job_result(result).await,
-            // After a panic in a job, the pod's state is unknown. So the worker panics too, and is
-            // replaced by a new worker.
+            // After a panic in a background task, the pod's state is unknown. So pass the panic on
+            // to the task that manages the pod. `recover.rs` then replaces that task by a new one.
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // The worker has aborted the job, for example to replace it by a more urgent stop job.
             Err(_) => {}
