@@ -166,7 +166,8 @@ async fn read_image_users(
         warn!(
             %error,
             id,
-            "cannot remove the temporary container from which an image's users were read"
+            "cannot remove the temporary container from which an image's users were read (the \
+             files /etc/passwd and /etc/group)"
         );
     }
     let (passwd, group) = files?;

@@ -137,7 +137,12 @@ impl NewContainer<'_> {
         // The container starts even if this comparison fails.
         if let Err(error) = self.warn_if_claim_hides_image_files(&directory, path).await {
             let error = format!("{error:#}");
-            tracing::warn!(error, ?path, "cannot compare an image's VOLUME with its claim");
+            tracing::warn!(
+                error,
+                ?path,
+                "cannot compare an image's VOLUME with its claim, so it is unknown whether the \
+                 files on the persistent volume hide files of the image"
+            );
         }
         Ok(Some(directory))
     }

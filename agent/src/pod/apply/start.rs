@@ -413,7 +413,11 @@ async fn read_env_files(container: &Spec, volumes: &Volumes) -> BTreeMap<FileKey
                     .await
                     .map_err(|error| error.to_string())
             }
-            None => Err(format!("the pod has no prepared volume named {:?}", key.volume_name)),
+            None => Err(format!(
+                "the pod has no prepared volume named {:?}; check the volumeName in the \
+                 variable's fileKeyRef",
+                key.volume_name
+            )),
         };
         files.insert((key.volume_name.clone(), key.path.clone()), content);
     }
