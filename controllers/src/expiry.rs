@@ -22,10 +22,10 @@ use kube::core::PartialObjectMeta;
 
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error};
+use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const EVENT_LIFETIME: Duration = Duration::from_secs(3600);
 /// The time for which a CertificateSigningRequest is kept after it was issued, denied or marked as
@@ -36,7 +36,7 @@ const FINISHED_CSR_LIFETIME: Duration = Duration::from_secs(3600);
 const PENDING_CSR_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// A kind whose objects expire.
-pub(crate) trait Expiring:
+pub(crate) trait ExpiringObject:
     Resource<DynamicType = ()> + Clone + Debug + Send + Sync + 'static
 {
     /// The controller's name in logs.
@@ -46,7 +46,7 @@ pub(crate) trait Expiring:
     fn expires_at(&self) -> Option<Timestamp>;
 }
 
-impl Expiring for PartialObjectMeta<Event> {
+impl ExpiringObject for PartialObjectMeta<Event> {
     const CONTROLLER: &'static str = "event-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
@@ -54,7 +54,7 @@ impl Expiring for PartialObjectMeta<Event> {
     }
 }
 
-impl Expiring for Secret {
+impl ExpiringObject for Secret {
     const CONTROLLER: &'static str = "bootstrap-token-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
@@ -65,7 +65,7 @@ impl Expiring for Secret {
     }
 }
 
-impl Expiring for CertificateSigningRequest {
+impl ExpiringObject for CertificateSigningRequest {
     const CONTROLLER: &'static str = "signing-request-expiry";
 
     fn expires_at(&self) -> Option<Timestamp> {
@@ -97,7 +97,7 @@ pub(crate) struct ExpiryController<K> {
     objects: Cache<K>,
 }
 
-impl<K: Expiring> ExpiryController<K> {
+impl<K: ExpiringObject> ExpiryController<K> {
     /// Creates the controller and its work queue, and subscribes the queue to the cache `objects`.
     pub(crate) fn new(context: &Context, objects: &Cache<K>) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -117,19 +117,21 @@ impl<K: Expiring> ExpiryController<K> {
     }
 }
 
-impl<K: Expiring> Controller for ExpiryController<K> {
+impl<K: ExpiringObject> Controller for ExpiryController<K> {
     type Key = Key;
     const NAME: &'static str = K::CONTROLLER;
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let Some(object) = self.objects.get(key) else { return Ok(Next::OnChange) };
-        let Some(expires_at) = object.expires_at() else { return Ok(Next::OnChange) };
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
+        let Some(object) = self.objects.get(key) else { return Ok(NextReconcile::OnChange) };
+        let Some(expires_at) = object.expires_at() else { return Ok(NextReconcile::OnChange) };
         let time_left = skiff_clock::left(expires_at, skiff_clock::now());
         if !time_left.is_zero() {
-            return Ok(Next::After(time_left));
+            return Ok(NextReconcile::After(time_left));
         }
-        let deleted = self.context.delete(&*object, meta::unchanged_preconditions).await;
-        deleted.map(|()| Next::OnChange).doing(|| format!("delete expired {} {key}", K::kind(&())))
+        let deleted = self.context.delete(&*object, meta::same_version_preconditions).await;
+        deleted
+            .map(|()| NextReconcile::OnChange)
+            .with_action_context(|| format!("delete expired {} {key}", K::kind(&())))
     }
 }
 

@@ -24,12 +24,12 @@ use skiff_api::untyped::Place as _;
 use tracing::info;
 
 use crate::framework::context::Context;
-use crate::framework::countdown::Countdowns;
-use crate::framework::error::{Doing, Error, ignore_missing_object, ignore_not_found};
+use crate::framework::countdown::DeletionCountdowns;
+use crate::framework::error::{ApiErrorContext, Error, ignore_missing_object, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// Taint with which an administrator marks a node that will not come back.
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
@@ -48,7 +48,7 @@ pub(crate) enum PodGcTask {
 
 pub(crate) struct PodCollector {
     context: Context,
-    countdowns: Countdowns<Key>,
+    countdowns: DeletionCountdowns<Key>,
 }
 
 impl PodCollector {
@@ -77,14 +77,15 @@ impl PodCollector {
             // its pods must stop.
             let matters = old.is_none() || new.is_none_or(|node| is_out_of_service(node));
             let Some(node) = new.or(old).filter(|_| matters) else { return Vec::new() };
-            let pods = pods.by_index_term(&pods::node_term(meta::name(&node.metadata)));
+            let pods =
+                pods.find_by_index_key(&pods::index_key_for_node(meta::name(&node.metadata)));
             pods.iter().map(|pod| PodGcTask::Pod(Key::of(&pod.metadata))).collect()
         });
-        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
+        (Arc::new(Self { context: context.clone(), countdowns: DeletionCountdowns::new() }), queue)
     }
 
     /// Deletes the pod `key` if no other component would ever delete it.
-    async fn collect_pod(&self, key: &Key) -> Result<Next, Error> {
+    async fn delete_pod_if_abandoned(&self, key: &Key) -> Result<NextReconcile, Error> {
         if let Some(pod) = self.context.caches.pods.get(key) {
             let name = pods::node_name(&pod);
             let node = self.context.caches.nodes.get(&Key::new("", name));
@@ -92,9 +93,9 @@ impl PodCollector {
             let uid = meta::uid(&pod.metadata);
             if is_missing
                 && let Some(wait) =
-                    self.countdowns.advance(key, uid, &[(name, MISSING_NODE_TIMEOUT)])
+                    self.countdowns.advance_countdowns(key, uid, &[(name, MISSING_NODE_TIMEOUT)])
             {
-                return Ok(Next::After(wait));
+                return Ok(NextReconcile::After(wait));
             }
             let gone = is_missing && self.node_is_gone(name).await?;
             if let Some(reason) = plan_pod_deletion(&pod, node.as_deref(), gone) {
@@ -102,14 +103,15 @@ impl PodCollector {
             }
         }
         self.countdowns.forget(key);
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     /// Asks the API server, not the cache, and returns true if the Node does not exist.
     async fn node_is_gone(&self, node: &str) -> Result<bool, Error> {
         let api = self.context.api::<Node>();
         let live = api.into_untyped().get_metadata(node).await;
-        let live = ignore_missing_object(node, live).doing(|| format!("get node {node}"))?;
+        let live =
+            ignore_missing_object(node, live).with_action_context(|| format!("get node {node}"))?;
         Ok(live.is_none())
     }
 
@@ -136,12 +138,13 @@ impl PodCollector {
             let patched = api
                 .patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(&patch))
                 .await;
-            ignore_not_found(patched).doing(|| format!("mark pod {key} as failed"))?;
+            ignore_not_found(patched)
+                .with_action_context(|| format!("mark pod {key} as failed"))?;
         }
         let params = DeleteParams::default().grace_period(0);
         let params = params.preconditions(meta::same_uid_preconditions(&pod.metadata));
         ignore_not_found(api.delete(&key.name, &params).await)
-            .doing(|| format!("delete pod {key}"))?;
+            .with_action_context(|| format!("delete pod {key}"))?;
         info!(pod = %key, ?why, "deleted the pod");
         Ok(())
     }
@@ -151,16 +154,16 @@ impl Controller for PodCollector {
     type Key = PodGcTask;
     const NAME: &'static str = "pod-collector";
 
-    async fn pass(&self, task: &PodGcTask) -> Result<Next, Error> {
+    async fn pass(&self, task: &PodGcTask) -> Result<NextReconcile, Error> {
         match task {
-            PodGcTask::Pod(key) => self.collect_pod(key).await,
+            PodGcTask::Pod(key) => self.delete_pod_if_abandoned(key).await,
             PodGcTask::TerminatedPods => {
                 let surplus = plan_surplus_terminated_pods(
-                    self.context.caches.pods.by_index_term(pods::TERMINAL_PODS_TERM),
+                    self.context.caches.pods.find_by_index_key(pods::TERMINAL_PODS_INDEX_KEY),
                     self.context.config.terminated_pods_kept,
                 );
                 // If one deletion fails, the other pods must still be deleted.
-                let mut outcome = Ok(Next::OnChange);
+                let mut outcome = Ok(NextReconcile::OnChange);
                 for pod in surplus {
                     outcome =
                         self.force_delete_pod(&pod, DeletionReason::TooMany).await.and(outcome);

@@ -18,8 +18,8 @@ use crate::additions::gateway::{GatewayController, IngressCaController};
 use crate::additions::load_balancer::LoadBalancerController;
 use crate::additions::mesh::MeshController;
 use crate::endpoints::{
-    EndpointSliceController, KubeletDnsController, LegacyEndpointsController, MasterDns,
-    MirroringController,
+    EndpointSliceController, EndpointSliceMirroringController, KubeletDnsController,
+    LegacyEndpointsController, MasterDns,
 };
 use crate::expiry::ExpiryController;
 use crate::framework::context::{Caches, Context};
@@ -34,7 +34,7 @@ use crate::resource_quota::{self, ResourceQuotaController};
 use crate::token_secrets::{IssueToken, TokenSecrets};
 use crate::volume::{
     AttachDetachController, ClaimProtectionController, EphemeralVolumeController, VolumeBinder,
-    VolumeProtectionController, report_external_resizes,
+    VolumeProtectionController, report_resizes_that_skiff_cannot_do,
 };
 use crate::without::{Without, canonical_controller_name};
 use crate::workloads::autoscaler::Autoscalers;
@@ -158,7 +158,7 @@ async fn start_and_supervise(
             }
         }
     }
-    supervise(tasks, cancel).await
+    supervise_controller_tasks(tasks, cancel).await
 }
 
 /// The task of one controller, not yet started.
@@ -177,7 +177,7 @@ impl TaskBuilder<'_> {
     /// Returns the task that runs the controller's passes. If the controller is disabled, the task
     /// only empties the work queue. A disabled controller is still created, because other
     /// controllers share its queue or its watches.
-    fn task_for<C: Controller>(
+    fn controller_task<C: Controller>(
         &self,
         (controller, queue): (Arc<C>, Queue<C::Key>),
     ) -> ControllerTask {
@@ -188,7 +188,7 @@ impl TaskBuilder<'_> {
         );
         let cancel = self.cancel.clone();
         if self.without.controller(C::NAME) {
-            named_task(C::NAME, runner::discard_queued_keys(queue.untyped, cancel))
+            named_task(C::NAME, runner::keep_work_queue_empty(queue.untyped, cancel))
         } else {
             named_task(C::NAME, runner::run(controller, queue, cancel))
         }
@@ -227,53 +227,56 @@ fn all_controllers(
         }
     });
     if !without.manager() {
-        report_external_resizes(context);
+        report_resizes_that_skiff_cannot_do(context);
     }
     let mut controllers = vec![
-        builder.task_for(quotas),
-        builder.task_for(ReplicaSetController::new(context, &caches.replica_sets)),
-        builder.task_for(ReplicaSetController::new(context, &caches.replication_controllers)),
-        builder.task_for(DeploymentController::new(context)),
-        builder.task_for(DaemonSets::new(context)),
-        builder.task_for(StatefulSets::new(context)),
-        builder.task_for(Jobs::new(context)),
-        builder.task_for(CronJobs::new(context)),
-        builder.task_for(Autoscalers::new(context)),
-        builder.task_for(EndpointSliceController::new(context)),
-        builder.task_for(LegacyEndpointsController::new(context)),
-        builder.task_for(MirroringController::new(context)),
-        builder.task_for(LoadBalancerController::new(context)),
-        builder.task_for(namespaces),
-        builder.task_for(NamespaceDefaultsController::new(context)),
-        builder.task_for(NodeIpamController::new(context)),
-        builder.task_for(NodeLifecycleController::new(context)),
-        builder.task_for(TaintEvictionController::new(context)),
-        builder.task_for(PodCollector::new(context)),
-        builder.task_for(Disruptions::new(context)),
-        builder.task_for(StaleDisruptions::new(context)),
-        builder.task_for(crate::volume::SharedVolumeController::new(context)),
-        builder.task_for(EphemeralVolumeController::new(context)),
-        builder.task_for(crate::volume::VolumePreparer::new(context)),
-        builder.task_for(crate::volume::VolumeRecorder::new(context)),
-        builder.task_for(crate::volume::VolumeHoldController::new(&Context {
+        builder.controller_task(quotas),
+        builder.controller_task(ReplicaSetController::new(context, &caches.replica_sets)),
+        builder
+            .controller_task(ReplicaSetController::new(context, &caches.replication_controllers)),
+        builder.controller_task(DeploymentController::new(context)),
+        builder.controller_task(DaemonSets::new(context)),
+        builder.controller_task(StatefulSets::new(context)),
+        builder.controller_task(Jobs::new(context)),
+        builder.controller_task(CronJobs::new(context)),
+        builder.controller_task(Autoscalers::new(context)),
+        builder.controller_task(EndpointSliceController::new(context)),
+        builder.controller_task(LegacyEndpointsController::new(context)),
+        builder.controller_task(EndpointSliceMirroringController::new(context)),
+        builder.controller_task(LoadBalancerController::new(context)),
+        builder.controller_task(namespaces),
+        builder.controller_task(NamespaceDefaultsController::new(context)),
+        builder.controller_task(NodeIpamController::new(context)),
+        builder.controller_task(NodeLifecycleController::new(context)),
+        builder.controller_task(TaintEvictionController::new(context)),
+        builder.controller_task(PodCollector::new(context)),
+        builder.controller_task(Disruptions::new(context)),
+        builder.controller_task(StaleDisruptions::new(context)),
+        builder.controller_task(crate::volume::SharedVolumeController::new(context)),
+        builder.controller_task(EphemeralVolumeController::new(context)),
+        builder.controller_task(crate::volume::VolumePreparer::new(context)),
+        builder.controller_task(crate::volume::VolumeRecorder::new(context)),
+        builder.controller_task(crate::volume::VolumeHoldController::new(&Context {
             client,
             ..context.clone()
         })),
-        builder.task_for(ClaimProtectionController::new(context)),
-        builder.task_for(AttachDetachController::new(context)),
-        builder.task_for(VolumeProtectionController::new(context)),
-        builder.task_for(ExpiryController::new(context, &caches.events)),
-        builder.task_for(ExpiryController::new(context, &caches.bootstrap_tokens)),
-        builder.task_for(ExpiryController::new(context, &caches.signing_requests)),
-        builder.task_for(MeshController::new(context)),
+        builder.controller_task(ClaimProtectionController::new(context)),
+        builder.controller_task(AttachDetachController::new(context)),
+        builder.controller_task(VolumeProtectionController::new(context)),
+        builder.controller_task(ExpiryController::new(context, &caches.events)),
+        builder.controller_task(ExpiryController::new(context, &caches.bootstrap_tokens)),
+        builder.controller_task(ExpiryController::new(context, &caches.signing_requests)),
+        builder.controller_task(MeshController::new(context)),
     ];
-    controllers.extend(issue.map(|issue| builder.task_for(TokenSecrets::new(context, issue))));
+    controllers
+        .extend(issue.map(|issue| builder.controller_task(TokenSecrets::new(context, issue))));
     let gateways = GatewayController::new(context);
     let watches = Arc::clone(&gateways.0).run_watches(cancel.clone());
-    controllers.push(builder.task_for(IngressCaController::new(&gateways.0)));
-    controllers.push(builder.task_for(gateways));
+    controllers.push(builder.controller_task(IngressCaController::new(&gateways.0)));
+    controllers.push(builder.controller_task(gateways));
     controllers.push(named_task("watches of routes", watches));
-    controllers.extend(dns.map(|dns| builder.task_for(KubeletDnsController::new(context, dns))));
+    controllers
+        .extend(dns.map(|dns| builder.controller_task(KubeletDnsController::new(context, dns))));
     // The volume binder always runs. An external controller may take over the binding, but only
     // Skiff can provision the volumes of Skiff's StorageClasses.
     let (binder, queue) = VolumeBinder::new(context, !without.controller(VolumeBinder::NAME));
@@ -287,7 +290,7 @@ fn all_controllers(
 }
 
 /// Waits until `cancel` is cancelled or a task exits by itself, and then stops all tasks.
-async fn supervise(
+async fn supervise_controller_tasks(
     mut tasks: JoinSet<anyhow::Result<()>>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ use crate::Config;
 use crate::framework::context::{Caches, Context};
 use crate::framework::events::Recorder;
 use crate::framework::meta;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The requests that a fake API server has received. Each entry has the method and path as one
 /// string, and the body.
@@ -68,7 +68,7 @@ pub(crate) fn context(client: Client) -> Context {
 /// number of simulated seconds that have elapsed.
 pub(crate) async fn run_passes_until_idle<C: Controller>(controller: &C, key: &C::Key) -> u64 {
     let begun = tokio::time::Instant::now();
-    while let Next::After(wait) = controller.pass(key).await.unwrap() {
+    while let NextReconcile::After(wait) = controller.pass(key).await.unwrap() {
         tokio::time::advance(wait).await;
     }
     begun.elapsed().as_secs()

@@ -21,12 +21,12 @@ use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::PostParams;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_missing_object};
+use crate::framework::error::{ApiErrorContext, Error, ignore_missing_object};
 use crate::framework::events::Severity::Warning;
 use crate::framework::indexes::service_account_key;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// A function that signs a token for a ServiceAccount. Its second argument is the name of the
 /// Secret that will contain the token.
@@ -137,11 +137,11 @@ impl Controller for TokenSecrets {
     type Key = TokenSecretKey;
     const NAME: &'static str = "serviceaccount-token";
 
-    async fn pass(&self, task: &TokenSecretKey) -> Result<Next, Error> {
+    async fn pass(&self, task: &TokenSecretKey) -> Result<NextReconcile, Error> {
         let Context { caches, config, .. } = &self.context;
         let key = &task.secret;
         let Some(secret) = caches.token_secrets.get(key) else {
-            return self.remove_secret_from_account(task).await.map(|()| Next::OnChange);
+            return self.remove_secret_from_account(task).await.map(|()| NextReconcile::OnChange);
         };
         let started = skiff_clock::earlier(skiff_clock::now(), self.started.elapsed());
         let started = meta::truncate_to_seconds(started);
@@ -150,21 +150,21 @@ impl Controller for TokenSecrets {
         let account = service_account_key(&secret);
         let cached = caches.accounts.get(&account);
         if plan(cached.as_deref()) == TokenSecretPlan::Keep {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let live = self.fetch_account(&account).await?;
         let api = self.context.api_in::<Secret>(&key.namespace);
         match plan(live.as_ref()) {
             TokenSecretPlan::Keep => {}
-            TokenSecretPlan::Wait(wait) => return Ok(Next::After(wait)),
+            TokenSecretPlan::Wait(wait) => return Ok(NextReconcile::After(wait)),
             TokenSecretPlan::Fill(account) => {
                 let desired = self.filled_secret(&secret, account)?;
                 let written = api.replace(&key.name, &PostParams::default(), &desired).await;
-                written.doing(|| format!("fill secret {key}"))?;
+                written.with_action_context(|| format!("fill secret {key}"))?;
             }
             TokenSecretPlan::Delete => {
-                let deleted = self.context.delete(&*secret, meta::unchanged_preconditions).await;
-                deleted.doing(|| format!("delete secret {key}"))?;
+                let deleted = self.context.delete(&*secret, meta::same_version_preconditions).await;
+                deleted.with_action_context(|| format!("delete secret {key}"))?;
                 tracing::info!(
                     secret = %key,
                     ?account,
@@ -176,7 +176,7 @@ impl Controller for TokenSecrets {
                 self.context.record_event(COMPONENT, &*secret, Warning, "NoToken", message);
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
@@ -192,7 +192,7 @@ impl TokenSecrets {
         queue.watches(&caches.accounts, move |old, new| {
             let Some(account) = new.or(old) else { return Vec::new() };
             secrets
-                .by_index_term(&Key::of(&account.metadata).to_string())
+                .find_by_index_key(&Key::of(&account.metadata).to_string())
                 .iter()
                 .map(TokenSecretKey::from_secret)
                 .collect()
@@ -234,7 +234,8 @@ impl TokenSecrets {
             return Ok(None);
         }
         let response = self.context.api_in::<ServiceAccount>(&key.namespace).get(&key.name).await;
-        ignore_missing_object(&key.name, response).doing(|| format!("get service account {key}"))
+        ignore_missing_object(&key.name, response)
+            .with_action_context(|| format!("get service account {key}"))
     }
 
     /// Removes a deleted Secret from the list `secrets` of its ServiceAccount.
@@ -248,7 +249,7 @@ impl TokenSecrets {
         {
             let api = self.context.api_in::<ServiceAccount>(&key.namespace);
             let written = api.replace(&key.name, &PostParams::default(), &account).await;
-            written.doing(|| format!("update service account {key}"))?;
+            written.with_action_context(|| format!("update service account {key}"))?;
         }
         Ok(())
     }

@@ -106,9 +106,8 @@ impl FromStr for Without {
                 "" | NONE => continue,
                 SCHEDULER | "kube-scheduler" => SCHEDULER,
                 CONTROLLERS | "kube-controller-manager" => CONTROLLERS,
-                name => {
-                    canonical_controller_name(name).ok_or_else(|| unknown_part_message(name))?
-                }
+                name => canonical_controller_name(name)
+                    .ok_or_else(|| unknown_component_message(name))?,
             });
         }
         Ok(Self(parts))
@@ -141,7 +140,7 @@ fn find_controller_name(table: &[NameAndAliases], given: &str) -> Option<&'stati
     entry.map(|names| names.0)
 }
 
-fn unknown_part_message(name: &str) -> String {
+fn unknown_component_message(name: &str) -> String {
     let known = Vec::from_iter(
         DEFAULT_MANAGER_CONTROLLERS.iter().chain(OTHER_CONTROLLERS).map(|names| names.0),
     )

@@ -21,10 +21,10 @@ use skiff_client::Api;
 use tokio::time::Instant;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found, is_already_exists};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found, is_already_exists};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::Next;
+use crate::framework::runner::NextReconcile;
 
 /// The time for which the pods keep running after they were last needed. During this time, the pods
 /// remove their entries from the statuses of objects. If an object is deleted and created again at
@@ -53,13 +53,13 @@ type PlacementOverrides = Map<String, Value>;
 /// that account.
 pub(crate) struct ManagedDaemonSet {
     name: &'static str,
-    objects: fn() -> DaemonObjects,
+    objects: fn() -> DaemonSetTemplates,
     context: Context,
     unused_since: Mutex<Option<Instant>>,
 }
 
 /// The objects that differ between the DaemonSets of the gateway and the mesh.
-pub(crate) struct DaemonObjects {
+pub(crate) struct DaemonSetTemplates {
     pub(crate) template: Value,
     /// An optional Secret that is created once, before the pods start.
     pub(crate) secret: Option<Value>,
@@ -67,10 +67,10 @@ pub(crate) struct DaemonObjects {
 
 impl ManagedDaemonSet {
     /// Creates the manager of the DaemonSet `name`. It adds `name` to `queue` after each change
-    /// that may give [`Self::ensure`] work to do.
+    /// that may give [`Self::ensure_deployed_while_used`] work to do.
     pub(crate) fn new(
         name: &'static str,
-        objects: fn() -> DaemonObjects,
+        objects: fn() -> DaemonSetTemplates,
         context: &Context,
         queue: &Queue<&'static str>,
     ) -> Self {
@@ -96,7 +96,10 @@ impl ManagedDaemonSet {
 
     /// Creates or upgrades the DaemonSet if `is_used` is true. Otherwise deletes it after a short
     /// delay.
-    pub(crate) async fn ensure(&self, is_used: bool) -> Result<Next, Error> {
+    pub(crate) async fn ensure_deployed_while_used(
+        &self,
+        is_used: bool,
+    ) -> Result<NextReconcile, Error> {
         let unused_for = {
             let mut since = self.unused_since.lock();
             *since = (!is_used).then(|| since.unwrap_or_else(Instant::now));
@@ -106,14 +109,14 @@ impl ManagedDaemonSet {
         let caches = &self.context.caches;
         let observed = self.cached_daemon_set();
         if let Some(daemon_set) = &observed {
-            self.save_placement(daemon_set).await?;
+            self.save_scheduling_overrides(daemon_set).await?;
         }
         match (unused_for, observed.as_deref()) {
             (None, observed) => {
                 let Some(account) = caches.accounts.get(&Key::new(NAMESPACE, name)) else {
                     let account = json!({"metadata": {"name": name}});
                     self.ensure_exists("serviceaccounts", account).await?;
-                    return Ok(Next::OnChange);
+                    return Ok(NextReconcile::OnChange);
                 };
                 let account = meta::uid(&account.metadata);
                 let versions = distinct_agent_versions(&caches.nodes.all());
@@ -127,13 +130,13 @@ impl ManagedDaemonSet {
             }
             (Some(_), Some(daemon_set)) => {
                 let params = DeleteParams::background()
-                    .preconditions(meta::unchanged_preconditions(&daemon_set.metadata));
+                    .preconditions(meta::same_version_preconditions(&daemon_set.metadata));
                 let api = self.untyped_api("apps", "daemonsets");
                 ignore_not_found(api.delete(name, &params).await)
-                    .doing(|| format!("delete daemon set {NAMESPACE}/{name}"))?;
+                    .with_action_context(|| format!("delete daemon set {NAMESPACE}/{name}"))?;
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     async fn apply_daemon_set(
@@ -143,7 +146,7 @@ impl ManagedDaemonSet {
         account: &str,
     ) -> Result<(), Error> {
         let name = self.name;
-        let DaemonObjects { mut template, secret } = (self.objects)();
+        let DaemonSetTemplates { mut template, secret } = (self.objects)();
         if let Some(secret) = secret {
             self.ensure_exists("secrets", secret).await?;
         }
@@ -152,7 +155,7 @@ impl ManagedDaemonSet {
             // The DaemonSet exists, but the cache does not show it yet. An apply without a
             // `resourceVersion` would undo the edits that users have made since its creation.
             None if self.exists_on_server().await? => return Ok(()),
-            None => self.fetch_saved_placement().await?,
+            None => self.fetch_saved_scheduling_overrides().await?,
         };
         for (field, value) in
             PLACEMENT_FIELDS.into_iter().filter_map(|field| Some((field, placement.get(field)?)))
@@ -169,21 +172,23 @@ impl ManagedDaemonSet {
         let params = PatchParams::apply(name).force();
         let applied =
             self.untyped_api("apps", "daemonsets").patch(name, &params, &Patch::Apply(&set)).await;
-        applied.map(drop).doing(|| format!("apply daemon set {NAMESPACE}/{name}"))
+        applied.map(drop).with_action_context(|| format!("apply daemon set {NAMESPACE}/{name}"))
     }
 
     /// Returns true if the DaemonSet exists. Asks the API server, because the cache may not yet
     /// show a DaemonSet that the last pass created.
     async fn exists_on_server(&self) -> Result<bool, Error> {
         let set = self.untyped_api("apps", "daemonsets").get_opt(self.name).await;
-        Ok(set.doing(|| format!("get daemon set {NAMESPACE}/{}", self.name))?.is_some())
+        Ok(set
+            .with_action_context(|| format!("get daemon set {NAMESPACE}/{}", self.name))?
+            .is_some())
     }
 
     fn placement_annotation_key(&self) -> String {
         format!("skiff.dev/{}-placement", self.name)
     }
 
-    async fn save_placement(&self, daemon_set: &DaemonSet) -> Result<(), Error> {
+    async fn save_scheduling_overrides(&self, daemon_set: &DaemonSet) -> Result<(), Error> {
         let key = self.placement_annotation_key();
         let placement = placement_overrides(daemon_set, &(self.objects)().template);
         let desired = (!placement.is_empty()).then(|| Value::Object(placement).to_string());
@@ -198,10 +203,13 @@ impl ManagedDaemonSet {
 
     /// Reads the placement that is saved in the namespace's annotation. Asks the API server,
     /// because the cache may not show the last change yet.
-    async fn fetch_saved_placement(&self) -> Result<PlacementOverrides, Error> {
+    async fn fetch_saved_scheduling_overrides(&self) -> Result<PlacementOverrides, Error> {
         let key = self.placement_annotation_key();
         let api = self.context.api::<Namespace>();
-        let namespace = api.get(NAMESPACE).await.doing(|| format!("get namespace {NAMESPACE}"))?;
+        let namespace = api
+            .get(NAMESPACE)
+            .await
+            .with_action_context(|| format!("get namespace {NAMESPACE}"))?;
         let saved = meta::annotation(&namespace.metadata, &key).unwrap_or("{}");
         serde_json::from_str(saved).map_err(|err| {
             Error::Invalid(format!(
@@ -221,15 +229,15 @@ impl ManagedDaemonSet {
         let patch = json!({"metadata": {"annotations": {key: value}}});
         let api = self.context.api::<Namespace>();
         let patched = api.patch(NAMESPACE, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map(drop).doing(|| format!("annotate namespace {NAMESPACE}"))
+        patched.map(drop).with_action_context(|| format!("annotate namespace {NAMESPACE}"))
     }
 
     async fn ensure_exists(&self, plural: &str, object: Value) -> Result<(), Error> {
         match self.untyped_api("", plural).create(&PostParams::default(), &object).await {
             Err(err) if is_already_exists(&err) => Ok(()),
-            created => {
-                created.map(drop).doing(|| format!("create {plural} {NAMESPACE}/{}", self.name))
-            }
+            created => created
+                .map(drop)
+                .with_action_context(|| format!("create {plural} {NAMESPACE}/{}", self.name)),
         }
     }
 

@@ -18,7 +18,7 @@ use crate::framework::error::Error;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The maximum time for which a mesh proxy keeps serving its open connections after it was
 /// replaced.
@@ -38,7 +38,7 @@ impl MeshController {
         queue.watches(&namespaces, |old, new| {
             let [old, new] = [old, new].map(|namespace| {
                 namespace
-                    .map(|namespace| (mesh_label(namespace), has_running_annotation(namespace)))
+                    .map(|namespace| (mesh_label(namespace), is_mesh_marked_as_running(namespace)))
                     .unwrap_or_default()
             });
             (old != new).then_some(NAME)
@@ -48,13 +48,13 @@ impl MeshController {
                 [old, new].map(|pod| pod.is_some_and(|pod| needs_mesh(pod, &namespaces)));
             (old != new).then_some(NAME)
         });
-        let daemon = ManagedDaemonSet::new(NAME, mesh_daemon_objects, context, &queue);
+        let daemon = ManagedDaemonSet::new(NAME, mesh_daemon_set_templates, context, &queue);
         (Arc::new(Self { context: context.clone(), daemon }), queue)
     }
 
-    async fn ensure_running_annotation(&self, is_running: bool) -> Result<(), Error> {
+    async fn ensure_mesh_running_annotation(&self, is_running: bool) -> Result<(), Error> {
         let observed = self.context.caches.namespaces.get(&Key::new("", NAMESPACE));
-        if observed.is_some_and(|namespace| has_running_annotation(&namespace)) == is_running {
+        if observed.is_some_and(|namespace| is_mesh_marked_as_running(&namespace)) == is_running {
             return Ok(());
         }
         self.daemon.annotate_namespace(RUNNING, is_running.then_some("true")).await
@@ -65,14 +65,14 @@ impl Controller for MeshController {
     type Key = &'static str;
     const NAME: &'static str = "mesh";
 
-    async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
+    async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let is_used = caches.pods.all().iter().any(|pod| needs_mesh(pod, &caches.namespaces));
         // Announce the mesh before its pods start, so that the gateway knows about the mesh before
         // any mesh member runs.
-        self.ensure_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
+        self.ensure_mesh_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
             .await?;
-        self.daemon.ensure(is_used).await
+        self.daemon.ensure_deployed_while_used(is_used).await
     }
 }
 
@@ -89,13 +89,13 @@ fn mesh_label(namespace: &Namespace) -> Option<&str> {
     meta::label(&namespace.metadata, LABEL)
 }
 
-fn has_running_annotation(namespace: &Namespace) -> bool {
+fn is_mesh_marked_as_running(namespace: &Namespace) -> bool {
     meta::annotation(&namespace.metadata, RUNNING).is_some()
 }
 
 /// Returns the pod template of the mesh proxy. The pod has no volume, because the agent mounts the
 /// proxy's socket by itself.
-fn mesh_daemon_objects() -> daemon::DaemonObjects {
+fn mesh_daemon_set_templates() -> daemon::DaemonSetTemplates {
     let env = json!([
         env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
         env_var_from_field("SKIFF_NODE_NAME", "spec.nodeName"),
@@ -116,5 +116,5 @@ fn mesh_daemon_objects() -> daemon::DaemonObjects {
     let scrape =
         json!({"prometheus.io/scrape": "true", "prometheus.io/port": METRICS_PORT.to_string()});
     template.put(&["metadata", "annotations"], scrape);
-    daemon::DaemonObjects { template, secret: None }
+    daemon::DaemonSetTemplates { template, secret: None }
 }

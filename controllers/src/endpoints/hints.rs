@@ -37,12 +37,13 @@ const MAX_LOAD_PERCENT: u128 = 120;
 /// Queues all Services that use topology hints whenever a node's zone or CPU capacity changes, or
 /// the node starts or stops counting for its zone.
 pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
-    fn fields_that_affect_hints(node: &Arc<Node>) -> impl PartialEq {
+    fn fields_that_affect_topology_hints(node: &Arc<Node>) -> impl PartialEq {
         (node_zone(node), is_ready_worker_node(node), allocatable_cpu_milli(node))
     }
     let services = context.caches.services.clone();
     queue.watches(&context.caches.nodes, move |old, new| {
-        if old.map(fields_that_affect_hints) == new.map(fields_that_affect_hints) {
+        if old.map(fields_that_affect_topology_hints) == new.map(fields_that_affect_topology_hints)
+        {
             return Vec::new();
         }
         (services.all().iter())

@@ -16,10 +16,10 @@ use skiff_ip::Family;
 use tokio::sync::watch;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const NAMESPACE: &str = "kube-system";
 const SLICE_NAME: &str = "kube-dns-skiff";
@@ -61,7 +61,7 @@ impl Controller for KubeletDnsController {
     type Key = &'static str;
     const NAME: &'static str = "kubelet-dns";
 
-    async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
+    async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let client = self.context.client.clone();
         let kubelets: BTreeSet<IpAddr> = caches
@@ -85,12 +85,12 @@ impl Controller for KubeletDnsController {
             let slice = Patch::Apply(plan_dns_endpoint_slice(self.server.address));
             api.patch(SLICE_NAME, &PatchParams::apply(Self::NAME).force(), &slice)
                 .await
-                .doing(doing)?;
+                .with_action_context(doing)?;
         } else if caches.slices.get(&Key::new(NAMESPACE, SLICE_NAME)).is_some() {
             ignore_not_found(api.delete(SLICE_NAME, &DeleteParams::default()).await)
-                .doing(doing)?;
+                .with_action_context(doing)?;
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 

@@ -20,11 +20,11 @@ use super::backend::{
 };
 use super::{HEADLESS_LABEL, find_backends, trigger_time};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, is_namespace_terminating};
+use crate::framework::error::{ApiErrorContext, Error, is_namespace_terminating};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The label that identifies the controller that writes an Endpoints object.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -56,12 +56,12 @@ impl Controller for LegacyEndpointsController {
     type Key = Key;
     const NAME: &'static str = "endpoints";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let revision = caches.endpoints.revision();
         let observed = caches.endpoints.get(key);
         if let Some(wait) = self.expectations.time_to_wait(key, revision, |_| false) {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         let api = self.context.api_in::<Endpoints>(&key.namespace);
         let Some(service) = caches.services.get(key) else {
@@ -71,41 +71,46 @@ impl Controller for LegacyEndpointsController {
                 meta::label(&endpoints.metadata, MANAGED_BY) == Some(MANAGER)
             };
             if let Some(observed) = observed.filter(|observed| is_managed(observed)) {
-                let deleted = self.context.delete(&*observed, meta::unchanged_preconditions).await;
-                deleted.doing(|| format!("delete endpoints {key}"))?;
+                let deleted =
+                    self.context.delete(&*observed, meta::same_version_preconditions).await;
+                deleted.with_action_context(|| format!("delete endpoints {key}"))?;
             }
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
-        let Some(backends) = find_backends(caches, &service) else { return Ok(Next::OnChange) };
+        let Some(backends) = find_backends(caches, &service) else {
+            return Ok(NextReconcile::OnChange);
+        };
         let mut desired = plan_endpoints(&service, &backends, observed.as_deref());
         if observed.as_deref().is_some_and(|observed| equal(observed, &desired)) {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let time = trigger_time::plan_trigger_time(
             &service,
             &backends,
-            observed.as_deref().map(listed_pod_readiness),
+            observed.as_deref().map(pod_readiness_in_endpoints),
         );
-        trigger_time::set_annotation(&mut desired.metadata, time);
+        trigger_time::set_trigger_time_annotation(&mut desired.metadata, time);
         match observed {
             Some(_) => {
                 let written = api.replace(&key.name, &PostParams::default(), &desired).await;
-                let written = written.doing(|| format!("update endpoints {key}"))?;
+                let written = written.with_action_context(|| format!("update endpoints {key}"))?;
                 self.expectations.expect_write(key, &written.metadata);
             }
             None => match api.create(&PostParams::default(), &desired).await {
                 Ok(written) => self.expectations.expect_write(key, &written.metadata),
                 Err(err) if is_namespace_terminating(&err) => {}
-                Err(err) => return Err(err).doing(|| format!("create endpoints {key}")),
+                Err(err) => {
+                    return Err(err).with_action_context(|| format!("create endpoints {key}"));
+                }
             },
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
 /// Yields the reference to each pod in the Endpoints object, and whether the pod is listed as
 /// ready.
-fn listed_pod_readiness(
+fn pod_readiness_in_endpoints(
     endpoints: &Endpoints,
 ) -> impl Iterator<Item = (&Option<ObjectReference>, bool)> {
     (endpoints.subsets.iter().flatten())

@@ -24,7 +24,7 @@ use crate::framework::expectations::Expectations;
 use crate::framework::indexes::{SERVICE_NAME_LABEL, has_selector};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// This controller's value for the `managed-by` label of EndpointSlices.
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -39,12 +39,12 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The maximum number of addresses for one list of ports. Further addresses are not mirrored.
 const MAX_ADDRESSES: usize = 1000;
 
-pub(crate) struct MirroringController {
+pub(crate) struct EndpointSliceMirroringController {
     context: Context,
     expectations: Expectations<Key>,
 }
 
-impl MirroringController {
+impl EndpointSliceMirroringController {
     /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -61,30 +61,30 @@ impl MirroringController {
     }
 }
 
-impl Controller for MirroringController {
+impl Controller for EndpointSliceMirroringController {
     type Key = Key;
     const NAME: &'static str = "endpointslice-mirroring";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let revision = caches.slices.revision();
-        let mut observed = caches.slices.by_index_term(&key.to_string());
+        let mut observed = caches.slices.find_by_index_key(&key.to_string());
         observed.retain(|slice| is_mirror_slice(slice));
         let is_still_cached =
             |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
         if let Some(wait) = self.expectations.time_to_wait(key, revision, is_still_cached) {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         let endpoints = caches.endpoints.get(key);
         let endpoints = endpoints
             .filter(|endpoints| should_mirror(endpoints, caches.services.get(key).as_deref()));
         let desired = endpoints.as_deref().map_or_else(Vec::new, desired_slices);
-        let mut plan = plan_mirror(desired, observed);
+        let mut plan = plan_mirrored_endpoint_slices(desired, observed);
         if endpoints.is_some_and(|endpoints| meta::is_deleting(&endpoints.metadata)) {
             plan.create.clear();
         }
         apply_slice_plan(&self.context, &self.expectations, key, plan).await?;
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
@@ -172,7 +172,10 @@ fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {
 
 /// Compares the desired with the observed EndpointSlices, and plans the writes. An observed slice
 /// with the same ports and IP family is updated instead of replaced.
-fn plan_mirror(desired: Vec<EndpointSlice>, mut observed: Vec<Arc<EndpointSlice>>) -> SlicePlan {
+fn plan_mirrored_endpoint_slices(
+    desired: Vec<EndpointSlice>,
+    mut observed: Vec<Arc<EndpointSlice>>,
+) -> SlicePlan {
     let mut plan = SlicePlan::default();
     for desired in desired {
         let has_same_family_and_ports = |slice: &Arc<EndpointSlice>| {
@@ -262,19 +265,29 @@ mod tests {
         };
         let observed = |slices: Vec<EndpointSlice>| slices.into_iter().map(Arc::new).collect();
         let one_address = slices_for(&["192.0.2.7"], 80);
-        assert_eq!(plan_mirror(one_address.clone(), Vec::new()).create, one_address);
         assert_eq!(
-            plan_mirror(one_address.clone(), observed(one_address.clone())),
+            plan_mirrored_endpoint_slices(one_address.clone(), Vec::new()).create,
+            one_address
+        );
+        assert_eq!(
+            plan_mirrored_endpoint_slices(one_address.clone(), observed(one_address.clone())),
             SlicePlan::default()
         );
         let two_addresses = slices_for(&["192.0.2.7", "192.0.2.8"], 80);
         assert_eq!(
-            plan_mirror(two_addresses.clone(), observed(one_address.clone())).update,
+            plan_mirrored_endpoint_slices(two_addresses.clone(), observed(one_address.clone()))
+                .update,
             two_addresses
         );
-        let plan = plan_mirror(slices_for(&["192.0.2.7"], 81), observed(one_address.clone()));
+        let plan = plan_mirrored_endpoint_slices(
+            slices_for(&["192.0.2.7"], 81),
+            observed(one_address.clone()),
+        );
         assert_eq!((plan.create.len(), plan.delete.len()), (1, 1));
-        assert_eq!(plan_mirror(Vec::new(), observed(one_address)).delete.len(), 1);
+        assert_eq!(
+            plan_mirrored_endpoint_slices(Vec::new(), observed(one_address)).delete.len(),
+            1
+        );
         let many: Vec<String> =
             (0..2000).map(|n| format!("10.0.{}.{}", n / 250, n % 250)).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();

@@ -28,13 +28,13 @@ use self::backend::{Backend, plan_backends};
 pub(crate) use self::kubelet_dns::KubeletDnsController;
 pub use self::kubelet_dns::MasterDns;
 pub(crate) use self::legacy::LegacyEndpointsController;
-pub(crate) use self::mirror::MirroringController;
+pub(crate) use self::mirror::EndpointSliceMirroringController;
 pub(crate) use self::slices::EndpointSliceController;
 use crate::framework::context::{Caches, Context};
 use crate::framework::indexes::service_of;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::triggers::keys_of_selecting_objects;
+use crate::framework::triggers::find_objects_whose_selector_matches;
 
 /// The label on the EndpointSlices and Endpoints of a headless Service, which has no cluster IP.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -55,7 +55,7 @@ fn new_service_queue(context: &Context) -> Queue<Key> {
             return Vec::new();
         }
         // Queue the Services that select the pod before or after the change.
-        keys_of_selecting_objects(&services, old, new, service_selects_pod)
+        find_objects_whose_selector_matches(&services, old, new, service_selects_pod)
     });
     queue
 }

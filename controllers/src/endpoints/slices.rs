@@ -27,12 +27,12 @@ use skiff_ip::Family;
 use super::backend::{Backend, BackendPort, is_headless, service_ip_families};
 use super::{HEADLESS_LABEL, find_backends, hints, trigger_time};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, is_namespace_terminating};
+use crate::framework::error::{ApiErrorContext, Error, is_namespace_terminating};
 use crate::framework::expectations::Expectations;
 use crate::framework::indexes::SERVICE_NAME_LABEL;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The label that says which controller manages an EndpointSlice.
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -65,7 +65,7 @@ impl Controller for EndpointSliceController {
     type Key = Key;
     const NAME: &'static str = "endpointslice";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         // Read the cache's revision before the slices, so that the slices are at least as new as
         // this revision.
         let caches = &self.context.caches;
@@ -73,36 +73,38 @@ impl Controller for EndpointSliceController {
         let Some(service) = caches.services.get(key) else {
             // The Service was deleted. The garbage collector deletes the Service's slices.
             self.expectations.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
-        let mut observed = caches.slices.by_index_term(&key.to_string());
+        let mut observed = caches.slices.find_by_index_key(&key.to_string());
         observed.retain(|slice| is_managed_slice(slice) && !meta::is_deleting(&slice.metadata));
 
         // Wait until the cache shows the writes of the last pass, so that no write is repeated.
         let is_cached = |uid: &str| observed.iter().any(|slice| meta::uid(&slice.metadata) == uid);
         if let Some(delay) = self.expectations.time_to_wait(key, slice_cache_revision, is_cached) {
-            return Ok(Next::After(delay));
+            return Ok(NextReconcile::After(delay));
         }
 
         // Find the pods that the slices must list.
-        let Some(mut backends) = find_backends(caches, &service) else { return Ok(Next::OnChange) };
+        let Some(mut backends) = find_backends(caches, &service) else {
+            return Ok(NextReconcile::OnChange);
+        };
         hints::set_topology_hints(&service, &mut backends, || caches.nodes.all());
 
         // Plan the writes. Each written slice records the time of the change that caused the write.
-        let changed_at = time_of_triggering_change(&service, &backends, &observed);
+        let changed_at = time_of_service_or_pod_change(&service, &backends, &observed);
         let mut plan = plan_slices(&service, &backends, observed);
         for slice in plan.create.iter_mut().chain(&mut plan.update) {
-            trigger_time::set_annotation(&mut slice.metadata, changed_at);
+            trigger_time::set_trigger_time_annotation(&mut slice.metadata, changed_at);
         }
 
         apply_slice_plan(&self.context, &self.expectations, key, plan).await?;
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
 /// Returns the time of the change that makes this pass write slices, or `None` if the time is
 /// unknown. Proxies and DNS servers measure their delay from this time.
-fn time_of_triggering_change(
+fn time_of_service_or_pod_change(
     service: &Service,
     backends: &[Backend],
     observed: &[Arc<EndpointSlice>],
@@ -148,7 +150,8 @@ pub(super) async fn apply_slice_plan(
     for slice in plan.update {
         let name = meta::name(&slice.metadata);
         let result = api.replace(name, &PostParams::default(), &slice).await;
-        let updated = result.doing(|| format!("update endpoint slice {}/{name}", key.namespace))?;
+        let updated = result
+            .with_action_context(|| format!("update endpoint slice {}/{name}", key.namespace))?;
         expectations.expect_write(key, &updated.metadata);
     }
 
@@ -158,7 +161,8 @@ pub(super) async fn apply_slice_plan(
             // A terminating namespace accepts no new objects, so a retry would be useless.
             Err(err) if is_namespace_terminating(&err) => return Ok(()),
             Err(err) => {
-                return Err(err).doing(|| format!("create endpoint slice for service {key}"));
+                return Err(err)
+                    .with_action_context(|| format!("create endpoint slice for service {key}"));
             }
         }
     }
@@ -170,7 +174,8 @@ pub(super) async fn apply_slice_plan(
         expectations.expect_deletion(key, uid);
         if let Err(err) = context.delete(&*slice, meta::same_uid_preconditions).await {
             expectations.cancel_expected_deletion(key, uid);
-            return Err(err).doing(|| format!("delete endpoint slice {}/{name}", key.namespace));
+            return Err(err)
+                .with_action_context(|| format!("delete endpoint slice {}/{name}", key.namespace));
         }
     }
     Ok(())
@@ -194,7 +199,7 @@ struct SliceDraft {
 }
 
 /// The desired endpoints of one group, divided by whether a slice already lists them.
-struct EndpointPlacement {
+struct ExistingAndNewEndpoints {
     /// One draft for each existing slice, with the desired endpoints that the slice already lists.
     drafts: Vec<SliceDraft>,
     /// The desired endpoints that no slice lists yet.
@@ -298,7 +303,7 @@ fn group_endpoints(
 fn keep_endpoints_in_their_slices(
     observed: impl Iterator<Item = Arc<EndpointSlice>>,
     desired: Vec<Endpoint>,
-) -> EndpointPlacement {
+) -> ExistingAndNewEndpoints {
     // Index the desired endpoints by their identity. The map has no order, so keep a list too.
     let identities: Vec<String> = desired.iter().map(endpoint_identity).collect();
     let mut unplaced_by_identity = HashMap::with_capacity(desired.len());
@@ -326,7 +331,7 @@ fn keep_endpoints_in_their_slices(
             unplaced.push(endpoint);
         }
     }
-    EndpointPlacement { drafts, unplaced }
+    ExistingAndNewEndpoints { drafts, unplaced }
 }
 
 /// Adds `new_endpoints` to the drafts that have room, and adds more drafts if necessary.

@@ -36,7 +36,7 @@ pub(super) fn plan_trigger_time<'a>(
 
 /// Sets the trigger time annotation to `time`. If `time` is `None`, removes the annotation that an
 /// earlier write has left.
-pub(super) fn set_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
+pub(super) fn set_trigger_time_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);
     annotations.extend(time.map(|time| (TRIGGER_TIME.to_owned(), time.to_string())));

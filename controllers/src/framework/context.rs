@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Config;
 use crate::framework::cache::{Cache, CacheOptions};
 use crate::framework::countdown::Watched;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::{Recorder, Severity};
 use crate::framework::meta::{self, Key};
 use crate::framework::{indexes, pods};
@@ -72,7 +72,7 @@ impl Context {
         reason: &'static str,
         message: String,
     ) {
-        let reference = meta::object_reference(object);
+        let reference = meta::reference_to_object(object);
         self.events.record(component, &reference, severity, reason, message);
     }
 
@@ -127,7 +127,7 @@ impl Context {
         } else {
             api.patch(name, &params, &patch).await
         };
-        patched.doing(|| format!("update {} {}", K::plural(&()), Key::of(meta)))
+        patched.with_action_context(|| format!("update {} {}", K::plural(&()), Key::of(meta)))
     }
 
     /// Replaces the status of the object at `key` with the status in `update`. `noun` is the word
@@ -145,7 +145,7 @@ impl Context {
     {
         let api = self.api_in::<K>(&key.namespace);
         let updated = api.replace_status(&key.name, &PostParams::default(), update).await;
-        updated.doing(|| format!("update status of {noun} {key}"))
+        updated.with_action_context(|| format!("update status of {noun} {key}"))
     }
 }
 
@@ -200,7 +200,7 @@ macro_rules! caches {
             /// Waits until every cache has received its first complete list.
             pub(crate) async fn synced(&self) {
                 for cache in [$(&self.$cache.untyped),+] {
-                    cache.synced().await;
+                    cache.wait_until_synced().await;
                 }
             }
         }
@@ -209,13 +209,13 @@ macro_rules! caches {
 
 caches! {
     /// Pods, without the fields that only the agent needs.
-    pods: Pod { strip: pods::strip_unused_fields, index: pods::index_terms },
+    pods: Pod { strip: pods::strip_unused_fields, index: pods::pod_index_keys },
     replica_sets: ReplicaSet,
     replication_controllers: ReplicationController,
     deployments: Deployment,
     services: Service,
     /// EndpointSlices, indexed by the key of their Service.
-    slices: EndpointSlice { index: indexes::slice_index_terms },
+    slices: EndpointSlice { index: indexes::endpoint_slice_index_keys },
     endpoints: Endpoints,
     namespaces: Namespace,
     /// Nodes, without their list of images, and indexed by the volumes that are attached to them.
@@ -223,7 +223,7 @@ caches! {
     /// Leases. The Leases in the namespace `kube-node-lease` are the heartbeats of the nodes.
     leases: Lease,
     /// Only the metadata of Events, because the controllers need nothing but the age of an Event.
-    events: PartialObjectMeta<Event> { strip: strip_event },
+    events: PartialObjectMeta<Event> { strip: strip_unneeded_event_metadata },
     /// The Secrets that contain bootstrap tokens, with which nodes join the cluster.
     bootstrap_tokens: Secret where "type=bootstrap.kubernetes.io/token",
     signing_requests: CertificateSigningRequest,
@@ -232,21 +232,21 @@ caches! {
     /// ControllerRevisions, which store the pod templates of DaemonSets and StatefulSets. They are
     /// indexed by their controller, or by their namespace if they have no controller.
     controller_revisions: ControllerRevision {
-        index: |revision| vec![pods::owner_term(&revision.metadata)]
+        index: |revision| vec![pods::index_key_from_owner_reference(&revision.metadata)]
     },
     /// Jobs, indexed by their controller, or by their namespace if they have no controller.
-    jobs: Job { index: |job| vec![pods::owner_term(&job.metadata)] },
+    jobs: Job { index: |job| vec![pods::index_key_from_owner_reference(&job.metadata)] },
     cron_jobs: CronJob,
     autoscalers: HorizontalPodAutoscaler,
     resource_quotas: ResourceQuota,
     disruption_budgets: PodDisruptionBudget,
     /// PersistentVolumes, indexed by the claim that they refer to. CSI volumes are also indexed by
     /// their unique name.
-    volumes: PersistentVolume { index: indexes::volume_index_terms },
+    volumes: PersistentVolume { index: indexes::volume_index_keys },
     claims: PersistentVolumeClaim,
     storage_classes: StorageClass,
     csi_drivers: CSIDriver,
-    attachments: VolumeAttachment { index: indexes::attachment_index_terms },
+    attachments: VolumeAttachment { index: indexes::volume_attachment_index_keys },
     /// The ConfigMap with the settings for load balancers.
     balancer_settings: ConfigMap
         where "metadata.namespace=kube-system,metadata.name=skiff-load-balancer",
@@ -274,7 +274,7 @@ fn strip_images(node: &mut Node) {
 }
 
 /// Removes the metadata that is not needed to decide when an Event expires.
-fn strip_event(event: &mut PartialObjectMeta<Event>) {
+fn strip_unneeded_event_metadata(event: &mut PartialObjectMeta<Event>) {
     event.types = None;
     event.metadata.annotations = None;
     event.metadata.labels = None;

@@ -55,10 +55,10 @@ impl Watched {
 
 /// The running countdowns of one controller. An object has one countdown for each reason to delete
 /// the object, such as a taint of its node.
-pub(crate) struct Countdowns<K>(Mutex<HashMap<K, ObjectCountdowns>>);
+pub(crate) struct DeletionCountdowns<K>(Mutex<HashMap<K, ObjectDeletionCountdowns>>);
 
 /// The countdowns of one object, as they were at the last step.
-struct ObjectCountdowns {
+struct ObjectDeletionCountdowns {
     /// The object's uid, which distinguishes the object from a later object with the same name.
     uid: String,
     /// The time of the last step.
@@ -67,7 +67,7 @@ struct ObjectCountdowns {
     elapsed_by_reason: HashMap<String, Duration>,
 }
 
-impl<K: Clone + Eq + Hash> Countdowns<K> {
+impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
     /// Creates an empty set of countdowns.
     pub(crate) fn new() -> Self {
         Self(Mutex::default())
@@ -79,18 +79,18 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
     /// countdown of any other reason is dropped, and starts again if that reason returns.
     ///
     /// Returns the time until the next step, or `None` if a reason has reached its limit.
-    pub(crate) fn advance(
+    pub(crate) fn advance_countdowns(
         &self,
         key: &K,
         uid: &str,
         limits: &[(&str, Duration)],
     ) -> Option<Duration> {
-        self.advance_with_head_start(Duration::ZERO, key, uid, limits)
+        self.advance_countdowns_with_initial_time(Duration::ZERO, key, uid, limits)
     }
 
-    /// Works like [`Self::advance`], but a new countdown starts at `head_start` instead of zero.
+    /// Works like [`Self::advance_countdowns`], but a new countdown starts at `head_start` instead of zero.
     /// Use it if the reasons are known to have lasted that long already.
-    pub(crate) fn advance_with_head_start(
+    pub(crate) fn advance_countdowns_with_initial_time(
         &self,
         head_start: Duration,
         key: &K,
@@ -114,7 +114,8 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
         }
 
         // Save the countdowns for the next step.
-        let current = ObjectCountdowns { uid: uid.to_owned(), last_step: now, elapsed_by_reason };
+        let current =
+            ObjectDeletionCountdowns { uid: uid.to_owned(), last_step: now, elapsed_by_reason };
         countdowns.insert(key.clone(), current);
 
         if until_next_step.is_zero() { None } else { Some(until_next_step) }
@@ -126,7 +127,7 @@ impl<K: Clone + Eq + Hash> Countdowns<K> {
     }
 }
 
-impl ObjectCountdowns {
+impl ObjectDeletionCountdowns {
     /// Returns how long `reason` has lasted at the time `now`, or `None` if the reason did not
     /// apply at the last step.
     fn elapsed_at(&self, reason: &str, now: Instant) -> Option<Duration> {
@@ -145,12 +146,12 @@ mod tests {
 
     /// Advances the countdowns until a limit is reached, and returns how many seconds that took.
     async fn seconds_until_limit(
-        countdowns: &Countdowns<()>,
+        countdowns: &DeletionCountdowns<()>,
         uid: &str,
         limits: &[(&str, Duration)],
     ) -> u64 {
         let begun = Instant::now();
-        while let Some(wait) = countdowns.advance(&(), uid, limits) {
+        while let Some(wait) = countdowns.advance_countdowns(&(), uid, limits) {
             tokio::time::advance(wait).await;
         }
         begun.elapsed().as_secs()
@@ -158,7 +159,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_object_and_reason_has_its_own_time() {
-        let countdowns = Countdowns::new();
+        let countdowns = DeletionCountdowns::new();
         let seconds = async |uid, limits| seconds_until_limit(&countdowns, uid, limits).await;
         assert_eq!(seconds("1", &[("a", TEN_SECONDS)][..]).await, 10);
         assert_eq!(
@@ -179,8 +180,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_night_without_steps_counts_as_one_step() {
-        let countdowns = Countdowns::new();
-        countdowns.advance(&(), "1", &[("a", TEN_SECONDS)]);
+        let countdowns = DeletionCountdowns::new();
+        countdowns.advance_countdowns(&(), "1", &[("a", TEN_SECONDS)]);
         tokio::time::advance(Duration::from_secs(8 * 3600)).await;
         assert_eq!(seconds_until_limit(&countdowns, "1", &[("a", TEN_SECONDS)]).await, 7);
     }

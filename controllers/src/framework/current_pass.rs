@@ -14,7 +14,7 @@ use crate::framework::any_key::AnyKey;
 type PassNotes = Arc<OnceLock<Vec<String>>>;
 
 /// The description of the pass that a task is running.
-struct RunningPass {
+struct RunningReconcile {
     /// The name of the controller that runs the pass.
     controller: &'static str,
     /// The key that the pass reconciles.
@@ -24,7 +24,7 @@ struct RunningPass {
 }
 
 tokio::task_local! {
-    static PASS: RunningPass;
+    static PASS: RunningReconcile;
 }
 
 /// Describes the pass that the calling task is running. Returns the controller's name, the key as
@@ -40,11 +40,11 @@ pub fn current_pass() -> Option<(&'static str, String, PassNotes)> {
 
 /// Wraps the future `pass`, so that [`current_pass`] returns `controller` and `key` while the
 /// future runs.
-pub(crate) fn with_current_pass<F: Future>(
+pub(crate) fn with_task_local_reconcile_info<F: Future>(
     controller: &'static str,
     key: AnyKey,
     pass: F,
 ) -> impl Future<Output = F::Output> {
-    let running_pass = RunningPass { controller, key, notes: OnceLock::new() };
+    let running_pass = RunningReconcile { controller, key, notes: OnceLock::new() };
     PASS.scope(running_pass, pass)
 }

@@ -37,7 +37,7 @@ impl Error {
     }
 
     /// Returns whether the failure is part of normal operation, so that it needs no warning.
-    pub(crate) fn is_expected(&self) -> bool {
+    pub(crate) fn is_routine_failure(&self) -> bool {
         match self {
             Self::Api { source, .. } => is_conflict(source) || is_not_found(source),
             Self::Unfinished(_) => true,
@@ -48,14 +48,14 @@ impl Error {
 
 /// An extension trait that adds the attempted action to an error of the API client, as
 /// `anyhow::Context` does.
-pub(crate) trait Doing<T> {
+pub(crate) trait ApiErrorContext<T> {
     /// Converts an error of the API client into [`Error::Api`]. `describe_action` returns a text
     /// such as `create pod shop/web-`, and is called only if the request has failed.
-    fn doing(self, describe_action: impl FnOnce() -> String) -> Result<T, Error>;
+    fn with_action_context(self, describe_action: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
-impl<T> Doing<T> for Result<T, kube::Error> {
-    fn doing(self, describe_action: impl FnOnce() -> String) -> Result<T, Error> {
+impl<T> ApiErrorContext<T> for Result<T, kube::Error> {
+    fn with_action_context(self, describe_action: impl FnOnce() -> String) -> Result<T, Error> {
         self.map_err(|source| Error::Api { what: describe_action(), source })
     }
 }

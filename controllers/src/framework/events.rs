@@ -7,7 +7,7 @@ pub(crate) use skiff_client::{Recorder, Severity};
 
 /// An Event that a plan wants the controller to record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Notice {
+pub(crate) struct PlannedEvent {
     /// The Event's type, which is `Normal` or `Warning`.
     pub(crate) severity: Severity,
     /// The Event's machine-readable reason, which is a single word.
@@ -16,7 +16,7 @@ pub(crate) struct Notice {
     pub(crate) message: String,
 }
 
-impl Notice {
+impl PlannedEvent {
     /// Creates the description of an Event with this type, reason and message.
     pub(crate) fn new(severity: Severity, reason: &'static str, message: String) -> Self {
         Self { severity, reason, message }

@@ -72,7 +72,7 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
     /// metadata from the API server's response.
     pub(crate) fn expect_write(&self, key: &K, written: &ObjectMeta) {
         let mut pending = self.pending.lock();
-        let writes = Self::renew_pending_writes(&mut pending, key);
+        let writes = Self::get_record_and_reset_expiry(&mut pending, key);
         writes.revision = writes.revision.max(meta::revision(written));
     }
 
@@ -82,7 +82,7 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
     /// [`Self::cancel_expected_deletion`].
     pub(crate) fn expect_deletion(&self, key: &K, uid: &str) {
         let mut pending = self.pending.lock();
-        let writes = Self::renew_pending_writes(&mut pending, key);
+        let writes = Self::get_record_and_reset_expiry(&mut pending, key);
         writes.deleted_uids.insert(uid.to_owned());
     }
 
@@ -131,7 +131,7 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
 
     /// Returns the pending writes of `key`, and restarts the time until they expire. Creates an
     /// empty record if the key has no pending writes.
-    fn renew_pending_writes<'a>(
+    fn get_record_and_reset_expiry<'a>(
         pending: &'a mut HashMap<K, PendingWrites>,
         key: &K,
     ) -> &'a mut PendingWrites {

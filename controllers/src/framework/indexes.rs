@@ -22,7 +22,7 @@ pub(crate) const ATTACHED_VOLUME_ANNOTATION: &str = "skiff.dev/volume";
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 /// Returns the index terms of an EndpointSlice. The only term is the key of the slice's Service.
-pub(crate) fn slice_index_terms(slice: &EndpointSlice) -> Vec<String> {
+pub(crate) fn endpoint_slice_index_keys(slice: &EndpointSlice) -> Vec<String> {
     service_of(slice).iter().map(Key::to_string).collect()
 }
 
@@ -40,14 +40,14 @@ pub(crate) fn has_selector(service: &Service) -> bool {
 }
 
 /// Returns the index term that finds the PersistentVolumes whose `claimRef` refers to `claim`.
-pub(crate) fn claim_ref_term(claim: &Key) -> String {
+pub(crate) fn index_key_for_claim_ref(claim: &Key) -> String {
     claim.to_string()
 }
 
 /// Returns the index terms of a PersistentVolume: the claim that the volume refers to, and the
 /// unique name of a CSI volume.
-pub(crate) fn volume_index_terms(volume: &PersistentVolume) -> Vec<String> {
-    let claim_term = claim_key(volume).map(|claim| claim_ref_term(&claim));
+pub(crate) fn volume_index_keys(volume: &PersistentVolume) -> Vec<String> {
+    let claim_term = claim_key(volume).map(|claim| index_key_for_claim_ref(&claim));
     let unique_name = csi_unique_name(volume);
     claim_term.into_iter().chain(unique_name).collect()
 }
@@ -60,9 +60,9 @@ pub(crate) fn csi_unique_name(volume: &PersistentVolume) -> Option<String> {
 }
 
 /// Returns the index terms of a VolumeAttachment: the names of its volume, and a term for its node.
-pub(crate) fn attachment_index_terms(attachment: &VolumeAttachment) -> Vec<String> {
+pub(crate) fn volume_attachment_index_keys(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_names = attachment_volume_names(attachment);
-    let node_term = pods::node_term(&attachment.spec.node_name);
+    let node_term = pods::index_key_for_node(&attachment.spec.node_name);
     [volume_names, vec![node_term]].concat()
 }
 

@@ -28,7 +28,7 @@ pub(crate) const LONGEST_LABEL: usize = 63;
 
 /// Builds the name `STEM-SUFFIX`. The stem is shortened if the name would be longer than `limit`
 /// bytes.
-pub(crate) fn derived_name(stem: &str, suffix: &str, limit: usize) -> String {
+pub(crate) fn name_with_suffix(stem: &str, suffix: &str, limit: usize) -> String {
     // The suffix and the dash before the suffix are never shortened.
     let max_stem_length = limit.saturating_sub(suffix.len()).saturating_sub(1);
     let stem = stem.get(..max_stem_length).unwrap_or(stem);
@@ -130,7 +130,7 @@ pub(crate) fn same_uid_preconditions(meta: &ObjectMeta) -> Preconditions {
 ///
 /// Use these preconditions if the decision to delete depends on the object's content, because the
 /// cache may have missed a change.
-pub(crate) fn unchanged_preconditions(meta: &ObjectMeta) -> Preconditions {
+pub(crate) fn same_version_preconditions(meta: &ObjectMeta) -> Preconditions {
     Preconditions {
         resource_version: meta.resource_version.clone(),
         ..same_uid_preconditions(meta)
@@ -138,7 +138,7 @@ pub(crate) fn unchanged_preconditions(meta: &ObjectMeta) -> Preconditions {
 }
 
 /// Builds the reference with which an Event refers to `object`.
-pub(crate) fn object_reference<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
+pub(crate) fn reference_to_object<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
     reference_from_metadata(K::api_version(&()), K::kind(&()), object.meta())
 }
 
@@ -203,7 +203,7 @@ mod tests {
         for (stem, expected) in
             [("a", "a-12"), ("abc", "abc-12"), ("abcd", "abc-12"), ("ab.d", "ab-12")]
         {
-            assert_eq!(derived_name(stem, "12", 6), expected);
+            assert_eq!(name_with_suffix(stem, "12", 6), expected);
         }
     }
 }

@@ -20,7 +20,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of the rate limit for one key.
 #[derive(Debug)]
-pub(crate) struct PassRateLimit {
+pub(crate) struct ReconcileRateLimit {
     /// The time at which the key may run a full burst again. Each pass moves this time later by
     /// `REFILL_INTERVAL`, so no counter of passes is needed.
     full_burst_at: Instant,
@@ -38,16 +38,16 @@ struct ThrottlingPeriod {
     is_logged: bool,
 }
 
-impl PassRateLimit {
+impl ReconcileRateLimit {
     /// Creates the rate limit for a key that has not run any pass yet.
     pub(crate) fn new(now: Instant) -> Self {
         Self { full_burst_at: now, throttling: None }
     }
 
     /// Counts a pass that begins at the time `now`.
-    pub(crate) fn record_pass(&mut self, now: Instant) {
+    pub(crate) fn record_reconcile(&mut self, now: Instant) {
         // A key that has regained its full burst is no longer throttled.
-        if self.has_full_burst(now) {
+        if self.is_token_bucket_full(now) {
             self.throttling = None;
         }
 
@@ -70,7 +70,7 @@ impl PassRateLimit {
 
     /// Returns whether the key may run a full burst. The queue can then drop this state, because a
     /// new rate limit would behave in the same way.
-    pub(crate) fn has_full_burst(&self, now: Instant) -> bool {
+    pub(crate) fn is_token_bucket_full(&self, now: Instant) -> bool {
         self.full_burst_at <= now
     }
 
@@ -93,24 +93,24 @@ mod tests {
     #[test]
     fn a_burst_is_free_and_then_passes_are_spaced() {
         let start = Instant::now();
-        let mut rate_limit = PassRateLimit::new(start);
+        let mut rate_limit = ReconcileRateLimit::new(start);
         let mut now = start;
         let mut warnings = 0;
         for _ in 0..BURST_PASSES {
             assert!(rate_limit.next_pass_at() <= now);
-            rate_limit.record_pass(now);
+            rate_limit.record_reconcile(now);
         }
         for _ in 0..1000 {
             assert_eq!(rate_limit.next_pass_at(), now + REFILL_INTERVAL);
             now = rate_limit.next_pass_at();
-            rate_limit.record_pass(now);
+            rate_limit.record_reconcile(now);
             warnings += u32::from(rate_limit.should_warn(now));
         }
         assert_eq!(warnings, 1, "one warning, however long it lasts");
-        assert!(!rate_limit.has_full_burst(now));
+        assert!(!rate_limit.is_token_bucket_full(now));
         now += REFILL_INTERVAL * BURST_PASSES;
-        assert!(rate_limit.has_full_burst(now));
-        rate_limit.record_pass(now);
+        assert!(rate_limit.is_token_bucket_full(now));
+        rate_limit.record_reconcile(now);
         assert!(rate_limit.next_pass_at() <= now, "a quiet time gives the burst back");
     }
 }

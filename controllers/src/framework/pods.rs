@@ -22,55 +22,56 @@ use crate::framework::cache::Cache;
 use crate::framework::meta;
 
 /// Returns the index term that finds the objects that `owner` controls.
-pub(crate) fn controlled_by_term(owner: &ObjectMeta) -> String {
-    controller_uid_term(meta::namespace(owner), meta::uid(owner))
+pub(crate) fn index_key_for_owner(owner: &ObjectMeta) -> String {
+    index_key_for_owner_uid(meta::namespace(owner), meta::uid(owner))
 }
 
 /// Returns the index term that finds the objects in `namespace` whose controller has this uid.
 ///
 /// The term includes the namespace, because a user of another namespace could write any uid into an
 /// owner reference.
-fn controller_uid_term(namespace: &str, uid: &str) -> String {
+fn index_key_for_owner_uid(namespace: &str, uid: &str) -> String {
     format!("controller/{namespace}/{uid}")
 }
 
 /// Returns the index term that finds the objects in `namespace` that have no controller.
-pub(crate) fn orphans_term(namespace: &str) -> String {
+pub(crate) fn index_key_for_orphans(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
 /// Returns the index term that finds the pods that are bound to `node`. With an empty node name,
 /// the term finds the unscheduled pods.
-pub(crate) fn node_term(node: &str) -> String {
+pub(crate) fn index_key_for_node(node: &str) -> String {
     format!("node/{node}")
 }
 
 /// Returns the index term under which an object is filed: the term of its controller, or the term
 /// of its namespace's orphans if the object has no controller.
-pub(crate) fn owner_term(meta: &ObjectMeta) -> String {
+pub(crate) fn index_key_from_owner_reference(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
-        Some(owner) => controller_uid_term(meta::namespace(meta), &owner.uid),
-        None => orphans_term(meta::namespace(meta)),
+        Some(owner) => index_key_for_owner_uid(meta::namespace(meta), &owner.uid),
+        None => index_key_for_orphans(meta::namespace(meta)),
     }
 }
 
 /// Returns all index terms under which the cache files a pod.
-pub(crate) fn index_terms(pod: &Pod) -> Vec<String> {
-    let mut terms = vec![owner_term(&pod.metadata), node_term(node_name(pod))];
+pub(crate) fn pod_index_keys(pod: &Pod) -> Vec<String> {
+    let mut terms =
+        vec![index_key_from_owner_reference(&pod.metadata), index_key_for_node(node_name(pod))];
     for claim in claim_keys(pod) {
-        terms.push(claim_user_term(&claim));
+        terms.push(index_key_for_pods_using_claim(&claim));
     }
     if is_terminal(pod) {
-        terms.push(TERMINAL_PODS_TERM.to_owned());
+        terms.push(TERMINAL_PODS_INDEX_KEY.to_owned());
     }
     terms
 }
 
 /// The index term that finds the pods that have succeeded or failed.
-pub(crate) const TERMINAL_PODS_TERM: &str = "ended";
+pub(crate) const TERMINAL_PODS_INDEX_KEY: &str = "ended";
 
 /// Returns the index term that finds the pods that use `claim`.
-pub(crate) fn claim_user_term(claim: &meta::Key) -> String {
+pub(crate) fn index_key_for_pods_using_claim(claim: &meta::Key) -> String {
     format!("claim/{claim}")
 }
 
@@ -164,9 +165,9 @@ fn has_loopback_host_ip(port: &ContainerPort) -> bool {
 /// Returns the cached pods that the owner with this uid controls, and the orphans in `namespace`,
 /// which the owner might adopt.
 pub(crate) fn owned_or_orphaned(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
-    let owned = controller_uid_term(namespace, uid);
-    let orphaned = orphans_term(namespace);
-    pods.by_index_terms(&[&owned, &orphaned])
+    let owned = index_key_for_owner_uid(namespace, uid);
+    let orphaned = index_key_for_orphans(namespace);
+    pods.find_by_index_keys(&[&owned, &orphaned])
 }
 
 /// Returns whether `pods` contains a pod with this uid that is not terminating.
@@ -255,7 +256,7 @@ pub(crate) fn from_template(
     let template_metadata = template.metadata.clone().unwrap_or_default();
     Pod {
         metadata: ObjectMeta {
-            generate_name: Some(meta::derived_name(owner_name, "", meta::LONGEST_NAME)),
+            generate_name: Some(meta::name_with_suffix(owner_name, "", meta::LONGEST_NAME)),
             namespace: Some(namespace.to_owned()),
             labels: template_metadata.labels,
             annotations: template_metadata.annotations,

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use crate::framework::any_key::{AnyKey, QueueKey};
 use crate::framework::metrics::QueueMetrics;
-use crate::framework::pace::PassRateLimit;
+use crate::framework::pace::ReconcileRateLimit;
 
 /// The back-off after the first failed pass of a key.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
@@ -88,7 +88,7 @@ pub(crate) struct UntypedQueue {
 /// to `running`.
 struct QueueState {
     /// The keys whose pass may begin now, oldest first.
-    ready: VecDeque<ReadyKey>,
+    ready: VecDeque<ReadyQueueItem>,
     /// The keys that need a pass: all keys in `ready`, and the running keys that were added again.
     needs_pass: HashSet<AnyKey>,
     /// The keys whose pass is running.
@@ -108,7 +108,7 @@ struct QueueState {
 }
 
 /// A key whose pass may begin now.
-struct ReadyKey {
+struct ReadyQueueItem {
     key: AnyKey,
     /// The time at which the key became ready.
     ready_since: Instant,
@@ -176,7 +176,7 @@ impl UntypedQueue {
                 let mut state = self.state.lock();
                 state.requeue_after_clock_jump(Instant::now());
                 state.enqueue_due_keys(Instant::now());
-                if let Some(key) = state.start_next_pass(Instant::now()) {
+                if let Some(key) = state.start_next_reconcile(Instant::now()) {
                     return key;
                 }
                 (state.delayed.next_due_time(), state.wall_timer)
@@ -192,7 +192,7 @@ impl UntypedQueue {
     }
 
     /// Records that the pass for `key` has ended, so that the queue may return the key again.
-    pub(crate) fn finish_pass(&self, key: &AnyKey) {
+    pub(crate) fn finish_reconcile(&self, key: &AnyKey) {
         let mut state = self.state.lock();
         state.running.remove(key);
 
@@ -207,7 +207,7 @@ impl UntypedQueue {
 
     /// Returns whether the key has been at its rate limit for so long that the caller should log a
     /// warning. The result is `true` only once, until the key's passes have calmed down.
-    pub(crate) fn should_warn_of_endless_passes(&self, key: &AnyKey) -> bool {
+    pub(crate) fn should_warn_of_reconcile_loop(&self, key: &AnyKey) -> bool {
         let mut state = self.state.lock();
         match state.rate_limits.by_key.get_mut(key) {
             Some(rate_limit) => rate_limit.should_warn(Instant::now()),
@@ -235,7 +235,7 @@ impl QueueState {
         // The back-off or the rate limit may forbid a pass now. For a running key, this check
         // takes place later, when `finish_pass` enqueues the key again.
         let is_running = self.running.contains(&key);
-        if let Some(earliest_pass) = self.earliest_allowed_pass(&key)
+        if let Some(earliest_pass) = self.earliest_allowed_reconcile_time(&key)
             && earliest_pass > now
             && !is_running
         {
@@ -252,7 +252,7 @@ impl QueueState {
             return;
         }
 
-        self.ready.push_back(ReadyKey { key, ready_since: now });
+        self.ready.push_back(ReadyQueueItem { key, ready_since: now });
         if let Some(metrics) = &self.metrics {
             metrics.adds.inc();
             metrics.depth.inc();
@@ -269,17 +269,18 @@ impl QueueState {
 
     /// Returns the earliest time at which both the back-off and the rate limit allow a pass for
     /// the key. Returns `None` if the key has neither a back-off nor a rate limit.
-    fn earliest_allowed_pass(&self, key: &AnyKey) -> Option<Instant> {
+    fn earliest_allowed_reconcile_time(&self, key: &AnyKey) -> Option<Instant> {
         let after_backoff = self.backoffs.get(key).map(|backoff| backoff.earliest_retry);
-        let after_rate_limit = self.rate_limits.by_key.get(key).map(PassRateLimit::next_pass_at);
+        let after_rate_limit =
+            self.rate_limits.by_key.get(key).map(ReconcileRateLimit::next_pass_at);
         // `None` is less than any `Some`, so `max` chooses the later of the times that exist.
         after_backoff.max(after_rate_limit)
     }
 
     /// Takes the oldest ready key and records that its pass is running. Returns `None` if no key
     /// is ready.
-    fn start_next_pass(&mut self, now: Instant) -> Option<AnyKey> {
-        let ReadyKey { key, ready_since } = self.ready.pop_front()?;
+    fn start_next_reconcile(&mut self, now: Instant) -> Option<AnyKey> {
+        let ReadyQueueItem { key, ready_since } = self.ready.pop_front()?;
         if let Some(metrics) = &self.metrics {
             metrics.depth.dec();
             metrics.queue_duration.observe(now.duration_since(ready_since).as_secs_f64());
@@ -287,7 +288,7 @@ impl QueueState {
 
         self.needs_pass.remove(&key);
         self.running.insert(key.clone());
-        self.rate_limits.count_pass(&key, now);
+        self.rate_limits.count_reconcile(&key, now);
         Some(key)
     }
 
@@ -405,23 +406,24 @@ impl DelayedKeys {
 /// The rate limits of the keys that have had a pass recently.
 #[derive(Default)]
 struct RateLimits {
-    by_key: HashMap<AnyKey, PassRateLimit>,
+    by_key: HashMap<AnyKey, ReconcileRateLimit>,
     /// The size of `by_key` at which the entries of idle keys are removed.
     cleanup_threshold: usize,
 }
 
 impl RateLimits {
     /// Counts a pass that begins now against the key's rate limit.
-    fn count_pass(&mut self, key: &AnyKey, now: Instant) {
+    fn count_reconcile(&mut self, key: &AnyKey, now: Instant) {
         // Remove the entries of idle keys, so that the map does not grow forever. This scans the
         // whole map, so the next cleanup waits until the map has doubled in size.
         if self.by_key.len() >= self.cleanup_threshold {
-            self.by_key.retain(|_, rate_limit| !rate_limit.has_full_burst(now));
+            self.by_key.retain(|_, rate_limit| !rate_limit.is_token_bucket_full(now));
             self.cleanup_threshold = (2 * self.by_key.len()).max(64);
         }
 
-        let rate_limit = self.by_key.entry(key.clone()).or_insert_with(|| PassRateLimit::new(now));
-        rate_limit.record_pass(now);
+        let rate_limit =
+            self.by_key.entry(key.clone()).or_insert_with(|| ReconcileRateLimit::new(now));
+        rate_limit.record_reconcile(now);
     }
 }
 
@@ -436,11 +438,11 @@ mod tests {
         }
 
         pub(crate) fn finish_pass(&self, key: &K) {
-            self.untyped.finish_pass(&AnyKey::new(key.clone()));
+            self.untyped.finish_reconcile(&AnyKey::new(key.clone()));
         }
 
         fn should_warn_of_endless_passes(&self, key: &K) -> bool {
-            self.untyped.should_warn_of_endless_passes(&AnyKey::new(key.clone()))
+            self.untyped.should_warn_of_reconcile_loop(&AnyKey::new(key.clone()))
         }
 
         fn reset_backoff(&self, key: &K) {

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, debug_span, warn};
 
 use crate::framework::any_key::{AnyKey, QueueKey};
-use crate::framework::current_pass::with_current_pass;
+use crate::framework::current_pass::with_task_local_reconcile_info;
 use crate::framework::error::{Error, chain};
 use crate::framework::metrics::QueueMetrics;
 use crate::framework::queue::{Queue, UntypedQueue};
@@ -32,7 +32,7 @@ const MAX_CONCURRENT_PASSES: usize = 16;
 
 /// The result of a successful pass. It tells the runner when the key needs its next pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextReconcile {
     /// The key needs another pass only when a watched object changes.
     OnChange,
     /// The key needs another pass after this time, even if no object changes. A change can still
@@ -40,7 +40,7 @@ pub(crate) enum Next {
     After(Duration),
 }
 
-impl From<Option<Duration>> for Next {
+impl From<Option<Duration>> for NextReconcile {
     fn from(delay: Option<Duration>) -> Self {
         match delay {
             Some(delay) => Self::After(delay),
@@ -59,19 +59,19 @@ pub(crate) trait Controller: Send + Sync + 'static {
 
     /// Runs one pass, which reconciles `key`: it compares the desired and the observed state, and
     /// acts on the difference. If the pass fails, the runner retries it after a back-off.
-    fn pass(&self, key: &Self::Key) -> impl Future<Output = Result<Next, Error>> + Send;
+    fn pass(&self, key: &Self::Key) -> impl Future<Output = Result<NextReconcile, Error>> + Send;
 }
 
 /// The future that runs one pass.
-type PassFuture = BoxFuture<'static, Result<Next, Error>>;
+type PassFuture = BoxFuture<'static, Result<NextReconcile, Error>>;
 
 /// A function that creates the future of the pass for a key.
 type PassFactory = Box<dyn Fn(AnyKey) -> PassFuture + Send + Sync>;
 
 /// The key and the result of a pass that has ended.
-struct FinishedPass {
+struct FinishedReconcile {
     key: AnyKey,
-    result: Result<Next, Error>,
+    result: Result<NextReconcile, Error>,
 }
 
 /// Runs the controller's passes for the keys in `queue`, until `cancel` is cancelled.
@@ -101,7 +101,7 @@ async fn run_passes(
     let metrics = QueueMetrics::for_controller(controller)?;
     queue.attach_metrics(metrics.clone());
 
-    let mut passes: JoinSet<FinishedPass> = JoinSet::new();
+    let mut passes: JoinSet<FinishedReconcile> = JoinSet::new();
     loop {
         tokio::select! {
             // The controller must stop. Abort the running passes, and wait until they have ended.
@@ -113,13 +113,13 @@ async fn run_passes(
             // A pass has ended. Its result decides when the key gets the next pass.
             Some(joined) = passes.join_next() => {
                 let finished_pass = joined?;
-                handle_finished_pass(controller, &queue, finished_pass);
+                handle_finished_reconcile(controller, &queue, finished_pass);
             }
 
             // A key is ready, and there is room for another pass.
             key = queue.next(), if passes.len() < MAX_CONCURRENT_PASSES => {
                 let pass = create_pass(key.clone());
-                spawn_pass(&mut passes, controller, key, pass, &metrics);
+                spawn_reconcile_task(&mut passes, controller, key, pass, &metrics);
             }
         }
     }
@@ -127,26 +127,26 @@ async fn run_passes(
 
 /// Takes each key from the queue without running a pass, until `cancel` is cancelled. This keeps
 /// the queue of a disabled controller from growing.
-pub(crate) async fn discard_queued_keys(
+pub(crate) async fn keep_work_queue_empty(
     queue: Arc<UntypedQueue>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     while let Some(key) = cancel.run_until_cancelled(queue.next()).await {
-        queue.finish_pass(&key);
+        queue.finish_reconcile(&key);
     }
     Ok(())
 }
 
 /// Starts `pass` as a new task in `passes`.
-fn spawn_pass(
-    passes: &mut JoinSet<FinishedPass>,
+fn spawn_reconcile_task(
+    passes: &mut JoinSet<FinishedReconcile>,
     controller: &'static str,
     key: AnyKey,
     pass: PassFuture,
     metrics: &QueueMetrics,
 ) {
     // Make the pass visible to slow motion, the log and the metrics.
-    let pass = with_current_pass(controller, key.clone(), pass);
+    let pass = with_task_local_reconcile_info(controller, key.clone(), pass);
     let span = debug_span!("pass", controller, key = ?key);
     let timer = metrics.work_duration.start_timer();
 
@@ -157,26 +157,30 @@ fn spawn_pass(
         let result = outcome.unwrap_or_else(|panic| Err(Error::Unfinished(panic.to_string())));
 
         timer.observe_duration();
-        FinishedPass { key, result }
+        FinishedReconcile { key, result }
     };
     passes.spawn(task.instrument(span));
 }
 
 /// Reports the end of a pass to the queue, and queues the key again if it needs another pass.
-fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: FinishedPass) {
-    let FinishedPass { key, result } = finished_pass;
+fn handle_finished_reconcile(
+    controller: &str,
+    queue: &UntypedQueue,
+    finished_pass: FinishedReconcile,
+) {
+    let FinishedReconcile { key, result } = finished_pass;
 
     // A successful pass may request a later pass. A failed pass is always retried.
     match result {
         Ok(next) => {
             queue.reset_backoff(&key);
-            if let Next::After(delay) = next {
+            if let NextReconcile::After(delay) = next {
                 queue.add_after(key.clone(), delay);
             }
         }
         Err(err) => {
             let retry = queue.retry_with_backoff(&key);
-            if err.is_expected() {
+            if err.is_routine_failure() {
                 debug!(
                     controller,
                     ?key,
@@ -198,7 +202,7 @@ fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: F
 
     // Passes repeat without end if another client keeps undoing the controller's writes, or if the
     // writes of each pass queue the next pass.
-    if queue.should_warn_of_endless_passes(&key) {
+    if queue.should_warn_of_reconcile_loop(&key) {
         warn!(
             controller,
             ?key,
@@ -208,7 +212,7 @@ fn handle_finished_pass(controller: &str, queue: &UntypedQueue, finished_pass: F
     }
 
     // From now on, the queue may return the key again.
-    queue.finish_pass(&key);
+    queue.finish_reconcile(&key);
 }
 
 #[cfg(test)]
@@ -226,7 +230,7 @@ mod tests {
         type Key = &'static str;
         const NAME: &'static str = "flaky";
 
-        async fn pass(&self, key: &&'static str) -> Result<Next, Error> {
+        async fn pass(&self, key: &&'static str) -> Result<NextReconcile, Error> {
             let mut passes = self.passes.lock();
             passes.push(key);
             let count = passes.len();
@@ -234,8 +238,8 @@ mod tests {
             match (*key, count) {
                 ("panics", 1) => panic!("a bug"),
                 ("fails twice", 1 | 2) => Err(Error::Invalid("not yet".into())),
-                ("looks again", 1) => Ok(Next::After(Duration::from_secs(30))),
-                _ => Ok(Next::OnChange),
+                ("looks again", 1) => Ok(NextReconcile::After(Duration::from_secs(30))),
+                _ => Ok(NextReconcile::OnChange),
             }
         }
     }

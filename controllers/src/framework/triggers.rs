@@ -87,14 +87,14 @@ impl Queue<Key> {
             let is_orphan = |object: &&Arc<T>| meta::controller_of(object.meta()).is_none();
             let old_orphan = old.filter(is_orphan);
             let new_orphan = new.filter(is_orphan);
-            keys_of_selecting_objects(&owners, old_orphan, new_orphan, &selects)
+            find_objects_whose_selector_matches(&owners, old_orphan, new_orphan, &selects)
         });
     }
 }
 
 /// Returns the keys of the objects in `cache` that select a changed object, either in its `old` or
 /// in its `new` state. Only the objects in the changed object's namespace are considered.
-pub(crate) fn keys_of_selecting_objects<O, T>(
+pub(crate) fn find_objects_whose_selector_matches<O, T>(
     cache: &Cache<O>,
     old: Option<&Arc<T>>,
     new: Option<&Arc<T>>,

@@ -3,7 +3,7 @@
 //!
 //! The graph has one node for each object, and one edge for each owner reference. An edge may lead
 //! to an owner that is not in the graph. The caller finds out whether such owners exist, and passes
-//! each `OwnerState` to `plan_action`.
+//! each `OwnerState` to `plan_garbage_collection`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -150,7 +150,7 @@ impl OwnerGraph {
         if let Some(owner) = self.objects.get(uid).filter(|_| self.dependents.contains_key(uid)) {
             self.deleted.insert(uid.into(), owner.clone());
         }
-        self.remove_and_unlink(uid)
+        self.remove_object_from_graph(uid)
     }
 
     /// Removes all objects of a kind from the graph, without treating them as deleted. Returns the
@@ -158,12 +158,12 @@ impl OwnerGraph {
     pub(crate) fn forget_kind(&mut self, kind: &GroupKind) -> Vec<Uid> {
         let of_kind = self.objects.iter().filter(|(_, object)| *object.kind == *kind);
         let uids: Vec<Uid> = of_kind.map(|(uid, _)| Arc::clone(uid)).collect();
-        uids.iter().flat_map(|uid| self.remove_and_unlink(uid)).collect()
+        uids.iter().flat_map(|uid| self.remove_object_from_graph(uid)).collect()
     }
 
     /// Records that the owner `uid` is being deleted with the policy `Orphan`, so that its
     /// dependents are kept.
-    pub(crate) fn note_orphaning(&mut self, uid: &str) {
+    pub(crate) fn remember_owner_keeps_dependents(&mut self, uid: &str) {
         self.orphaning.push_front(uid.into());
         self.orphaning.truncate(ORPHANINGS_KEPT);
     }
@@ -174,7 +174,7 @@ impl OwnerGraph {
         self.deleted.get(owner.uid.as_str()).is_some_and(|known| known.can_own(object, owner))
     }
 
-    fn remove_and_unlink(&mut self, uid: &str) -> Vec<Uid> {
+    fn remove_object_from_graph(&mut self, uid: &str) -> Vec<Uid> {
         let mut needs_pass: Vec<Uid> =
             self.dependents.get(uid).into_iter().flatten().cloned().collect();
         if let Some(old) = self.objects.remove(uid) {
@@ -233,7 +233,7 @@ impl OwnerGraph {
 
     /// Returns true if a pass for the object would do nothing, because the object is not
     /// terminating and all of its owners are `Alive`.
-    pub(crate) fn needs_no_pass(&self, uid: &str) -> bool {
+    pub(crate) fn needs_no_garbage_collection(&self, uid: &str) -> bool {
         self.get(uid).is_some_and(|object| {
             let is_alive = |owner| self.owner_state(object, owner) == Some(OwnerState::Alive);
             !object.deleting && object.owners.iter().all(is_alive)
@@ -242,7 +242,7 @@ impl OwnerGraph {
 
     /// Returns the action for an object. `owner_states` contains the state of each of the object's
     /// owners, in the same order.
-    pub(crate) fn plan_action(
+    pub(crate) fn plan_garbage_collection(
         &self,
         uid: &str,
         object: &TrackedObject,
@@ -395,7 +395,7 @@ mod tests {
             .iter()
             .map(|owner| graph.owner_state(object, owner).unwrap_or(OwnerState::Gone))
             .collect();
-        graph.plan_action(&uid, object, &verdicts)
+        graph.plan_garbage_collection(&uid, object, &verdicts)
     }
 
     #[test]
@@ -524,7 +524,7 @@ mod tests {
     #[test]
     fn a_dependent_that_appears_after_its_orphaning_stays() {
         let mut graph = graph_of(&[object_with_owners("x", &["o"], None)]);
-        graph.note_orphaning("uid-o");
+        graph.remember_owner_keeps_dependents("uid-o");
         assert_eq!(planned_action(&graph, "x"), GcAction::RemoveOwners(vec!["uid-o".into()]));
     }
 

@@ -57,7 +57,7 @@ pub(super) struct KindWatches {
     deleted: DeletionCallback,
     /// The kinds that need no watch here, because their objects come from the caches of other
     /// controllers.
-    shared: Vec<GroupKind>,
+    kinds_from_shared_caches: Vec<GroupKind>,
     /// The kinds that API discovery has found. The map is empty before the first discovery.
     known: watch::Sender<HashMap<GroupKind, DiscoveredKind>>,
     outdated: Arc<Notify>,
@@ -93,7 +93,7 @@ impl KindWatches {
             graph: Arc::clone(graph),
             queue: queue.clone(),
             deleted,
-            shared: Vec::new(),
+            kinds_from_shared_caches: Vec::new(),
             known: watch::Sender::default(),
             outdated: Arc::default(),
             panicked: Arc::default(),
@@ -144,7 +144,7 @@ impl KindWatches {
 
     /// Requests a new API discovery. This is needed because an aggregated API server can change its
     /// kinds without any watch event.
-    pub(super) fn discover_again(&self) {
+    pub(super) fn request_api_discovery(&self) {
         self.outdated.notify_one();
     }
 
@@ -157,13 +157,13 @@ impl KindWatches {
             .get_key_value(kind)
             .or_else(|| in_group.find(|(candidate, _)| candidate.matches_kind_name(&kind.kind)));
         found.map(|(_, known)| known.served.clone()).ok_or_else(|| {
-            self.discover_again();
+            self.request_api_discovery();
             Error::Unfinished(format!("the API server does not serve {}.{}", kind.kind, kind.group))
         })
     }
 
     /// Returns false if the kind's watch is still waiting for its first list, and true otherwise.
-    pub(super) fn is_listed(&self, kind: &GroupKind) -> bool {
+    pub(super) fn has_received_first_list(&self, kind: &GroupKind) -> bool {
         let known = self.known.borrow();
         let watch = known.get(kind).and_then(|known| known.watch.as_ref());
         watch.is_none_or(|watch| watch.cache.is_synced())
@@ -171,7 +171,7 @@ impl KindWatches {
 
     /// Returns the kinds whose first list has not arrived yet, and that can contain dependents of
     /// an owner in `namespace`.
-    pub(super) fn unlisted_kinds(&self, namespace: &str) -> Vec<ServedResource> {
+    pub(super) fn kinds_waiting_for_first_list(&self, namespace: &str) -> Vec<ServedResource> {
         let known = self.known.borrow();
         known
             .values()
@@ -192,7 +192,7 @@ impl KindWatches {
             .map(|(kind, watch)| (kind.clone(), watch.cache.clone(), watch.awaited_until))
             .collect();
         for (GroupKind { group, kind }, cache, until) in awaited {
-            if timeout_at(until, cache.synced()).await.is_err() {
+            if timeout_at(until, cache.wait_until_synced()).await.is_err() {
                 warn!(group, kind, "cannot list this kind, collecting garbage without it");
             }
         }
@@ -217,7 +217,7 @@ impl KindWatches {
                 {
                     Some(self.spawn_watch(watch.cache, &served))
                 }
-                Some(_) if !self.shared.contains(&kind) => {
+                Some(_) if !self.kinds_from_shared_caches.contains(&kind) => {
                     self.forget_kind(&kind);
                     self.start_watch_if_needed(&kind, &served)
                 }
@@ -252,11 +252,15 @@ impl KindWatches {
         // themselves.
         let is_event = served.has_group_and_plural("", "events")
             || served.has_group_and_plural("events.k8s.io", "events");
-        if self.shared.contains(kind) || !served.watchable || is_event {
+        if self.kinds_from_shared_caches.contains(kind) || !served.watchable || is_event {
             return None;
         }
         let cache = Cache::new(CacheOptions { strip: strip_metadata, ..CacheOptions::default() });
-        self.subscribe_graph_to_cache(kind.clone(), served.resource.plural.clone(), &cache.untyped);
+        self.update_owner_graph_from_cache(
+            kind.clone(),
+            served.resource.plural.clone(),
+            &cache.untyped,
+        );
         if served.has_group_and_plural("apiextensions.k8s.io", "customresourcedefinitions")
             || served.has_group_and_plural("apiregistration.k8s.io", "apiservices")
         {
@@ -286,7 +290,7 @@ impl KindWatches {
         let panicked = Arc::clone(&self.panicked);
         let outdated = Arc::clone(&self.outdated);
         let feed = async move {
-            let feed = fed.feed_from_watch(&name, events, CancellationToken::new());
+            let feed = fed.update_cache_from_watch(&name, events, CancellationToken::new());
             if let Err(bug) = guard(Work::Controller, || format!("cache of {name}"), feed).await {
                 panicked.get_or_init(|| bug);
                 outdated.notify_one();
@@ -302,11 +306,11 @@ impl KindWatches {
         cache: &Cache<K>,
     ) {
         let kind = GroupKind { group: K::group(&()).into_owned(), kind: K::kind(&()).into_owned() };
-        self.shared.push(kind.clone());
-        self.subscribe_graph_to_cache(kind, K::plural(&()).into_owned(), &cache.untyped);
+        self.kinds_from_shared_caches.push(kind.clone());
+        self.update_owner_graph_from_cache(kind, K::plural(&()).into_owned(), &cache.untyped);
     }
 
-    fn subscribe_graph_to_cache(&self, kind: GroupKind, plural: String, cache: &UntypedCache) {
+    fn update_owner_graph_from_cache(&self, kind: GroupKind, plural: String, cache: &UntypedCache) {
         let graph = Arc::clone(&self.graph);
         let kind = Arc::new(kind);
         let deleted = Arc::clone(&self.deleted);
@@ -327,7 +331,7 @@ impl KindWatches {
                 needs_pass
                     .extend(graph.insert_or_update(uid, TrackedObject::from_metadata(&kind, new)));
             }
-            needs_pass.retain(|uid| !graph.needs_no_pass(uid));
+            needs_pass.retain(|uid| !graph.needs_no_garbage_collection(uid));
             drop(graph);
             if let Some(replaced) = replaced {
                 deleted(&kind.group, &plural, meta::namespace(replaced));

@@ -37,11 +37,13 @@ use self::graph::{
 use self::kinds::{AnyObjectMetadata, KindWatches};
 use crate::framework::context::Context;
 use crate::framework::discovery::ServedResource;
-use crate::framework::error::{Doing, Error, ignore_missing_object, is_conflict, is_not_found};
+use crate::framework::error::{
+    ApiErrorContext, Error, ignore_missing_object, is_conflict, is_not_found,
+};
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{self, Controller, Next};
+use crate::framework::runner::{self, Controller, NextReconcile};
 use crate::resource_quota::DeletionCallback;
 
 const COMPONENT: &str = "garbage-collector-controller";
@@ -95,7 +97,7 @@ impl GarbageCollector {
     ) -> anyhow::Result<()> {
         let collect = async {
             if !collects {
-                return runner::discard_queued_keys(self.queue.untyped.clone(), cancel.clone())
+                return runner::keep_work_queue_empty(self.queue.untyped.clone(), cancel.clone())
                     .await;
             }
             cancel.run_until_cancelled(self.kinds.wait_until_listed()).await;
@@ -163,13 +165,14 @@ impl GarbageCollector {
             return Ok(OwnerState::Alive);
         }
         let doing = || format!("get owner {} {}", owner.kind, owner.name);
-        let permit = (!self.kinds.is_listed(&kind)).then(|| self.slow_lookups.try_acquire());
+        let permit =
+            (!self.kinds.has_received_first_list(&kind)).then(|| self.slow_lookups.try_acquire());
         let _permit = permit.transpose().map_err(|_| Error::Unfinished(doing()))?;
         let live = self.read_in_any_version(&served, &object.namespace, &owner.name).await;
         if live.as_ref().is_err_and(is_not_found) {
-            self.kinds.discover_again();
+            self.kinds.request_api_discovery();
         }
-        let live = live.doing(doing)?;
+        let live = live.with_action_context(doing)?;
         Ok(match live {
             Some(LiveObject { meta: live, .. }) if meta::uid(&live) == owner.uid => {
                 let waits_for_dependents =
@@ -231,7 +234,8 @@ impl GarbageCollector {
     ) -> Result<Option<LiveObject>, Error> {
         let served = self.kinds.served_resource(&object.kind)?;
         let live = self.read_in_any_version(&served, &object.namespace, &object.name).await;
-        let live = live.doing(|| format!("get {} {}", object.kind.kind, object.name))?;
+        let live =
+            live.with_action_context(|| format!("get {} {}", object.kind.kind, object.name))?;
         Ok(live.filter(|live| meta::uid(&live.meta) == uid))
     }
 
@@ -279,7 +283,7 @@ impl GarbageCollector {
             live.api.patch(&object.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         ignore_missing_object(&object.name, patched)
             .map(drop)
-            .doing(|| format!("patch {} {}", object.kind.kind, object.name))
+            .with_action_context(|| format!("patch {} {}", object.kind.kind, object.name))
     }
 
     async fn delete_object(
@@ -302,7 +306,7 @@ impl GarbageCollector {
             PropagationPolicy::Foreground => DeleteParams::foreground(),
             PropagationPolicy::Background => DeleteParams::background(),
         };
-        let exact = params.clone().preconditions(meta::unchanged_preconditions(&live.meta));
+        let exact = params.clone().preconditions(meta::same_version_preconditions(&live.meta));
         let mut deleted = live.api.delete(&object.name, &exact).await;
         // If an object is written very often, a precondition on its `resourceVersion` could fail
         // every time. So after a conflict, check the object again and require only the same uid.
@@ -314,7 +318,7 @@ impl GarbageCollector {
             deleted = live.api.delete(&object.name, &params).await;
         }
         ignore_missing_object(&object.name, deleted)
-            .doing(|| format!("delete {} {}", object.kind.kind, object.name))?;
+            .with_action_context(|| format!("delete {} {}", object.kind.kind, object.name))?;
         debug!(
             kind = object.kind.kind,
             name = object.name,
@@ -351,7 +355,7 @@ impl GarbageCollector {
             .all(|owner| owner.uid != uid)
     }
 
-    async fn apply_action(
+    async fn apply_garbage_collection_action(
         &self,
         uid: &str,
         object: &TrackedObject,
@@ -379,11 +383,11 @@ impl GarbageCollector {
                     outcome = edited.await.and(outcome);
                 }
                 outcome?;
-                self.graph.lock().note_orphaning(uid);
+                self.graph.lock().remember_owner_keeps_dependents(uid);
                 // A kind that is not listed yet may contain unknown dependents. They would keep
                 // their owner reference, and would be deleted after a restart. So keep the
                 // finalizer until such dependents are ruled out.
-                for served in self.kinds.unlisted_kinds(&object.namespace) {
+                for served in self.kinds.kinds_waiting_for_first_list(&object.namespace) {
                     if self.has_no_dependents_in_namespace(uid, &object.namespace, &served).await {
                         continue;
                     }
@@ -440,17 +444,17 @@ impl GarbageCollector {
                 });
             }
         }
-        Ok(self.graph.lock().plan_action(uid, object, &owner_states))
+        Ok(self.graph.lock().plan_garbage_collection(uid, object, &owner_states))
     }
 
     /// Deletes the dependents while their owner still has the foreground finalizer. After that
     /// finalizer is removed, another finalizer may keep the owner, and the dependents would then be
     /// kept too.
-    async fn collect_dependents_first(&self, dependents: &[Uid]) {
+    async fn delete_dependents_before_owner(&self, dependents: &[Uid]) {
         for uid in dependents {
             let Some(object) = self.graph.lock().get(uid).cloned() else { continue };
             if let Ok(action) = self.decide_action(uid, &object).await
-                && let Err(error) = self.apply_action(uid, &object, action).await
+                && let Err(error) = self.apply_garbage_collection_action(uid, &object, action).await
             {
                 debug!(
                     %error,
@@ -466,18 +470,20 @@ impl Controller for GarbageCollector {
     type Key = Uid;
     const NAME: &'static str = "garbage-collector";
 
-    async fn pass(&self, uid: &Uid) -> Result<Next, Error> {
-        let Some(object) = self.graph.lock().get(uid).cloned() else { return Ok(Next::OnChange) };
+    async fn pass(&self, uid: &Uid) -> Result<NextReconcile, Error> {
+        let Some(object) = self.graph.lock().get(uid).cloned() else {
+            return Ok(NextReconcile::OnChange);
+        };
         let action = self.decide_action(uid, &object).await?;
         if let GcAction::Release(dependents) = &action {
             // If the time runs out, the remaining dependents are deleted after the owner is gone.
             let _ = tokio::time::timeout(
                 NON_BLOCKING_DEPENDENTS_TIMEOUT,
-                self.collect_dependents_first(dependents),
+                self.delete_dependents_before_owner(dependents),
             )
             .await;
         }
-        self.apply_action(uid, &object, action).await?;
-        Ok(Next::OnChange)
+        self.apply_garbage_collection_action(uid, &object, action).await?;
+        Ok(NextReconcile::OnChange)
     }
 }

@@ -14,11 +14,11 @@ use serde_json::json;
 
 use crate::framework::context::Context;
 use crate::framework::error::{
-    Doing, Error, is_already_exists, is_namespace_terminating, is_not_found,
+    ApiErrorContext, Error, is_already_exists, is_namespace_terminating, is_not_found,
 };
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The name of the ServiceAccount that a pod uses if it specifies no account.
 pub(crate) const DEFAULT_ACCOUNT: &str = "default";
@@ -96,7 +96,9 @@ impl NamespaceDefaultsController {
                 let patch = json!({ "data": { CA_KEY: desired } });
                 let patched =
                     api.patch(ROOT_CA, &PatchParams::default(), &Patch::Merge(&patch)).await;
-                patched.map(drop).doing(|| format!("repair config map {namespace}/{ROOT_CA}"))
+                patched
+                    .map(drop)
+                    .with_action_context(|| format!("repair config map {namespace}/{ROOT_CA}"))
             }
         }
     }
@@ -106,7 +108,7 @@ impl Controller for NamespaceDefaultsController {
     type Key = String;
     const NAME: &'static str = "namespace-defaults";
 
-    async fn pass(&self, namespace: &String) -> Result<Next, Error> {
+    async fn pass(&self, namespace: &String) -> Result<NextReconcile, Error> {
         let observed = self.context.caches.namespaces.get(&Key::new("", namespace));
         if observed.is_some_and(|observed| !meta::is_deleting(&observed.metadata)) {
             // Create the CA's ConfigMap even if a policy rejects the default ServiceAccount,
@@ -114,7 +116,7 @@ impl Controller for NamespaceDefaultsController {
             let account = self.ensure_account(namespace).await;
             self.ensure_root_ca(namespace).await.and(account)?;
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
@@ -139,6 +141,6 @@ fn ignore_harmless_create_errors<T>(
         {
             Ok(())
         }
-        Err(err) => Err(err).doing(what),
+        Err(err) => Err(err).with_action_context(what),
     }
 }

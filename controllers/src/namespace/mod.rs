@@ -31,12 +31,12 @@ use tracing::warn;
 pub(crate) use self::defaults::NamespaceDefaultsController;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
-use crate::framework::countdown::Countdowns;
+use crate::framework::countdown::DeletionCountdowns;
 use crate::framework::discovery::{ServedResource, discover_resources};
-use crate::framework::error::{Doing, Error, chain, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, chain, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The finalizer in a namespace's `spec` that keeps the namespace until its content is deleted.
 const FINALIZER: &str = "kubernetes";
@@ -47,7 +47,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct NamespaceController {
     context: Context,
-    countdowns: Countdowns<String>,
+    countdowns: DeletionCountdowns<String>,
 }
 
 impl NamespaceController {
@@ -60,7 +60,7 @@ impl NamespaceController {
             let deleting = new.filter(|namespace| meta::is_deleting(&namespace.metadata));
             deleting.map(|namespace| meta::name(&namespace.metadata).to_owned())
         });
-        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
+        (Arc::new(Self { context: context.clone(), countdowns: DeletionCountdowns::new() }), queue)
     }
 
     /// Returns true if the namespace `name` is terminating and still waits for its content to be
@@ -70,9 +70,9 @@ impl NamespaceController {
     }
 
     /// Deletes the objects in the namespace, and returns a description of the content that remains.
-    async fn delete_content(&self, namespace: &str) -> RemainingContent {
+    async fn delete_objects_in_namespace(&self, namespace: &str) -> RemainingNamespaceContent {
         let client = &self.context.client;
-        let mut remaining = RemainingContent::default();
+        let mut remaining = RemainingNamespaceContent::default();
         let discovered = match discover_resources(client).await {
             Ok(discovered) => discovered,
             Err(err) => {
@@ -100,7 +100,7 @@ impl NamespaceController {
     async fn write_conditions(
         &self,
         namespace: &Namespace,
-        remaining: &RemainingContent,
+        remaining: &RemainingNamespaceContent,
     ) -> Result<bool, Error> {
         let mut status = namespace.status.clone().unwrap_or_default();
         let conditions = plan_conditions(&status, remaining, meta::now());
@@ -113,7 +113,7 @@ impl NamespaceController {
         let api = self.context.api::<Namespace>();
         let updated =
             ignore_not_found(api.replace_status(name, &PostParams::default(), &update).await);
-        updated.map(|_| true).doing(|| format!("update status of namespace {name}"))
+        updated.map(|_| true).with_action_context(|| format!("update status of namespace {name}"))
     }
 
     /// Removes the finalizer `kubernetes`. If no other finalizer remains, the API server then
@@ -127,7 +127,9 @@ impl NamespaceController {
         let api = self.context.api::<Namespace>();
         let finalized =
             api.replace_subresource("finalize", name, &PostParams::default(), &update).await;
-        ignore_not_found(finalized).map(drop).doing(|| format!("finalize namespace {name}"))
+        ignore_not_found(finalized)
+            .map(drop)
+            .with_action_context(|| format!("finalize namespace {name}"))
     }
 }
 
@@ -135,16 +137,17 @@ impl Controller for NamespaceController {
     type Key = String;
     const NAME: &'static str = "namespace";
 
-    async fn pass(&self, name: &String) -> Result<Next, Error> {
+    async fn pass(&self, name: &String) -> Result<NextReconcile, Error> {
         // Read the namespace from the API server, because the cache may still show an earlier
         // namespace of the same name.
         let api = self.context.api::<Namespace>();
-        let live = api.get_opt(name).await.doing(|| format!("get namespace {name}"))?;
+        let live =
+            api.get_opt(name).await.with_action_context(|| format!("get namespace {name}"))?;
         let Some(namespace) = live.filter(awaits_cleanup) else {
             self.countdowns.forget(name);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
-        let remaining = self.delete_content(name).await;
+        let remaining = self.delete_objects_in_namespace(name).await;
         if remaining.has_content() {
             self.write_conditions(&namespace, &remaining).await?;
             return Err(Error::Unfinished(format!(
@@ -155,10 +158,10 @@ impl Controller for NamespaceController {
         if !remaining.unavailable.is_empty() {
             let uid = meta::uid(&namespace.metadata);
             if let Some(wait) =
-                self.countdowns.advance(name, uid, &[("discovery", DISCOVERY_TIMEOUT)])
+                self.countdowns.advance_countdowns(name, uid, &[("discovery", DISCOVERY_TIMEOUT)])
             {
                 self.write_conditions(&namespace, &remaining).await?;
-                return Ok(Next::After(wait));
+                return Ok(NextReconcile::After(wait));
             }
             let groups = &remaining.unavailable;
             warn!(
@@ -175,11 +178,11 @@ impl Controller for NamespaceController {
             in_spec.chain(&namespace.metadata.finalizers).flatten().count() > 1;
         if has_other_finalizers && self.write_conditions(&namespace, &remaining).await? {
             // The watch event of this write queues the next pass.
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         self.remove_finalizer(&namespace).await?;
         self.countdowns.forget(name);
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
@@ -191,7 +194,7 @@ fn awaits_cleanup(namespace: &Namespace) -> bool {
 /// The content that remains in a namespace after an attempt to delete it, and the failures of that
 /// attempt.
 #[derive(Debug, Default, PartialEq)]
-struct RemainingContent {
+struct RemainingNamespaceContent {
     discovery_failure: Option<String>,
     /// The API groups whose aggregated API server does not respond.
     unavailable: Vec<String>,
@@ -202,7 +205,7 @@ struct RemainingContent {
     finalizers: BTreeMap<String, usize>,
 }
 
-impl RemainingContent {
+impl RemainingNamespaceContent {
     /// Deletes all objects of one resource in the namespace, and records the remaining objects or
     /// the failure in `self`.
     async fn delete_resource(&mut self, client: &Client, namespace: &str, served: &ServedResource) {
@@ -305,7 +308,7 @@ fn qualified_resource_name(resource: &ApiResource) -> String {
 /// Returns the conditions that tell a user why the terminating namespace still exists.
 fn plan_conditions(
     observed: &NamespaceStatus,
-    content: &RemainingContent,
+    content: &RemainingNamespaceContent,
     now: jiff::Timestamp,
 ) -> Vec<NamespaceCondition> {
     let unavailable = (!content.unavailable.is_empty()).then(|| {
@@ -380,10 +383,10 @@ mod tests {
 
     #[test]
     fn conditions_name_remaining_resources_and_finalizers() {
-        let remaining = RemainingContent {
+        let remaining = RemainingNamespaceContent {
             resources: [("pods.".to_owned(), 2)].into(),
             finalizers: [("example.com/hold".to_owned(), 1)].into(),
-            ..RemainingContent::default()
+            ..RemainingNamespaceContent::default()
         };
         let at = |second| jiff::Timestamp::from_second(second).unwrap();
         let conditions = plan_conditions(&NamespaceStatus::default(), &remaining, at(5));

@@ -22,19 +22,19 @@ use skiff_api::placement::tolerates;
 
 use super::taints::{NOT_READY, UNREACHABLE};
 use crate::framework::context::Context;
-use crate::framework::countdown::Countdowns;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::countdown::DeletionCountdowns;
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::Severity::Normal;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const COMPONENT: &str = "taint-eviction-controller";
 
 pub(crate) struct TaintEvictionController {
     context: Context,
-    countdowns: Countdowns<Key>,
+    countdowns: DeletionCountdowns<Key>,
 }
 
 impl TaintEvictionController {
@@ -51,7 +51,8 @@ impl TaintEvictionController {
             if old.map_or_else(Vec::new, |old| no_execute_taints(old)) == no_execute_taints(node) {
                 return Vec::new();
             }
-            let pods_on_node = pods.by_index_term(&pods::node_term(meta::name(&node.metadata)));
+            let pods_on_node =
+                pods.find_by_index_key(&pods::index_key_for_node(meta::name(&node.metadata)));
             pods_on_node.iter().map(|pod| Key::of(&pod.metadata)).collect()
         });
         let nodes = caches.nodes.clone();
@@ -68,7 +69,7 @@ impl TaintEvictionController {
             let node = nodes.get(&Key::new("", pods::node_name(pod)))?;
             (!no_execute_taints(&node).is_empty()).then(|| Key::of(&pod.metadata))
         });
-        (Arc::new(Self { context: context.clone(), countdowns: Countdowns::new() }), queue)
+        (Arc::new(Self { context: context.clone(), countdowns: DeletionCountdowns::new() }), queue)
     }
 
     async fn evict_pod(&self, key: &Key, pod: &Pod) -> Result<(), Error> {
@@ -84,7 +85,10 @@ impl TaintEvictionController {
         let patch = json!({ "metadata": { "uid": pod.metadata.uid }, "status": { "conditions": [condition] } });
         let patched =
             api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
-        if ignore_not_found(patched).doing(|| format!("mark pod {key} for eviction"))?.is_none() {
+        if ignore_not_found(patched)
+            .with_action_context(|| format!("mark pod {key} for eviction"))?
+            .is_none()
+        {
             return Ok(());
         }
         let message = format!("Marking for deletion Pod {key}");
@@ -92,7 +96,7 @@ impl TaintEvictionController {
         self.context
             .delete(pod, meta::same_uid_preconditions)
             .await
-            .doing(|| format!("evict pod {key}"))
+            .with_action_context(|| format!("evict pod {key}"))
     }
 }
 
@@ -100,7 +104,7 @@ impl Controller for TaintEvictionController {
     type Key = Key;
     const NAME: &'static str = "taint-eviction";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let pod = self.context.caches.pods.get(key).filter(|pod| !meta::is_deleting(&pod.metadata));
         let node = pod
             .as_ref()
@@ -112,14 +116,15 @@ impl Controller for TaintEvictionController {
             let unchanged = |object| self.context.watched.time_unchanged(object);
             let watched = unchanged(&pod.metadata).min(unchanged(&node.metadata));
             let uid = meta::uid(&pod.metadata);
-            if let Some(wait) = self.countdowns.advance_with_head_start(watched, key, uid, &limits)
+            if let Some(wait) =
+                self.countdowns.advance_countdowns_with_initial_time(watched, key, uid, &limits)
             {
-                return Ok(Next::After(wait));
+                return Ok(NextReconcile::After(wait));
             }
             self.evict_pod(key, &pod).await?;
         }
         self.countdowns.forget(key);
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 

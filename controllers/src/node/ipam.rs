@@ -27,11 +27,11 @@ use skiff_ip::{Cidrs, Family};
 use tracing::info;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The maximum number of subnets that are examined in the search for a free pod CIDR. An IPv6 CIDR
 /// can have billions of subnets.
@@ -84,7 +84,8 @@ impl NodeIpamController {
             // this CIDR. Forget the assignment.
             self.pending_assignments.lock().remove(uid);
         }
-        ignore_not_found(patched).doing(|| format!("assign pod CIDR {block} to node {name}"))?;
+        ignore_not_found(patched)
+            .with_action_context(|| format!("assign pod CIDR {block} to node {name}"))?;
         self.pending_assignments
             .lock()
             .insert(uid.to_owned(), CidrAssignment { block, written: true });
@@ -97,7 +98,7 @@ impl Controller for NodeIpamController {
     type Key = ();
     const NAME: &'static str = "node-addresses";
 
-    async fn pass(&self, (): &()) -> Result<Next, Error> {
+    async fn pass(&self, (): &()) -> Result<NextReconcile, Error> {
         let nodes = self.context.caches.nodes.all();
         let pending = {
             let mut pending = self.pending_assignments.lock();
@@ -111,7 +112,7 @@ impl Controller for NodeIpamController {
         };
         let config = &self.context.config;
         let plan = plan_pod_cidrs(config.cluster_cidr, config.node_cidr_mask, &nodes, &pending);
-        let mut outcome = Ok(Next::OnChange);
+        let mut outcome = Ok(NextReconcile::OnChange);
         for (node, block) in plan {
             let Some(block) = block else {
                 let name = meta::name(&node.metadata);
@@ -166,7 +167,12 @@ fn free_subnets(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterato
 
 /// Returns the CIDRs that the node's annotation prefers, starting with the primary family. Stops at
 /// the first family whose preferred CIDR is missing or not free.
-fn free_preferred_cidrs(node: &Node, cluster: Cidrs, prefix: u8, used: &[Cidrs]) -> Option<Cidrs> {
+fn requested_cidrs_if_unused(
+    node: &Node,
+    cluster: Cidrs,
+    prefix: u8,
+    used: &[Cidrs],
+) -> Option<Cidrs> {
     let preferred: Cidrs = meta::annotation(&node.metadata, PREFERRED_POD_CIDRS)?.parse().ok()?;
     Cidrs::first_of(cluster.iter().map_while(|net| {
         let wanted = preferred.get(Family::of(net))?;
@@ -199,7 +205,7 @@ fn plan_pod_cidrs(
         .iter()
         .filter(|node| pending_for(node).is_none() && node_pod_cidrs(node).is_none())
     {
-        if let Some(block) = free_preferred_cidrs(node, cluster, prefix, &used) {
+        if let Some(block) = requested_cidrs_if_unused(node, cluster, prefix, &used) {
             used.push(block);
             preferred.insert(meta::uid(&node.metadata).to_owned(), block);
         }
@@ -340,7 +346,7 @@ mod tests {
         let (controller, _queue) = NodeIpamController::new(&context);
         context.caches.nodes.apply(Arc::unwrap_or_clone(node_with_cidr("a", None)));
         assert!(controller.pass(&()).await.is_err());
-        assert_eq!(controller.pass(&()).await.unwrap(), Next::OnChange);
+        assert_eq!(controller.pass(&()).await.unwrap(), NextReconcile::OnChange);
         let blocks: Vec<_> = requests.lock().iter().map(|request| request.1.clone()).collect();
         assert_eq!(blocks.len(), 2);
         assert_eq!(blocks[0]["spec"]["podCIDR"], "10.244.0.0/24");

@@ -32,12 +32,12 @@ use super::taints::{
 };
 use super::zones::{EvictionDecision, ZoneEvictionLimiter};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const COMPONENT: &str = "node-controller";
 /// The namespace that contains the nodes' Leases.
@@ -159,7 +159,9 @@ impl NodeLifecycleController {
         let api = self.context.api::<Node>();
         let patched =
             api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
-        ignore_not_found(patched).map(drop).doing(|| format!("mark node {name} as unreachable"))
+        ignore_not_found(patched)
+            .map(drop)
+            .with_action_context(|| format!("mark node {name} as unreachable"))
     }
 
     /// Decides whether the node's pods may be evicted now. If the node's pods are already being
@@ -189,12 +191,14 @@ impl NodeLifecycleController {
         });
         let api = self.context.api::<Node>();
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-        ignore_not_found(patched).map(drop).doing(|| format!("set taints of node {name}"))
+        ignore_not_found(patched)
+            .map(drop)
+            .with_action_context(|| format!("set taints of node {name}"))
     }
 
     /// Sets `Ready=False` on all pods of the node that are still ready.
     async fn mark_pods_not_ready(&self, node: &str) -> Result<(), Error> {
-        let on_node = self.context.caches.pods.by_index_term(&pods::node_term(node));
+        let on_node = self.context.caches.pods.find_by_index_key(&pods::index_key_for_node(node));
         let ready = on_node.iter().filter(|pod| pods::is_ready(pod));
         let marks = ready.map(|pod| self.mark_pod_not_ready(pod));
         join_all(marks).await.into_iter().collect()
@@ -213,7 +217,7 @@ impl NodeLifecycleController {
         let patched =
             api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
         if ignore_not_found(patched)
-            .doing(|| format!("mark pod {namespace}/{name} as not ready"))?
+            .with_action_context(|| format!("mark pod {namespace}/{name} as not ready"))?
             .is_some()
         {
             let message = "Node is not ready".to_owned();
@@ -227,16 +231,16 @@ impl Controller for NodeLifecycleController {
     type Key = String;
     const NAME: &'static str = "node-lifecycle";
 
-    async fn pass(&self, name: &String) -> Result<Next, Error> {
+    async fn pass(&self, name: &String) -> Result<NextReconcile, Error> {
         let Some(node) = self.context.caches.nodes.get(&Key::new("", name)) else {
             self.nodes_with_marked_pods.lock().remove(name);
-            return self.mark_pods_not_ready(name).await.map(|()| Next::OnChange);
+            return self.mark_pods_not_ready(name).await.map(|()| NextReconcile::OnChange);
         };
         let grace_left = self.remaining_grace_period(name, &node);
         if grace_left.is_none() && node_readiness(&node) != Readiness::Unknown {
             // The watch event of this write queues the next pass, which sets the taints.
             self.mark_unreachable(name, &node).await?;
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         // Set the timer for the end of the grace period now, because this pass may still fail. Its
         // back-off could outlast the grace period, and a late pass would restart the grace period.
@@ -247,9 +251,9 @@ impl Controller for NodeLifecycleController {
         // Do not return an error yet. Even if the taints cannot be written, the pods must be
         // removed from their Services.
         let tainted = self.write_taints(name, &node, eviction).await;
-        if tainted.as_ref().is_err_and(Error::is_expected) {
+        if tainted.as_ref().is_err_and(Error::is_routine_failure) {
             // The cache is stale, and the node may be ready again. So do not mark its pods.
-            return tainted.map(|()| Next::OnChange);
+            return tainted.map(|()| NextReconcile::OnChange);
         }
         let previous = self.nodes_with_marked_pods.lock().get(name).copied();
         let current = node_readiness(&node);
@@ -265,9 +269,9 @@ impl Controller for NodeLifecycleController {
         }
         tainted?;
         Ok(match eviction {
-            EvictionDecision::In(delay) => Next::After(delay),
+            EvictionDecision::In(delay) => NextReconcile::After(delay),
             EvictionDecision::Now | EvictionDecision::Held | EvictionDecision::Off => {
-                Next::OnChange
+                NextReconcile::OnChange
             }
         })
     }

@@ -41,10 +41,10 @@ impl KindsToCount {
 pub(super) struct QuotaChangeTracker {
     quotas: Cache<ResourceQuota>,
     /// The last count of each quota. A quota that was never counted has no entry.
-    counted: Arc<Mutex<HashMap<Key, LastCount>>>,
+    counted: Arc<Mutex<HashMap<Key, QuotaRecountState>>>,
 }
 
-struct LastCount {
+struct QuotaRecountState {
     counted_at: Instant,
     all_counted_at: Instant,
     due: KindsToCount,
@@ -122,7 +122,7 @@ impl QuotaChangeTracker {
         };
         counted.insert(
             key.clone(),
-            LastCount {
+            QuotaRecountState {
                 counted_at: now,
                 all_counted_at: all_at,
                 due: KindsToCount::Only(BTreeSet::new()),

@@ -35,11 +35,11 @@ use tokio::sync::OnceCell;
 use self::changes::{KindsToCount, QuotaChangeTracker};
 use crate::framework::context::Context;
 use crate::framework::discovery::{DiscoveredResources, discover_resources};
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The number of objects that are requested in each page of a list.
 const PAGE_SIZE: u32 = 500;
@@ -65,14 +65,16 @@ impl ResourceQuotaController {
         });
         let tracker = changes.clone();
         queue.watches(&caches.pods, move |old, new| match (old, new) {
-            (Some(old), Some(new)) if needs_recount(old, new) => {
+            (Some(old), Some(new)) if quota_usage_may_have_changed(old, new) => {
                 tracker.record_object_change("", "pods", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
         });
         let tracker = changes.clone();
         queue.watches(&caches.services, move |old, new| match (old, new) {
-            (Some(old), Some(new)) if type_and_port_count(old) != type_and_port_count(new) => {
+            (Some(old), Some(new))
+                if service_type_and_port_count(old) != service_type_and_port_count(new) =>
+            {
                 tracker.record_object_change("", "services", meta::namespace(&new.metadata))
             }
             _ => Vec::new(),
@@ -115,8 +117,9 @@ impl ResourceQuotaController {
         }
         let discovered =
             discovered.get_or_try_init(|| discover_resources(&self.context.client)).await;
-        let served =
-            &discovered.doing(|| "discover the kinds that quotas count".to_owned())?.served;
+        let served = &discovered
+            .with_action_context(|| "discover the kinds that quotas count".to_owned())?
+            .served;
         let found =
             served.iter().find(|kind| kind.namespaced && kind.has_group_and_plural(group, plural));
         Ok(found.map(|kind| kind.resource.clone()))
@@ -143,13 +146,13 @@ impl ResourceQuotaController {
         let mut page = ListParams::default().limit(PAGE_SIZE);
         loop {
             let (objects, next): (Vec<Value>, _) = if quota::reads_content(&kind.0, &kind.1) {
-                let list = api.list(&page).await.doing(doing)?;
+                let list = api.list(&page).await.with_action_context(doing)?;
                 let values: Result<_, _> = list.items.iter().map(serde_json::to_value).collect();
                 let unreadable =
                     |err| Error::Invalid(format!("cannot read {}: {err}", resource.plural));
                 (values.map_err(unreadable)?, list.metadata.continue_)
             } else {
-                let list = api.list_metadata(&page).await.doing(doing)?;
+                let list = api.list_metadata(&page).await.with_action_context(doing)?;
                 (vec![json!({}); list.items.len()], list.metadata.continue_)
             };
             quota::add(&mut used, quota::total(hard, spec, (&kind.0, &kind.1), &objects, now));
@@ -161,13 +164,17 @@ impl ResourceQuotaController {
     }
 
     /// Recounts the usage of the kinds in `due`, and writes the quota's status if it has changed.
-    async fn recount_and_write_status(&self, key: &Key, due: &KindsToCount) -> Result<Next, Error> {
+    async fn recount_and_write_status(
+        &self,
+        key: &Key,
+        due: &KindsToCount,
+    ) -> Result<NextReconcile, Error> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let quota = ignore_not_found(api.get(&key.name).await)
-            .doing(|| format!("get resource quota {key}"))?;
+            .with_action_context(|| format!("get resource quota {key}"))?;
         let Some(mut quota) = quota else {
             self.changes.forget_quota(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         let unreadable = |err| Error::Invalid(format!("cannot read resource quota {key}: {err}"));
         let spec = serde_json::to_value(&quota.spec).map_err(unreadable)?;
@@ -201,7 +208,7 @@ impl ResourceQuotaController {
             quota.status = skiff_codec::decode(&status).map_err(unreadable)?;
             self.context.write_status("resource quota", key, &quota).await?;
         }
-        outcome.map(|()| Next::After(self.changes.time_until_full_recount(key)))
+        outcome.map(|()| NextReconcile::After(self.changes.time_until_full_recount(key)))
     }
 }
 
@@ -209,13 +216,13 @@ impl Controller for ResourceQuotaController {
     type Key = Key;
     const NAME: &'static str = "resource-quota";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         match self.changes.take_kinds_to_count(key) {
             Ok(due) => self
                 .recount_and_write_status(key, &due)
                 .await
                 .inspect_err(|_| self.changes.add_kinds_to_count(key, due)),
-            Err(delay) => Ok(Next::After(delay)),
+            Err(delay) => Ok(NextReconcile::After(delay)),
         }
     }
 }
@@ -228,7 +235,7 @@ fn is_status_up_to_date(status: &Value, hard: &Usage, used: &Usage) -> bool {
 
 /// Returns true if the pod's quota usage may have changed, because the pod has terminated, was
 /// resized, or has moved to the quota scope `Terminating`.
-fn needs_recount(old: &Pod, new: &Pod) -> bool {
+fn quota_usage_may_have_changed(old: &Pod, new: &Pod) -> bool {
     fn actual_resources(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
         let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
         main.chain(pods::sidecar_statuses(pod)).filter_map(|status| status.resources.as_ref())
@@ -239,7 +246,7 @@ fn needs_recount(old: &Pod, new: &Pod) -> bool {
 }
 
 /// Returns the fields of a Service that quotas count: its type and its number of ports.
-fn type_and_port_count(service: &Service) -> Option<(Option<&str>, usize)> {
+fn service_type_and_port_count(service: &Service) -> Option<(Option<&str>, usize)> {
     let spec = service.spec.as_ref()?;
     Some((spec.type_.as_deref(), spec.ports.as_ref().map_or(0, Vec::len)))
 }
@@ -270,7 +277,7 @@ mod tests {
         assert!(queued().await);
 
         let second = Duration::from_secs(1);
-        assert_eq!(controller.pass(&key).await.unwrap(), Next::After(second));
+        assert_eq!(controller.pass(&key).await.unwrap(), NextReconcile::After(second));
         tokio::time::advance(second).await;
         let failure = controller.pass(&key).await.unwrap_err();
         assert_eq!(failure.to_string(), format!("get resource quota {key}"));

@@ -26,12 +26,12 @@ use super::shared::nas;
 use super::{bound_claim_uid, claim_phase, volume_name, volume_phase};
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
-use crate::framework::events::{Notice, Severity};
-use crate::framework::indexes::{claim_key, claim_ref_term};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
+use crate::framework::events::{PlannedEvent, Severity};
+use crate::framework::indexes::{claim_key, index_key_for_claim_ref};
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The name under which this controller appears as the source of Events.
 const COMPONENT: &str = "persistentvolume-controller";
@@ -84,7 +84,8 @@ impl VolumeBinder {
         queue.watches(&caches.claims, move |old, new| {
             let Some(claim) = new.or(old) else { return Vec::new() };
             let key = Key::of(&claim.metadata);
-            let mut tasks = volume_tasks(&volumes.by_index_term(&claim_ref_term(&key)));
+            let mut tasks =
+                volume_tasks(&volumes.find_by_index_key(&index_key_for_claim_ref(&key)));
             // Claims that clone this claim wait until it is bound, so they need a pass when its
             // phase changes.
             if old.is_some_and(|old| claim_phase(old) != claim_phase(claim)) {
@@ -128,7 +129,7 @@ impl VolumeBinder {
             let is_ready_again_or_deleted =
                 new.is_none_or(|node| is_ready(node) && !old.is_some_and(|old| is_ready(old)));
             let mut released = if is_ready_again_or_deleted { volumes.all() } else { Vec::new() };
-            released.retain(|volume| bound::is_released(volume));
+            released.retain(|volume| bound::is_volume_released(volume));
             volume_tasks(&released)
         });
         let local = LocalProvisioner::new(context);
@@ -136,7 +137,7 @@ impl VolumeBinder {
         (Arc::new(Self { context: context.clone(), local, slow_operations, binds }), queue)
     }
 
-    fn record_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: Notice) {
+    fn record_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: PlannedEvent) {
         self.context.record_event(
             COMPONENT,
             object,
@@ -146,12 +147,12 @@ impl VolumeBinder {
         );
     }
 
-    async fn reconcile_claim(&self, claim: &PersistentVolumeClaim) -> Result<Next, Error> {
+    async fn reconcile_claim(&self, claim: &PersistentVolumeClaim) -> Result<NextReconcile, Error> {
         // A terminating claim gets no new volume. If it is already bound, it keeps its volume,
         // because pods may still use it.
         let is_bound = meta::annotation(&claim.metadata, BIND_COMPLETED).is_some();
         if meta::is_deleting(&claim.metadata) && !is_bound {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let caches = &self.context.caches;
         let class = class_of_claim(claim).filter(|name| !name.is_empty());
@@ -166,7 +167,7 @@ impl VolumeBinder {
         let must_provision =
             requests_built_in_provisioner && matches!(plan, claim::ClaimPlan::Provision);
         if !(self.binds || must_provision) {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         match plan {
             claim::ClaimPlan::Bind(name) => {
@@ -199,7 +200,7 @@ impl VolumeBinder {
                 }
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     async fn provision_volume(
@@ -233,7 +234,10 @@ impl VolumeBinder {
              manually by the system administrator. If volume creation is delayed, please verify \
              that the provisioner is running and correctly registered."
         );
-        self.record_event(claim, Notice::new(Severity::Normal, "ExternalProvisioning", message));
+        self.record_event(
+            claim,
+            PlannedEvent::new(Severity::Normal, "ExternalProvisioning", message),
+        );
         Ok(())
     }
 
@@ -246,7 +250,7 @@ impl VolumeBinder {
     ) -> Result<(), Error> {
         let mut volume = volume.clone();
         if bound_claim_uid(&volume) != claim.metadata.uid.as_deref() {
-            let mut patch = json!({"spec": {"claimRef": meta::object_reference(claim)}});
+            let mut patch = json!({"spec": {"claimRef": meta::reference_to_object(claim)}});
             if volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) {
                 patch.put(&["metadata", "annotations"], json!({BOUND_BY_CONTROLLER: "yes"}));
             }
@@ -294,20 +298,20 @@ impl VolumeBinder {
         Ok(())
     }
 
-    async fn reconcile_volume(&self, volume: &PersistentVolume) -> Result<Next, Error> {
+    async fn reconcile_volume(&self, volume: &PersistentVolume) -> Result<NextReconcile, Error> {
         let claim = claim_key(volume).and_then(|key| self.context.caches.claims.get(&key));
         if let Some(finalizers) = local::plan_finalizers(volume) {
             // The watch event of this write queues the next pass.
             let patch = json!({"metadata": {"finalizers": finalizers}});
             self.context.patch(volume, patch, false).await?;
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let plan = bound::plan_volume(volume, claim.as_deref());
         let deletes_directory =
             matches!(plan, bound::VolumePlan::Release(ReclaimAction::DeleteDirectory));
-        let must_delete_directory = deletes_directory && bound::is_released(volume);
+        let must_delete_directory = deletes_directory && bound::is_volume_released(volume);
         if !(self.binds || must_delete_directory) {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         match plan {
             bound::VolumePlan::Available => {
@@ -334,16 +338,16 @@ impl VolumeBinder {
             }
             bound::VolumePlan::Release(_) => return self.release_volume(volume).await,
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     /// Releases a volume whose claim is gone, and applies its reclaim policy. The plan is first
     /// made again with objects from the API server, because a deleted directory cannot be restored.
     /// The caches may not yet show a new binding or a change of the policy.
-    async fn release_volume(&self, cached: &PersistentVolume) -> Result<Next, Error> {
+    async fn release_volume(&self, cached: &PersistentVolume) -> Result<NextReconcile, Error> {
         let key = Key::of(&cached.metadata);
         let live = self.fetch_from_server::<PersistentVolume>(&key).await?;
-        let Some(mut volume) = live else { return Ok(Next::OnChange) };
+        let Some(mut volume) = live else { return Ok(NextReconcile::OnChange) };
         let claim = match claim_key(&volume) {
             Some(claim) => self.fetch_from_server::<PersistentVolumeClaim>(&claim).await?,
             None => None,
@@ -357,14 +361,14 @@ impl VolumeBinder {
         let is_fresh = self.local.newly_provisioned.lock().contains(&key.name);
         if reclaim == ReclaimAction::DeleteDirectory
             && !is_fresh
-            && bound::may_be_imported(&volume, claim.as_ref())
+            && bound::may_come_from_saved_manifests(&volume, claim.as_ref())
         {
             return self
                 .keep_files_of_unknown_claim(&volume, claim.as_ref())
                 .await
-                .map(|()| Next::OnChange);
+                .map(|()| NextReconcile::OnChange);
         }
-        if !bound::is_released(&volume) {
+        if !bound::is_volume_released(&volume) {
             volume = self.set_volume_phase(&volume, "Released", "").await?;
         }
         match reclaim {
@@ -397,7 +401,7 @@ impl VolumeBinder {
                 self.mark_volume_failed(&volume, reason, why).await?;
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     /// Keeps the files of a volume whose claim is unknown in this cluster, even if the
@@ -418,7 +422,7 @@ impl VolumeBinder {
              this cluster; bind it to the claim of that name with \
              `skiffctl patch pv {name} -p '{patch}'`"
         );
-        let notice = Notice::new(Severity::Warning, "ClaimUnknown", message);
+        let notice = PlannedEvent::new(Severity::Warning, "ClaimUnknown", message);
         if let Some(claim) = same_name_claim {
             self.record_event(claim, notice.clone());
         }
@@ -431,7 +435,8 @@ impl VolumeBinder {
         key: &Key,
     ) -> Result<Option<K>, Error> {
         let api: Api<K> = Api::within(self.context.client.clone(), &key.namespace);
-        ignore_not_found(api.get(&key.name).await).doing(|| format!("get {} {key}", K::kind(&())))
+        ignore_not_found(api.get(&key.name).await)
+            .with_action_context(|| format!("get {} {key}", K::kind(&())))
     }
 
     async fn mark_volume_failed(
@@ -443,7 +448,7 @@ impl VolumeBinder {
         if volume_phase(volume) != Some("Failed") {
             self.set_volume_phase(volume, "Failed", message).await?;
         }
-        self.record_event(volume, Notice::new(Severity::Warning, reason, message.to_owned()));
+        self.record_event(volume, PlannedEvent::new(Severity::Warning, reason, message.to_owned()));
         Ok(())
     }
 
@@ -482,19 +487,19 @@ impl Controller for VolumeBinder {
     type Key = BinderTask;
     const NAME: &'static str = "volume-binder";
 
-    async fn pass(&self, task: &BinderTask) -> Result<Next, Error> {
+    async fn pass(&self, task: &BinderTask) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         match task {
             BinderTask::Claim(key) => match caches.claims.get(key) {
                 Some(claim) => self.reconcile_claim(&claim).await,
-                None => Ok(Next::OnChange),
+                None => Ok(NextReconcile::OnChange),
             },
             BinderTask::Volume(key) => {
                 let volume = caches.volumes.get(key);
                 if volume.as_deref().and_then(volume_phase) != Some("Pending") {
                     self.local.newly_provisioned.lock().remove(&key.name);
                 }
-                let Some(volume) = volume else { return Ok(Next::OnChange) };
+                let Some(volume) = volume else { return Ok(NextReconcile::OnChange) };
                 self.reconcile_volume(&volume).await
             }
         }

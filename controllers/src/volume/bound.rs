@@ -91,7 +91,7 @@ pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
 /// Returns true if the volume may have been imported from saved manifests. A cluster gives imported
 /// objects new uids, so the volume's `claimRef` then matches no claim, although nobody has deleted
 /// that claim here. `same_name_claim` is the claim that currently has the name in `claimRef`.
-pub(super) fn may_be_imported(
+pub(super) fn may_come_from_saved_manifests(
     volume: &PersistentVolume,
     same_name_claim: Option<&PersistentVolumeClaim>,
 ) -> bool {
@@ -102,7 +102,7 @@ pub(super) fn may_be_imported(
     // The API server drops the status of a new object, so the phase `Bound` shows that the volume
     // was bound in this cluster.
     let was_bound = volume_phase(volume) == Some("Bound");
-    if has_matching_uid || is_unfinished(volume) || is_released(volume) {
+    if has_matching_uid || is_unfinished(volume) || is_volume_released(volume) {
         return false;
     }
     claim_refers_to_volume || !was_bound
@@ -114,7 +114,7 @@ pub(super) fn is_bound_by_controller(volume: &PersistentVolume) -> bool {
 }
 
 /// Returns true if the volume's phase (`Released` or `Failed`) shows that its claim is gone.
-pub(super) fn is_released(volume: &PersistentVolume) -> bool {
+pub(super) fn is_volume_released(volume: &PersistentVolume) -> bool {
     matches!(volume_phase(volume), Some("Released" | "Failed"))
 }
 
@@ -156,7 +156,7 @@ mod tests {
             let mut volume = volume_with_policy("Delete", None, json!({"uid": "u1"}));
             volume.status = typed(json!({"phase": phase}));
             assert_eq!(
-                may_be_imported(&volume, same_name_claim.as_ref()),
+                may_come_from_saved_manifests(&volume, same_name_claim.as_ref()),
                 is_kept,
                 "{phase} {same_name_claim:?}"
             );

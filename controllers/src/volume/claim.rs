@@ -10,7 +10,7 @@ use skiff_api::volume::{
 use skiff_api::{messages, reasons};
 
 use super::{local, volume_name};
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::indexes::claim_key;
 use crate::framework::meta;
@@ -25,11 +25,11 @@ pub(super) enum ClaimPlan {
     /// Let the provisioner of the claim's StorageClass create a volume.
     Provision,
     /// Leave the claim pending, and record an Event with the reason.
-    Wait(Notice),
+    Wait(PlannedEvent),
     /// Leave the claim pending without recording an Event.
     WaitQuietly,
     /// Report that the claim has permanently lost its volume.
-    Lost(Notice),
+    Lost(PlannedEvent),
 }
 
 /// Plans a pass for `claim`. `volumes` contains all volumes, `class` is the claim's StorageClass if
@@ -61,7 +61,7 @@ fn plan_bound_claim(
     requested_volume: Option<(&str, Option<&PersistentVolume>)>,
 ) -> ClaimPlan {
     let lost =
-        |reason, message: &str| ClaimPlan::Lost(Notice::new(Warning, reason, message.into()));
+        |reason, message: &str| ClaimPlan::Lost(PlannedEvent::new(Warning, reason, message.into()));
     match requested_volume {
         None => lost(
             "ClaimLost",
@@ -88,7 +88,7 @@ fn plan_claim_with_volume_name(
     name: &str,
     volume: &PersistentVolume,
 ) -> ClaimPlan {
-    let wait = |reason, message| ClaimPlan::Wait(Notice::new(Warning, reason, message));
+    let wait = |reason, message| ClaimPlan::Wait(PlannedEvent::new(Warning, reason, message));
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if reference.is_none() {
         return match mismatch(volume, claim) {
@@ -141,7 +141,7 @@ fn plan_unbound_claim(
     }
     if delayed {
         let message = "waiting for first consumer to be created before binding";
-        return ClaimPlan::Wait(Notice::new(
+        return ClaimPlan::Wait(PlannedEvent::new(
             Normal,
             reasons::WAIT_FOR_FIRST_CONSUMER,
             message.into(),
@@ -149,19 +149,19 @@ fn plan_unbound_claim(
     }
     let name = class_of_claim(claim).unwrap_or_default();
     match class {
-        _ if name.is_empty() => ClaimPlan::Wait(Notice::new(
+        _ if name.is_empty() => ClaimPlan::Wait(PlannedEvent::new(
             Normal,
             reasons::FAILED_BINDING,
             "no persistent volumes available for this claim and no storage class is set".into(),
         )),
-        None => ClaimPlan::Wait(Notice::new(
+        None => ClaimPlan::Wait(PlannedEvent::new(
             Warning,
             "ProvisioningFailed",
             messages::not_found("storageclass.storage.k8s.io", name),
         )),
         // This StorageClass provisions nothing. It is meant for volumes that users create manually.
         Some(class) if class.provisioner == "kubernetes.io/no-provisioner" => {
-            ClaimPlan::Wait(Notice::new(
+            ClaimPlan::Wait(PlannedEvent::new(
                 Warning,
                 "ProvisioningFailed",
                 format!(

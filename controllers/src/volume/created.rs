@@ -20,12 +20,12 @@ use skiff_api::volume_transfer::{Report, blocked, url};
 
 use super::volume_phase;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
-use crate::framework::indexes::claim_ref_term;
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
+use crate::framework::indexes::index_key_for_claim_ref;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The controller that records which volumes' directories have been created. Each queue key
 /// identifies a PersistentVolume.
@@ -38,18 +38,20 @@ impl VolumeRecorder {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
         let caches = &context.caches;
-        queue.watches(&caches.volumes, |_, new| keys_of_unrecorded_volumes(new.cloned()));
+        queue
+            .watches(&caches.volumes, |_, new| keys_of_volumes_not_marked_as_created(new.cloned()));
         let volumes = caches.volumes.clone();
         queue.watches(&caches.pods, move |old, new| {
             let claims = new.or(old).into_iter().flat_map(|pod| pods::claim_keys(pod));
-            keys_of_unrecorded_volumes(
-                claims.flat_map(|claim| volumes.by_index_term(&claim_ref_term(&claim))),
+            keys_of_volumes_not_marked_as_created(
+                claims
+                    .flat_map(|claim| volumes.find_by_index_key(&index_key_for_claim_ref(&claim))),
             )
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.nodes, move |old, new| match new {
             Some(node) if has_ready_agent(node) && !old.is_some_and(|old| has_ready_agent(old)) => {
-                keys_of_unrecorded_volumes(
+                keys_of_volumes_not_marked_as_created(
                     volumes.all().into_iter().filter(|volume| is_home(volume, node)),
                 )
             }
@@ -86,7 +88,7 @@ impl VolumeRecorder {
         let request = Request::get(&path).body(Vec::new());
         let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
         let response = self.context.client.request_text(request).await;
-        ignore_not_found(response).doing(|| format!("get {path}"))
+        ignore_not_found(response).with_action_context(|| format!("get {path}"))
     }
 }
 
@@ -94,11 +96,11 @@ impl Controller for VolumeRecorder {
     type Key = Key;
     const NAME: &'static str = "volume-recorder";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let nodes = caches.nodes.all();
         if let Some(volume) =
-            caches.volumes.get(key).filter(|volume| lacks_created_annotation(volume))
+            caches.volumes.get(key).filter(|volume| is_directory_not_marked_as_created(volume))
             && let Some(node) =
                 nodes.iter().find(|node| is_home(&volume, node) && has_ready_agent(node))
             && self.node_has_directory(meta::name(&node.metadata), &key.name).await?
@@ -106,20 +108,20 @@ impl Controller for VolumeRecorder {
             let record = json!({"metadata": {"annotations": {CREATED: "true"}}});
             self.context.patch(&*volume, record, false).await?;
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
-fn keys_of_unrecorded_volumes(
+fn keys_of_volumes_not_marked_as_created(
     volumes: impl IntoIterator<Item = Arc<PersistentVolume>>,
 ) -> Vec<Key> {
-    let lacking = volumes.into_iter().filter(|volume| lacks_created_annotation(volume));
+    let lacking = volumes.into_iter().filter(|volume| is_directory_not_marked_as_created(volume));
     lacking.map(|volume| Key::of(&volume.metadata)).collect()
 }
 
 /// Returns true if the volume is stored on a node and lacks the annotation `CREATED`. Returns false
 /// for a volume that the binder or a transfer is about to write.
-fn lacks_created_annotation(volume: &PersistentVolume) -> bool {
+fn is_directory_not_marked_as_created(volume: &PersistentVolume) -> bool {
     let is_settled = volume_phase(volume) != Some("Pending") && blocked(volume).is_none();
     home(volume).is_some() && !was_created(volume) && is_settled
 }

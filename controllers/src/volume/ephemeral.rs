@@ -13,13 +13,13 @@ use skiff_api::reasons;
 use skiff_api::volume::claim_name;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, chain, is_already_exists};
+use crate::framework::error::{ApiErrorContext, Error, chain, is_already_exists};
 use crate::framework::events::Severity;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::keys_of_selecting_objects;
+use crate::framework::runner::{Controller, NextReconcile};
+use crate::framework::triggers::find_objects_whose_selector_matches;
 
 /// The name under which this controller appears as the source of Events.
 const COMPONENT: &str = "ephemeral-volume-controller";
@@ -93,7 +93,7 @@ impl EphemeralVolumeController {
         let pods = caches.pods.clone();
         queue.watches(&caches.claims, move |old, new| {
             let deleted = old.filter(|_| new.is_none());
-            keys_of_selecting_objects(&pods, None, deleted, |pod, claim| {
+            find_objects_whose_selector_matches(&pods, None, deleted, |pod, claim| {
                 let name = meta::name(&pod.metadata);
                 volumes_needing_claims(pod)
                     .any(|volume| claim_name(name, volume) == claim.metadata.name)
@@ -115,7 +115,7 @@ impl EphemeralVolumeController {
                     // who owns the claim.
                     return Err(Error::Unfinished(format!("claim {name} is not in the cache yet")));
                 }
-                created.doing(|| format!("create PVC {name}"))?;
+                created.with_action_context(|| format!("create PVC {name}"))?;
             }
             Some(EphemeralClaimPlan::NameTaken(name)) => {
                 let why = format!(
@@ -144,17 +144,19 @@ impl Controller for EphemeralVolumeController {
     type Key = Key;
     const NAME: &'static str = "ephemeral-volume";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let Some(pod) = self.context.caches.pods.get(key) else { return Ok(Next::OnChange) };
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
+        let Some(pod) = self.context.caches.pods.get(key) else {
+            return Ok(NextReconcile::OnChange);
+        };
         for volume in volumes_needing_claims(&pod) {
             if let Err(error) = self.ensure_claim(key, &pod, volume).await {
-                if !error.is_expected() {
+                if !error.is_routine_failure() {
                     self.record_warning(&pod, volume, &chain(&error));
                 }
                 return Err(error);
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 

@@ -12,7 +12,7 @@ use crate::framework::meta::{self, Key};
 
 /// Subscribes to the cache of claims. Records an Event whenever a claim starts to request more
 /// storage than it has, unless Skiff expands its volume itself.
-pub(crate) fn report_external_resizes(context: &Context) {
+pub(crate) fn report_resizes_that_skiff_cannot_do(context: &Context) {
     let volumes = context.caches.volumes.clone();
     let events = context.events.clone();
     context.caches.claims.subscribe(move |old, new| {
@@ -22,7 +22,7 @@ pub(crate) fn report_external_resizes(context: &Context) {
                 volume_name(claim).and_then(|name| volumes.get(&Key::new("", name)))
             && let Some((severity, message)) = expansion_event(&volume)
         {
-            let regarding = meta::object_reference(&**claim);
+            let regarding = meta::reference_to_object(&**claim);
             let message = message.to_owned();
             events.record("volume_expand", &regarding, severity, "ExternalExpanding", message);
         }

@@ -34,7 +34,7 @@ use super::prepare::plan::{
 use super::shared::{self, nas};
 use super::{bound_claim_uid, volume_name};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, is_already_exists};
+use crate::framework::error::{ApiErrorContext, Error, is_already_exists};
 use crate::framework::events::Severity;
 use crate::framework::meta::{self, Key};
 
@@ -60,7 +60,7 @@ enum ProvisioningRefusal {
     Unsuited(&'static str),
     /// The node that the scheduler selected cannot store the volume. The scheduler must select
     /// another node.
-    NodeGone(String),
+    SelectedNodeUnusable(String),
     /// No node can store the volume at the moment.
     NoNode,
 }
@@ -101,7 +101,7 @@ impl LocalProvisioner {
                     report_failure(why.to_owned());
                     return Ok(());
                 }
-                Err(ProvisioningRefusal::NodeGone(node)) => {
+                Err(ProvisioningRefusal::SelectedNodeUnusable(node)) => {
                     report_failure(format!("node \"{node}\" cannot store the volume"));
                     let forget = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
                     self.context.patch(claim, forget, false).await?;
@@ -147,7 +147,7 @@ impl LocalProvisioner {
             // An earlier pass has created the volume, but the cache does not show it yet.
             Err(error) if is_already_exists(&error) => return Ok(()),
             created => created
-                .doing(|| format!("create volume {name}"))
+                .with_action_context(|| format!("create volume {name}"))
                 .inspect_err(|error| report_failure(crate::framework::error::chain(error)))?,
         };
         info!(volume = name, "created the volume");
@@ -168,7 +168,7 @@ impl LocalProvisioner {
     /// seconds.
     pub(super) fn can_delete_directory(&self, volume: &PersistentVolume) -> bool {
         let nodes = self.context.caches.nodes.all();
-        find_home_node(volume, &nodes).is_none_or(|node| is_ready(node))
+        find_node_that_stores_volume(volume, &nodes).is_none_or(|node| is_ready(node))
     }
 
     /// Deletes the volume's directory on its node or NAS, and then deletes the PersistentVolume.
@@ -177,7 +177,9 @@ impl LocalProvisioner {
         let nodes = self.context.caches.nodes.all();
         if nas::is_on_nas(volume) {
             nas::delete_directory(&self.context, volume).await?;
-        } else if let Some(node) = find_home_node(volume, &nodes).filter(|node| !is_hollow(node)) {
+        } else if let Some(node) =
+            find_node_that_stores_volume(volume, &nodes).filter(|node| !is_hollow(node))
+        {
             self.delete_directory(name, meta::name(&node.metadata)).await?;
         }
         // An interrupted move of the volume may have left copies on other nodes.
@@ -190,7 +192,7 @@ impl LocalProvisioner {
         }
         self.remove_finalizer(volume).await?;
         let deleted = self.context.delete(volume, meta::same_uid_preconditions).await;
-        deleted.doing(|| format!("delete volume {name}"))?;
+        deleted.with_action_context(|| format!("delete volume {name}"))?;
         info!(volume = name, "deleted the volume");
         Ok(())
     }
@@ -199,7 +201,8 @@ impl LocalProvisioner {
         let request = Request::delete(url(node, name, "", None)).body(Vec::new());
         let request = request.map_err(|error| Error::Invalid(error.to_string()))?;
         let removed = self.context.client.request_text(request).await.map(drop);
-        removed.doing(|| format!("delete the directory of volume {name} on node {node}"))
+        removed
+            .with_action_context(|| format!("delete the directory of volume {name} on node {node}"))
     }
 
     pub(super) async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<(), Error> {
@@ -226,7 +229,7 @@ pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     let meta = &volume.metadata;
     let needed = bound::plan_reclaim(volume) == ReclaimAction::DeleteDirectory
         && bound_claim_uid(volume).is_some();
-    let is_ending = meta::is_deleting(meta) || bound::is_released(volume);
+    let is_ending = meta::is_deleting(meta) || bound::is_volume_released(volume);
     if needed == meta::has_finalizer(meta, FINALIZER) || (needed && is_ending) {
         return None;
     }
@@ -287,11 +290,13 @@ fn plan_local_volume(
             .iter()
             .find(|node| meta::name(&node.metadata) == name)
             .filter(|node| class_allows_node(class, node))
-            .ok_or_else(|| ProvisioningRefusal::NodeGone(name.to_owned()))?,
+            .ok_or_else(|| ProvisioningRefusal::SelectedNodeUnusable(name.to_owned()))?,
         None => least_used_node(class, nodes, volumes).ok_or(ProvisioningRefusal::NoNode)?,
     };
     let Some(dir) = meta::annotation(&node.metadata, LOCAL_VOLUMES_DIR) else {
-        return Err(ProvisioningRefusal::NodeGone(meta::name(&node.metadata).to_owned()));
+        return Err(ProvisioningRefusal::SelectedNodeUnusable(
+            meta::name(&node.metadata).to_owned(),
+        ));
     };
     let name = format!("pvc-{}", meta::uid(&claim.metadata));
     let capacity = spec.resources.and_then(|resources| resources.requests?.remove("storage"));
@@ -309,7 +314,7 @@ fn plan_local_volume(
             "volumeMode": "Filesystem",
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.metadata.name,
-            "claimRef": meta::object_reference(claim),
+            "claimRef": meta::reference_to_object(claim),
             "local": {"path": format!("{dir}/{name}")},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
                 {"key": HOSTNAME, "operator": "In", "values": [node_hostname(node)]},
@@ -334,7 +339,10 @@ fn node_hostname(node: &Node) -> &str {
 }
 
 /// Returns the node that stores the volume, or `None` if that node is not in the cluster.
-fn find_home_node<'a>(volume: &PersistentVolume, nodes: &'a [Arc<Node>]) -> Option<&'a Arc<Node>> {
+fn find_node_that_stores_volume<'a>(
+    volume: &PersistentVolume,
+    nodes: &'a [Arc<Node>],
+) -> Option<&'a Arc<Node>> {
     nodes.iter().find(|node| is_home(volume, node))
 }
 
@@ -440,7 +448,7 @@ mod tests {
             let found = planned.as_ref().map(|volume| home(volume).unwrap());
             let found = found.map_err(|refusal| match refusal {
                 ProvisioningRefusal::Unsuited(_) => "Unsuited",
-                ProvisioningRefusal::NodeGone(_) => "NodeGone",
+                ProvisioningRefusal::SelectedNodeUnusable(_) => "NodeGone",
                 ProvisioningRefusal::NoNode => "NoNode",
             });
             assert_eq!(found, expected, "{name}");
@@ -454,7 +462,7 @@ mod tests {
                 .unwrap();
         let spec = made.spec.as_ref().unwrap();
         assert_eq!(spec.local.as_ref().unwrap().path, "/data/volumes/pvc-u1");
-        assert_eq!(meta::name(&find_home_node(&made, &nodes).unwrap().metadata), "a");
+        assert_eq!(meta::name(&find_node_that_stores_volume(&made, &nodes).unwrap().metadata), "a");
         let second = plan_local_volume(
             &plain(None),
             &class_with_topologies(Value::Null),

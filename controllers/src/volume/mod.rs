@@ -39,7 +39,7 @@ pub(crate) use attach::AttachDetachController;
 pub(crate) use binder::VolumeBinder;
 pub(crate) use created::VolumeRecorder;
 pub(crate) use ephemeral::EphemeralVolumeController;
-pub(crate) use external_resize::report_external_resizes;
+pub(crate) use external_resize::report_resizes_that_skiff_cannot_do;
 pub(crate) use holds::VolumeHoldController;
 pub(crate) use prepare::VolumePreparer;
 pub(crate) use protection::{ClaimProtectionController, VolumeProtectionController};

@@ -17,12 +17,12 @@ use skiff_api::volume::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 use super::prepare::plan::source_volume;
 use super::{bound, volume_name, volume_phase};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error};
+use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::indexes::claim_key;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 pub(crate) struct ClaimProtectionController {
     context: Context,
@@ -99,7 +99,7 @@ impl ClaimProtectionController {
 
     fn is_being_cloned(&self, claim: &PersistentVolumeClaim) -> bool {
         let volumes = self.context.caches.volumes.all();
-        let active = volumes.iter().filter(|volume| !bound::is_released(volume));
+        let active = volumes.iter().filter(|volume| !bound::is_volume_released(volume));
         let mut sources = active.filter_map(|volume| source_volume(volume));
         sources.any(|source| volume_name(claim) == Some(source.as_str()))
     }
@@ -114,7 +114,7 @@ impl ClaimProtectionController {
         }
         let api = self.context.api_in::<Pod>(namespace);
         let live = api.list(&ListParams::default()).await;
-        let live = live.doing(|| format!("list pods of namespace {namespace}"))?;
+        let live = live.with_action_context(|| format!("list pods of namespace {namespace}"))?;
         Ok(live.iter().any(uses))
     }
 }
@@ -123,8 +123,10 @@ impl Controller for ClaimProtectionController {
     type Key = Key;
     const NAME: &'static str = "claim-protection";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let Some(claim) = self.context.caches.claims.get(key) else { return Ok(Next::OnChange) };
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
+        let Some(claim) = self.context.caches.claims.get(key) else {
+            return Ok(NextReconcile::OnChange);
+        };
         let claim: &PersistentVolumeClaim = &claim;
         let used = meta::is_deleting(&claim.metadata)
             && (self.is_being_cloned(claim) || self.is_used_by_pod(&claim.metadata).await?);
@@ -146,8 +148,10 @@ impl Controller for VolumeProtectionController {
     type Key = Key;
     const NAME: &'static str = "volume-protection";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let Some(volume) = self.context.caches.volumes.get(key) else { return Ok(Next::OnChange) };
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
+        let Some(volume) = self.context.caches.volumes.get(key) else {
+            return Ok(NextReconcile::OnChange);
+        };
         let volume: &PersistentVolume = &volume;
         let used = volume_phase(volume) == Some("Bound");
         ensure_protection_finalizer(&self.context, volume, VOLUME_PROTECTION, used).await
@@ -159,18 +163,18 @@ async fn ensure_protection_finalizer<K: Resource<DynamicType = ()> + Deserialize
     object: &K,
     finalizer: &str,
     used: bool,
-) -> Result<Next, Error> {
+) -> Result<NextReconcile, Error> {
     let meta = object.meta();
     let protected = meta::has_finalizer(meta, finalizer);
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
     match plan_finalizer_change(meta::is_deleting(meta), protected, used) {
-        FinalizerChange::Keep => return Ok(Next::OnChange),
+        FinalizerChange::Keep => return Ok(NextReconcile::OnChange),
         FinalizerChange::Add => finalizers.push(finalizer.to_owned()),
         FinalizerChange::Remove => finalizers.retain(|name| name != finalizer),
     }
     let patch = json!({"metadata": {"finalizers": finalizers}});
     context.patch(object, patch, false).await?;
-    Ok(Next::OnChange)
+    Ok(NextReconcile::OnChange)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use serde_json::json;
 use skiff_client::Api;
 use tracing::debug;
 
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::meta;
 
 /// The objects that an owner keeps, adopts and releases.
@@ -99,7 +99,8 @@ where
     let owner_api: Api<O> = Api::namespaced(client.clone(), namespace);
     let owner_name = meta::name(owner.meta());
     let result = owner_api.get(owner_name).await;
-    let latest_owner = ignore_not_found(result).doing(|| format!("get owner {owner_name}"))?;
+    let latest_owner =
+        ignore_not_found(result).with_action_context(|| format!("get owner {owner_name}"))?;
     let may_adopt = latest_owner.is_some_and(|latest| {
         let is_same_object = latest.meta().uid == owner.meta().uid;
         is_same_object && !meta::is_deleting(latest.meta())
@@ -177,7 +178,8 @@ where
         "ownerReferences": owners,
     }});
     let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-    ignore_not_found(patched).doing(|| format!("set owners of {} {name}", T::kind(&())))
+    ignore_not_found(patched)
+        .with_action_context(|| format!("set owners of {} {name}", T::kind(&())))
 }
 
 #[cfg(test)]

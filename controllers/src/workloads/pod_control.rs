@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::framework::context::Context;
 use crate::framework::error::{
-    Doing, Error, chain, is_already_exists, is_namespace_terminating, is_not_found,
+    ApiErrorContext, Error, chain, is_already_exists, is_namespace_terminating, is_not_found,
 };
 use crate::framework::events::Severity::{self, Normal, Warning};
 use crate::framework::expectations::Expectations;
@@ -166,7 +166,7 @@ impl PodControl {
         O: Resource<DynamicType = ()>,
     {
         let api = self.context.api_in(&key.namespace);
-        OwnedPods { control: self, key, api, owner: meta::object_reference(owner) }
+        OwnedPods { control: self, key, api, owner: meta::reference_to_object(owner) }
     }
 }
 
@@ -263,7 +263,7 @@ impl OwnedPods<'_> {
                 if !was_rejected {
                     self.expect_pods_with_same_labels(pod).await;
                 }
-                Err(err).doing(|| format!("create pod {}/{name}", self.key.namespace))
+                Err(err).with_action_context(|| format!("create pod {}/{name}", self.key.namespace))
             }
         }
     }
@@ -315,7 +315,7 @@ impl OwnedPods<'_> {
                     return Ok(());
                 }
                 self.record_pod_action(PodAction::Delete, name, Some(&chain(&err)));
-                Err(err).doing(|| format!("delete pod {}/{name}", self.key.namespace))
+                Err(err).with_action_context(|| format!("delete pod {}/{name}", self.key.namespace))
             }
         }
     }

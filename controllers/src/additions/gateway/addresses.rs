@@ -29,9 +29,9 @@ const MAX_ADDRESSES: usize = 1500;
 /// The addresses that appeared in manually created endpoints or in an `externalName` during the
 /// last pass. A change of a pod needs a pass only if the pod has one of these addresses.
 #[derive(Clone, Default)]
-pub(super) struct ReferencedAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
+pub(super) struct ManualEndpointAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
 
-impl ReferencedAddresses {
+impl ManualEndpointAddresses {
     /// Creates an empty set, and subscribes `queue` to all changes that can affect the annotation.
     pub(super) fn new_with_watches(queue: &Queue<&'static str>, caches: &Caches) -> Self {
         let referenced = Self::default();
@@ -62,7 +62,7 @@ impl ReferencedAddresses {
 
     /// Returns the desired value of the annotation `POD_ADDRESSES`, which is a JSON map from
     /// namespaces to pod addresses. Returns `None` if there are no such addresses.
-    pub(super) fn desired_annotation(&self, caches: &Caches) -> Option<String> {
+    pub(super) fn desired_pod_addresses_annotation(&self, caches: &Caches) -> Option<String> {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
             slices.retain(|slice| is_generated_from_selector(slice, &caches.services) == generated);
@@ -161,7 +161,10 @@ mod tests {
             });
             caches.slices.apply(from_value(slice).unwrap());
         }
-        assert_eq!(ReferencedAddresses::default().desired_annotation(&caches), None);
+        assert_eq!(
+            ManualEndpointAddresses::default().desired_pod_addresses_annotation(&caches),
+            None
+        );
         for (namespace, ip, phase) in [
             ("a", "10.0.0.1", "Running"),
             ("b", "10.0.0.2", "Running"),
@@ -175,6 +178,9 @@ mod tests {
             caches.pods.apply(from_value(pod).unwrap());
         }
         let expected = r#"{"a":["10.0.0.1"],"b":["10.0.0.2","10.0.0.3"]}"#;
-        assert_eq!(ReferencedAddresses::default().desired_annotation(&caches).unwrap(), expected);
+        assert_eq!(
+            ManualEndpointAddresses::default().desired_pod_addresses_annotation(&caches).unwrap(),
+            expected
+        );
     }
 }

@@ -20,7 +20,7 @@ use crate::framework::pods::host_ports;
 const MAX_PORTS: usize = 500;
 
 /// Returns true if a change of this pod can affect the annotation `HOST_PORTS` of a gateway pod.
-pub(super) fn affects_annotations(pod: &Pod) -> bool {
+pub(super) fn affects_host_ports_annotation(pod: &Pod) -> bool {
     is_gateway_pod(pod) || host_ports(pod).next().is_some()
 }
 

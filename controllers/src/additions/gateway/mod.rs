@@ -32,16 +32,16 @@ use skiff_api::gateway::{
 use skiff_client::{Api, watch_any_version};
 use tokio_util::sync::CancellationToken;
 
-use self::addresses::ReferencedAddresses;
+use self::addresses::ManualEndpointAddresses;
 pub(crate) use self::authority::IngressCaController;
 use crate::additions::daemon::ManagedDaemonSet;
 use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found, is_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found, is_not_found};
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const NETWORKING: &str = "networking.k8s.io";
 
@@ -54,7 +54,7 @@ pub(crate) struct GatewayController {
     gateways: Cache<DynamicObject>,
     gateway_classes: Cache<DynamicObject>,
     listener_sets: Cache<DynamicObject>,
-    referenced_addresses: ReferencedAddresses,
+    referenced_addresses: ManualEndpointAddresses,
     /// The uid and the class name of each Ingress for which the Event `UnknownClass` was already
     /// recorded.
     warned: Mutex<BTreeSet<(Option<String>, String)>>,
@@ -79,16 +79,17 @@ impl GatewayController {
             let counts = Mutex::default();
             queue.watches(&cache, move |old, new| {
                 let mut counts = counts.lock();
-                let [old, new] = [old, new]
-                    .map(|user| user.map(|user| format!("{:?}", users::class_or_parent(user))));
-                update_class_counts(&mut counts, old, new).then_some(NAME)
+                let [old, new] = [old, new].map(|user| {
+                    user.map(|user| format!("{:?}", users::class_name_or_parent_gateway(user)))
+                });
+                update_ingress_or_gateway_class_counts(&mut counts, old, new).then_some(NAME)
             });
             cache
         };
         queue.watches(&context.caches.pods, |old, new| {
             old.into_iter()
                 .chain(new)
-                .any(|pod| host_ports::affects_annotations(pod))
+                .any(|pod| host_ports::affects_host_ports_annotation(pod))
                 .then_some(NAME)
         });
         let ingresses = new_class_user_cache();
@@ -108,8 +109,16 @@ impl GatewayController {
                 strip: users::strip_to_class_and_hosts,
                 ..CacheOptions::default()
             }),
-            referenced_addresses: ReferencedAddresses::new_with_watches(&queue, &context.caches),
-            daemon: ManagedDaemonSet::new(NAME, pods::gateway_daemon_objects, context, &queue),
+            referenced_addresses: ManualEndpointAddresses::new_with_watches(
+                &queue,
+                &context.caches,
+            ),
+            daemon: ManagedDaemonSet::new(
+                NAME,
+                pods::gateway_daemon_set_templates,
+                context,
+                &queue,
+            ),
         };
         (Arc::new(controller), queue)
     }
@@ -124,7 +133,7 @@ impl GatewayController {
                 |version| Api::of_resource(self.context.client.clone(), group, version, plural, "");
             let apis = skiff_api::gateway::versions(group, "v1").into_iter().map(api).collect();
             let events = watch_any_version(apis, watcher::Config::default(), RECONNECT_DELAYS);
-            cache.clone().feed_from_watch(plural, events, cancel.clone())
+            cache.clone().update_cache_from_watch(plural, events, cancel.clone())
         });
         futures::future::join_all(feeds).await;
         Ok(())
@@ -146,7 +155,7 @@ impl GatewayController {
 
     async fn wait_for_caches(&self) {
         for (_, _, cache) in self.caches_with_resources() {
-            cache.synced().await;
+            cache.wait_until_synced().await;
         }
     }
 
@@ -158,7 +167,8 @@ impl GatewayController {
             gateways.iter().map(|gateway| Key::of(&gateway.metadata).to_string()),
         );
         listener_sets.retain(|listener_set| {
-            users::class_or_parent(listener_set).is_some_and(|parent| gateway_keys.contains(parent))
+            users::class_name_or_parent_gateway(listener_set)
+                .is_some_and(|parent| gateway_keys.contains(parent))
         });
         let objects = [self.served_ingresses(), gateways, listener_sets];
         let namespaced_hosts = objects.iter().flatten().flat_map(|object| {
@@ -178,9 +188,9 @@ impl GatewayController {
         let classes = self.skiff_gateway_classes();
         let mut gateways = self.gateways.all();
         gateways.retain(|gateway| {
-            classes
-                .iter()
-                .any(|class| class.metadata.name.as_deref() == users::class_or_parent(gateway))
+            classes.iter().any(|class| {
+                class.metadata.name.as_deref() == users::class_name_or_parent_gateway(gateway)
+            })
         });
         gateways
     }
@@ -198,7 +208,9 @@ impl GatewayController {
             }
         }));
         let mut ingresses = self.ingresses.all();
-        ingresses.retain(|ingress| serves_ingress(users::class_or_parent(ingress), &classes));
+        ingresses.retain(|ingress| {
+            serves_ingress(users::class_name_or_parent_gateway(ingress), &classes)
+        });
         ingresses
     }
 
@@ -229,7 +241,8 @@ impl GatewayController {
     async fn annotate_gateway_pods(&self) -> Result<(), Error> {
         let api = self.untyped_api("", "v1", "pods", NAMESPACE);
         let params = PatchParams::default();
-        let addresses = self.referenced_addresses.desired_annotation(&self.context.caches);
+        let addresses =
+            self.referenced_addresses.desired_pod_addresses_annotation(&self.context.caches);
         let pods = self.context.caches.pods.all();
         let ports = host_ports::plan_annotations(&pods).into_iter();
         let mut outdated = Vec::from_iter(ports.map(|(name, ports)| (name, HOST_PORTS, ports)));
@@ -241,7 +254,7 @@ impl GatewayController {
         for (name, key, value) in outdated {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {key: value}}}));
             ignore_not_found(api.patch(name, &params, &patch).await)
-                .doing(|| format!("annotate pod {NAMESPACE}/{name}"))?;
+                .with_action_context(|| format!("annotate pod {NAMESPACE}/{name}"))?;
         }
         Ok(())
     }
@@ -251,11 +264,11 @@ impl Controller for GatewayController {
     type Key = &'static str;
     const NAME: &'static str = "gateway";
 
-    async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
+    async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         self.wait_for_caches().await;
         self.warn_of_missing_classes();
         let is_used = !self.served_gateways().is_empty() || !self.served_ingresses().is_empty();
-        let next = self.daemon.ensure(is_used).await?;
+        let next = self.daemon.ensure_deployed_while_used(is_used).await?;
         for class in self.skiff_gateway_classes() {
             let Some(status) = class::plan_status(&class, jiff::Timestamp::now()) else { continue };
             let name = class.name_any();
@@ -269,7 +282,7 @@ impl Controller for GatewayController {
                     break;
                 }
             }
-            written.doing(|| format!("write the status of gateway class {name}"))?;
+            written.with_action_context(|| format!("write the status of gateway class {name}"))?;
         }
         if is_used {
             self.annotate_gateway_pods().await?;
@@ -284,7 +297,7 @@ fn missing_ingress_class<'a>(
     ingress: &'a DynamicObject,
     classes: &Cache<DynamicObject>,
 ) -> Option<&'a str> {
-    users::class_or_parent(ingress).filter(|name| {
+    users::class_name_or_parent_gateway(ingress).filter(|name| {
         !serves_ingress(Some(name), &[]) && classes.get(&Key::new("", name)).is_none()
     })
 }
@@ -292,7 +305,7 @@ fn missing_ingress_class<'a>(
 /// Updates the number of objects per class after an object has moved from the class `old` to the
 /// class `new`. Returns true if a class got its first object or lost its last object. Other changes
 /// need no pass.
-fn update_class_counts(
+fn update_ingress_or_gateway_class_counts(
     counts: &mut HashMap<String, usize>,
     old: Option<String>,
     new: Option<String>,

@@ -4,12 +4,12 @@ use serde_json::json;
 use skiff_api::gateway::{NAME, NODE_LABEL, STARTUP_PROBE};
 use skiff_api::untyped::Place as _;
 
-use crate::additions::daemon::{self, DaemonObjects, env_var_from_field};
+use crate::additions::daemon::{self, DaemonSetTemplates, env_var_from_field};
 
 /// Returns the gateway's pod template and Secret. The pod uses the host's network, so it sees its
 /// clients' addresses and cannot bind a port that another process uses. A `hostPort` would instead
 /// take the port's traffic away from that process.
-pub(super) fn gateway_daemon_objects() -> DaemonObjects {
+pub(super) fn gateway_daemon_set_templates() -> DaemonSetTemplates {
     let env = json!([
         env_var_from_field("SKIFF_POD_NAME", "metadata.name"),
         env_var_from_field("SKIFF_GATEWAY_ADDRESS", "status.hostIPs"),
@@ -32,7 +32,7 @@ pub(super) fn gateway_daemon_objects() -> DaemonObjects {
     let token = uuid::Uuid::new_v4().to_string();
     let mut template = daemon::pod_template(NAME, container, Some(nodes));
     template.put(&["spec", "volumes"], json!([{"name": "uploads", "emptyDir": {}}]));
-    DaemonObjects {
+    DaemonSetTemplates {
         template,
         secret: Some(json!({"metadata": {"name": NAME}, "stringData": {"token": token}})),
     }

@@ -16,7 +16,7 @@ const MAX_HOSTS: usize = 5000;
 
 /// Returns the class of an object that `strip_to_class_and_hosts` has reduced. For a ListenerSet,
 /// returns its parent Gateway as `NAMESPACE/NAME`.
-pub(super) fn class_or_parent(user: &DynamicObject) -> Option<&str> {
+pub(super) fn class_name_or_parent_gateway(user: &DynamicObject) -> Option<&str> {
     user.data[0].as_str()
 }
 
@@ -44,7 +44,7 @@ pub(super) fn hosts_not_covered_by_wildcards(
     uncovered.map(|&(_, host)| host.to_owned()).collect()
 }
 
-/// Reduces the object to the data that [`class_or_parent`] and [`certificate_hosts`] read, so that
+/// Reduces the object to the data that [`class_name_or_parent_gateway`] and [`certificate_hosts`] read, so that
 /// the cache needs less memory.
 pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     let spec = &object.data["spec"];
@@ -142,7 +142,7 @@ mod tests {
             let mut user: DynamicObject =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
             strip_to_class_and_hosts(&mut user);
-            assert_eq!(class_or_parent(&user), expected_class);
+            assert_eq!(class_name_or_parent_gateway(&user), expected_class);
             assert_eq!(Vec::from_iter(certificate_hosts(&user)).join(" "), expected);
         }
     }

@@ -27,13 +27,13 @@ use skiff_api::load_balancer::{condition, is_excluded, is_local, node_addresses,
 use skiff_api::node::is_ready;
 
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::indexes::service_of;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use plan::{AddressAssignment, ClusterSnapshot, is_load_balancer, plan_addresses, plan_status};
 use settings::LoadBalancerSettings;
 
@@ -100,14 +100,14 @@ impl LoadBalancerController {
 
     fn has_ready_endpoint_on_node(&self, service: &Service, node: &str) -> bool {
         let slices =
-            self.context.caches.slices.by_index_term(&Key::of(&service.metadata).to_string());
+            self.context.caches.slices.find_by_index_key(&Key::of(&service.metadata).to_string());
         slices.iter().flat_map(|slice| slice.endpoints.iter()).any(|endpoint| {
             endpoint.node_name.as_deref() == Some(node)
                 && endpoint.conditions.as_ref().and_then(|state| state.ready) != Some(false)
         })
     }
 
-    async fn apply_assignment(
+    async fn write_addresses_to_service_status(
         &self,
         service: &Service,
         assignment: Option<AddressAssignment>,
@@ -123,7 +123,7 @@ impl LoadBalancerController {
         let params = PatchParams::default();
         let patch = Patch::Merge(&patch);
         let written = ignore_not_found(api.patch_status_for_metadata(name, &params, &patch).await)
-            .doing(|| format!("write the addresses of service {namespace}/{name}"))?;
+            .with_action_context(|| format!("write the addresses of service {namespace}/{name}"))?;
         self.last_written_revision
             .fetch_max(written.as_ref().map_or(0, meta::revision), Ordering::Relaxed);
         let Some(assignment) = assignment else { return Ok(()) };
@@ -147,16 +147,16 @@ impl Controller for LoadBalancerController {
     type Key = ();
     const NAME: &'static str = "load-balancers";
 
-    async fn pass(&self, (): &()) -> Result<Next, Error> {
+    async fn pass(&self, (): &()) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         if caches.services.revision() < self.last_written_revision.load(Ordering::Relaxed) {
-            return Ok(Next::After(STALE_CACHE_DELAY));
+            return Ok(NextReconcile::After(STALE_CACHE_DELAY));
         }
-        let Some(settings) = self.read_settings() else { return Ok(Next::OnChange) };
+        let Some(settings) = self.read_settings() else { return Ok(NextReconcile::OnChange) };
         let services = caches.services.all();
         if !services.iter().any(|service| is_load_balancer(service) || condition(service).is_some())
         {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let namespaces = caches.namespaces.all().into_iter();
         let user_namespaces = namespaces
@@ -172,10 +172,10 @@ impl Controller for LoadBalancerController {
         let plan = plan_addresses(&cluster, &settings, &|service, node| {
             self.has_ready_endpoint_on_node(service, node)
         });
-        let mut outcome = Ok(Next::OnChange);
+        let mut outcome = Ok(NextReconcile::OnChange);
         for (service, assignment) in plan {
             // If one write fails, the other Services must still be updated.
-            if let Err(err) = self.apply_assignment(service, assignment).await {
+            if let Err(err) = self.write_addresses_to_service_status(service, assignment).await {
                 outcome = Err(err);
             }
         }

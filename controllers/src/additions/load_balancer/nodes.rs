@@ -29,7 +29,7 @@ pub(super) fn plan_node_addresses(
     };
     for node in cluster.nodes.iter().filter(is_usable) {
         for address in node_addresses(node) {
-            let mut node_ports = NodeAddressPorts::new(node, address, cluster);
+            let mut node_ports = PortUsageOnNodeIp::new(node, address, cluster);
             let mut claims: Vec<_> = services.iter().zip(&mut assignments).collect();
             claims.retain(|(service, _)| accepts(service, address));
             claims
@@ -80,7 +80,7 @@ enum PortInUse {
 
 /// Tracks which ports of one node address are reserved and in use, while the address is assigned to
 /// Services.
-struct NodeAddressPorts<'a> {
+struct PortUsageOnNodeIp<'a> {
     node: &'a str,
     cluster: &'a ClusterSnapshot,
     address: IpAddr,
@@ -90,7 +90,7 @@ struct NodeAddressPorts<'a> {
     users: HashMap<(i32, String), String>,
 }
 
-impl<'a> NodeAddressPorts<'a> {
+impl<'a> PortUsageOnNodeIp<'a> {
     fn new(node: &'a Node, address: IpAddr, cluster: &'a ClusterSnapshot) -> Self {
         let reserved = reserved(node).split(',').collect();
         let node = meta::name(&node.metadata);

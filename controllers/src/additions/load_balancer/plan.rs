@@ -16,7 +16,7 @@ use skiff_api::load_balancer::{
 use skiff_api::untyped::Place as _;
 
 use super::nodes::plan_node_addresses;
-use super::pool::{plan_pool_addresses, sharing_key};
+use super::pool::{ip_sharing_key, plan_pool_addresses};
 use super::settings::{AddressPool, LoadBalancerSettings};
 use crate::framework::meta;
 
@@ -83,7 +83,7 @@ pub(super) fn plan_addresses<'a>(
     };
     for (service, assignment) in managed.iter().zip(&mut assignments) {
         // Clients use the first address, so the addresses of the primary IP family come first.
-        let primary = ip_families_as_is_ipv4(service).next();
+        let primary = is_ipv4_for_each_ip_family(service).next();
         assignment.addresses.sort_by_key(|ip| (Some(ip.is_ipv4()) != primary, *ip));
     }
     let released = others.into_iter().filter(|service| condition(service).is_some());
@@ -109,7 +109,7 @@ pub(super) fn plan_status(
     let old = condition(service).filter(|old| old.status == status);
     let entry = |address: &IpAddr| {
         let mut entry = json!({"ip": address, "ipMode": "VIP"});
-        if !desired.from_pool || sharing_key(service).is_some() {
+        if !desired.from_pool || ip_sharing_key(service).is_some() {
             // This address may be shared with other Services. The status lists the ports that were
             // checked for conflicts, and the Service proxies serve only those ports.
             let port = |frontend: Frontend| json!({"port": frontend.socket.port(), "protocol": frontend.protocol});
@@ -159,7 +159,7 @@ fn ingress_entries(service: &Service) -> Vec<Value> {
 }
 
 /// Yields one value for each of the Service's IP families: true for IPv4, and false for IPv6.
-pub(super) fn ip_families_as_is_ipv4(service: &Service) -> impl Iterator<Item = bool> {
+pub(super) fn is_ipv4_for_each_ip_family(service: &Service) -> impl Iterator<Item = bool> {
     let families = service.spec.iter().flat_map(|spec| spec.ip_families.iter().flatten());
     families.map(|family| family == "IPv4")
 }

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Service;
 use skiff_api::load_balancer::{accepts, assigned, frontends, is_local, requested};
 
 use super::nodes::status_has_address_and_ports;
-use super::plan::{AddressAssignment, ip_families_as_is_ipv4};
+use super::plan::{AddressAssignment, is_ipv4_for_each_ip_family};
 use super::settings::{AddressPool, LoadBalancerSettings};
 use crate::framework::meta::{self, Key};
 
@@ -45,7 +45,8 @@ pub(super) fn plan_pool_addresses(
     // no further Service is blocked.
     let mut blocked_moves = HashMap::new();
     loop {
-        let mut assignments = assign_once(services, settings, foreign.clone(), &blocked_moves);
+        let mut assignments =
+            assign_pool_addresses_once(services, settings, foreign.clone(), &blocked_moves);
         let blocked_before = blocked_moves.len();
         for (index, (service, assignment)) in services.iter().zip(&mut assignments).enumerate() {
             if let Some(why) = blocked_moves.get(&index) {
@@ -65,7 +66,7 @@ pub(super) fn plan_pool_addresses(
 
 /// Runs one round of the assignment. `blocked_moves` contains the Services that must keep their
 /// current address. It maps each Service's index to the reason.
-fn assign_once(
+fn assign_pool_addresses_once(
     services: &[&Service],
     settings: &LoadBalancerSettings,
     foreign: BTreeSet<IpAddr>,
@@ -73,7 +74,7 @@ fn assign_once(
 ) -> Vec<AddressAssignment> {
     let mut assignments =
         vec![AddressAssignment { from_pool: true, ..AddressAssignment::default() }; services.len()];
-    let mut users = AddressUsers { foreign, services: BTreeMap::new() };
+    let mut users = AddressesInUse { foreign, services: BTreeMap::new() };
     let mut holders = Vec::from_iter(services.iter().zip(&mut assignments).enumerate());
     // If Services on a shared address now have conflicting ports, the Service whose ports have
     // changed must lose the address. So that Service is handled last.
@@ -92,13 +93,14 @@ fn assign_once(
                 && request.as_ref().is_none_or(|request| request.permits_address(ip));
             if is_valid
                 && !assignment.has_address_of_family(ip.is_ipv4())
-                && users.take_address(service, ip).is_ok()
+                && users.reserve_ip_for_service(service, ip).is_ok()
             {
                 assignment.addresses.push(ip);
             }
         }
     }
-    for step in [AddressUsers::assign_requested_addresses, AddressUsers::assign_available_addresses]
+    for step in
+        [AddressesInUse::assign_requested_addresses, AddressesInUse::assign_available_addresses]
     {
         for (service, assignment) in services
             .iter()
@@ -115,7 +117,7 @@ fn assign_once(
 
 /// Returns the value of MetalLB's annotation `allow-shared-ip`. Only Services with the same value
 /// may share an address.
-pub(super) fn sharing_key(service: &Service) -> Option<&str> {
+pub(super) fn ip_sharing_key(service: &Service) -> Option<&str> {
     metallb_annotation(service, "allow-shared-ip")
 }
 
@@ -189,12 +191,12 @@ fn address_unavailable(ip: IpAddr, why: &str) -> PoolAssignmentError {
 }
 
 /// Tracks which addresses are in use, and by which Services.
-struct AddressUsers<'a> {
+struct AddressesInUse<'a> {
     foreign: BTreeSet<IpAddr>,
     services: BTreeMap<IpAddr, Vec<&'a Service>>,
 }
 
-impl<'a> AddressUsers<'a> {
+impl<'a> AddressesInUse<'a> {
     fn assign_requested_addresses(
         &mut self,
         request: &AddressRequest<'a>,
@@ -202,7 +204,7 @@ impl<'a> AddressUsers<'a> {
     ) -> Result<(), PoolAssignmentError> {
         for &ip in &request.addresses {
             if !assignment.has_address_of_family(ip.is_ipv4()) {
-                self.take_address(request.service, ip)?;
+                self.reserve_ip_for_service(request.service, ip)?;
                 assignment.addresses.push(ip);
             }
         }
@@ -218,15 +220,19 @@ impl<'a> AddressUsers<'a> {
         let pool = request.named_pool.unwrap_or(request.default_pool);
         let mut outcome = Ok(());
         for ipv4 in Vec::from_iter(
-            ip_families_as_is_ipv4(service).filter(|ipv4| !assignment.has_address_of_family(*ipv4)),
+            is_ipv4_for_each_ip_family(service)
+                .filter(|ipv4| !assignment.has_address_of_family(*ipv4)),
         ) {
-            let shared = sharing_key(service).into_iter().flat_map(|_| self.services.keys());
+            let shared = ip_sharing_key(service).into_iter().flat_map(|_| self.services.keys());
             let shared = shared.copied().filter(|ip| ip.is_ipv4() == ipv4 && pool.contains(*ip));
             let is_free =
                 |ip: &IpAddr| !self.foreign.contains(ip) && !self.services.contains_key(ip);
             let candidates =
                 Vec::from_iter(shared.chain(pool.addresses_of_family(ipv4).find(is_free)));
-            match candidates.into_iter().find(|ip| self.take_address(service, *ip).is_ok()) {
+            match candidates
+                .into_iter()
+                .find(|ip| self.reserve_ip_for_service(service, *ip).is_ok())
+            {
                 Some(ip) => assignment.addresses.push(ip),
                 None => {
                     outcome =
@@ -237,7 +243,7 @@ impl<'a> AddressUsers<'a> {
         outcome
     }
 
-    fn take_address(
+    fn reserve_ip_for_service(
         &mut self,
         service: &'a Service,
         ip: IpAddr,
@@ -247,7 +253,7 @@ impl<'a> AddressUsers<'a> {
         }
         let users = self.services.entry(ip).or_default();
         for user in users.iter() {
-            if let Some(why) = sharing_conflict(service, user, ip) {
+            if let Some(why) = why_services_cannot_share_ip(service, user, ip) {
                 return Err(address_unavailable(
                     ip,
                     &format!("in use by service {}, {why}", Key::of(&user.metadata)),
@@ -261,14 +267,14 @@ impl<'a> AddressUsers<'a> {
 
 /// Returns the reason why two Services cannot share the address `ip`, or `None` if they can. The
 /// text continues an error message.
-fn sharing_conflict(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
+fn why_services_cannot_share_ip(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
     // Only one node announces the address. With `externalTrafficPolicy: Local`, that node needs the
     // pods of both Services, so both must select the same pods.
     let local_pod_selector = |service: &Service| {
         let selector = service.spec.as_ref()?.selector.clone().filter(|_| is_local(service))?;
         Some((service.metadata.namespace.clone(), selector))
     };
-    if sharing_key(new).is_none() || sharing_key(new) != sharing_key(old) {
+    if ip_sharing_key(new).is_none() || ip_sharing_key(new) != ip_sharing_key(old) {
         return Some("and sharing requires the same annotation metallb.io/allow-shared-ip on both");
     }
     if (is_local(new) || is_local(old))

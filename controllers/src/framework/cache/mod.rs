@@ -63,7 +63,7 @@ pub(crate) struct CacheOptions<K> {
     /// The function that removes the fields that no controller reads, to save memory. The cache
     /// always removes `managedFields` as well.
     pub(crate) strip: fn(&mut K),
-    /// The function that returns an object's index terms. `Cache::by_index_term` finds the object
+    /// The function that returns an object's index terms. `Cache::find_by_index_key` finds the object
     /// under each of these terms.
     pub(crate) index: fn(&K) -> Vec<String>,
 }
@@ -121,15 +121,15 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         downcast_objects(self.untyped.in_namespace(namespace))
     }
 
-    /// Returns the objects that have the index term `term`.
-    pub(crate) fn by_index_term(&self, term: &str) -> Vec<Arc<K>> {
-        self.by_index_terms(&[term])
+    /// Returns the objects that have the index term `index_key`.
+    pub(crate) fn find_by_index_key(&self, index_key: &str) -> Vec<Arc<K>> {
+        self.find_by_index_keys(&[index_key])
     }
 
     /// Returns the objects that have any of the index terms. All terms are looked up under one
     /// lock, so that the result cannot miss an object that moves from one term to another.
-    pub(crate) fn by_index_terms(&self, terms: &[&str]) -> Vec<Arc<K>> {
-        downcast_objects(self.untyped.by_index_terms(terms))
+    pub(crate) fn find_by_index_keys(&self, index_keys: &[&str]) -> Vec<Arc<K>> {
+        downcast_objects(self.untyped.find_by_index_keys(index_keys))
     }
 
     /// Returns the newest revision that the cache has seen. The cache shows every change up to this
@@ -144,8 +144,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     }
 
     /// Waits until the cache has received its first complete list.
-    pub(crate) async fn synced(&self) {
-        self.untyped.synced().await;
+    pub(crate) async fn wait_until_synced(&self) {
+        self.untyped.wait_until_synced().await;
     }
 
     /// Returns a future that watches the objects in all namespaces and keeps the cache up to date,
@@ -160,13 +160,13 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         K: Resource<DynamicType = ()> + DeserializeOwned,
     {
         let events = watch_with(Api::<K>::all(client.clone()), config, RECONNECT_DELAYS);
-        self.clone().feed_from_watch(&K::plural(&()), events, cancel.clone())
+        self.clone().update_cache_from_watch(&K::plural(&()), events, cancel.clone())
     }
 
     /// Returns a future that applies the `events` of a watch to the cache, until `cancel` is
     /// cancelled. If the connection is lost, the watch reconnects with a back-off, and the cache
     /// keeps its objects in the meantime.
-    pub(crate) fn feed_from_watch(
+    pub(crate) fn update_cache_from_watch(
         self,
         kind: &str,
         events: EventStream<K>,
@@ -174,9 +174,13 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     ) -> BoxFuture<'static, ()> {
         let Self { untyped, strip } = self;
         let untyped_events = events.map_ok(move |event| match event {
-            Event::Apply(object) => Event::Apply(strip_and_erase_type(object, strip)),
-            Event::Delete(object) => Event::Delete(strip_and_erase_type(object, strip)),
-            Event::InitApply(object) => Event::InitApply(strip_and_erase_type(object, strip)),
+            Event::Apply(object) => Event::Apply(strip_unused_fields_and_erase_type(object, strip)),
+            Event::Delete(object) => {
+                Event::Delete(strip_unused_fields_and_erase_type(object, strip))
+            }
+            Event::InitApply(object) => {
+                Event::InitApply(strip_unused_fields_and_erase_type(object, strip))
+            }
             Event::Init => Event::Init,
             Event::InitDone => Event::InitDone,
         });
@@ -200,7 +204,7 @@ fn feed_untyped_cache(
 
 /// Removes the unused fields from an object and hides its type, so that the untyped cache can store
 /// the object.
-fn strip_and_erase_type<K: Resource + Send + Sync + 'static>(
+fn strip_unused_fields_and_erase_type<K: Resource + Send + Sync + 'static>(
     mut object: K,
     strip: fn(&mut K),
 ) -> AnyObject {
@@ -233,7 +237,7 @@ mod tests {
     /// The tests of all controllers use these methods to change a cache without a watch.
     impl<K: Resource + Send + Sync + 'static> Cache<K> {
         pub(crate) fn apply(&self, object: K) {
-            self.untyped.apply(&strip_and_erase_type(object, self.strip));
+            self.untyped.apply(&strip_unused_fields_and_erase_type(object, self.strip));
         }
 
         pub(crate) fn remove(&self, object: &K) {
@@ -266,7 +270,7 @@ mod tests {
         let events = futures::stream::iter(events.map(Ok)).boxed();
         cache
             .clone()
-            .feed_from_watch("configmaps", events, CancellationToken::new())
+            .update_cache_from_watch("configmaps", events, CancellationToken::new())
             .now_or_never();
     }
 
@@ -279,13 +283,13 @@ mod tests {
         let cache = cache_indexed_by_color();
         cache.apply(config_map("a", "one", 1, "red"));
         cache.apply(config_map("b", "two", 2, "red"));
-        assert_eq!(names(&cache.by_index_term("red")), ["one", "two"]);
+        assert_eq!(names(&cache.find_by_index_key("red")), ["one", "two"]);
         cache.apply(config_map("a", "one", 3, "blue"));
-        assert_eq!(names(&cache.by_index_term("red")), ["two"]);
-        assert_eq!(names(&cache.by_index_term("blue")), ["one"]);
-        assert_eq!(names(&cache.by_index_terms(&["red", "green", "blue"])), ["two", "one"]);
+        assert_eq!(names(&cache.find_by_index_key("red")), ["two"]);
+        assert_eq!(names(&cache.find_by_index_key("blue")), ["one"]);
+        assert_eq!(names(&cache.find_by_index_keys(&["red", "green", "blue"])), ["two", "one"]);
         cache.remove(&config_map("a", "one", 4, "blue"));
-        assert!(cache.by_index_term("blue").is_empty());
+        assert!(cache.find_by_index_key("blue").is_empty());
         assert_eq!(names(&cache.in_namespace("b")), ["two"]);
         assert_eq!(cache.revision(), 4);
     }
@@ -295,7 +299,7 @@ mod tests {
         let cache = cache_indexed_by_color();
         cache.apply(config_map("a", "one", 1, "red"));
         cache.apply(config_map("a", "one", 2, "red"));
-        assert_eq!(cache.by_index_term("red"), [Arc::new(config_map("a", "one", 2, "red"))]);
+        assert_eq!(cache.find_by_index_key("red"), [Arc::new(config_map("a", "one", 2, "red"))]);
     }
 
     #[test]

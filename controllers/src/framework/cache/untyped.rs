@@ -58,7 +58,7 @@ struct CacheState {
     /// All objects in the cache.
     objects: ObjectsByKey,
     /// The function that computes the index terms of an object.
-    index_terms_of: IndexFunction,
+    index_keys_of: IndexFunction,
     /// The objects that have each index term. The index stores the objects and not only their
     /// keys, because each pass of a large workload reads thousands of objects.
     index: HashMap<String, ObjectsByKey>,
@@ -75,11 +75,11 @@ struct ObjectChange {
 }
 
 impl UntypedCache {
-    /// Creates an empty cache that indexes its objects with `index_terms_of`.
-    pub(super) fn new(index_terms_of: IndexFunction) -> Arc<Self> {
+    /// Creates an empty cache that indexes its objects with `index_keys_of`.
+    pub(super) fn new(index_keys_of: IndexFunction) -> Arc<Self> {
         let state = CacheState {
             objects: BTreeMap::new(),
-            index_terms_of,
+            index_keys_of,
             index: HashMap::new(),
             revision: 0,
         };
@@ -115,9 +115,9 @@ impl UntypedCache {
     }
 
     /// Returns the objects that have any of the index terms, in the order of the terms.
-    pub(super) fn by_index_terms(&self, terms: &[&str]) -> Vec<AnyObject> {
+    pub(super) fn find_by_index_keys(&self, index_keys: &[&str]) -> Vec<AnyObject> {
         let state = self.state.read();
-        let objects_per_term = terms.iter().filter_map(|term| state.index.get(*term));
+        let objects_per_term = index_keys.iter().filter_map(|term| state.index.get(*term));
         objects_per_term.flat_map(BTreeMap::values).cloned().collect()
     }
 
@@ -131,7 +131,7 @@ impl UntypedCache {
     }
 
     /// Waits until the cache has received its first complete list.
-    pub(crate) async fn synced(&self) {
+    pub(crate) async fn wait_until_synced(&self) {
         let mut synced_rx = self.synced_tx.subscribe();
         // Waiting fails only if the sender is dropped, which cannot happen while `self` exists.
         let _ = synced_rx.wait_for(|is_synced| *is_synced).await;
@@ -240,7 +240,7 @@ impl CacheState {
     /// object.
     fn insert_object(&mut self, object: &AnyObject) -> Option<AnyObject> {
         let key = Arc::new(Key::of(object.metadata()));
-        let terms = (self.index_terms_of)(object);
+        let terms = (self.index_keys_of)(object);
 
         self.revision = self.revision.max(meta::revision(object.metadata()));
         let old = self.objects.insert(Arc::clone(&key), Arc::clone(object));
@@ -266,7 +266,7 @@ impl CacheState {
     /// Removes the index entries of the object `old`. An entry may remain if its term is also in
     /// `new_terms`, because the caller then overwrites the entry.
     fn remove_from_index(&mut self, key: &Key, old: &AnyObject, new_terms: &[String]) {
-        let old_terms = (self.index_terms_of)(old);
+        let old_terms = (self.index_keys_of)(old);
         for (position, term) in old_terms.iter().enumerate() {
             // Compare only the terms at the same position, because searching `new_terms` would
             // take quadratic time. A term whose position has changed is removed and added again.

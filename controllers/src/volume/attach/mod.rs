@@ -42,12 +42,14 @@ use tracing::info;
 pub(super) use self::plan::volumes_in_use;
 use self::plan::{AttachStep, CsiVolume, VolumeUser, plan_attach_steps};
 use crate::framework::context::Context;
-use crate::framework::countdown::Countdowns;
-use crate::framework::error::{Doing, Error, chain, ignore_missing_object, is_already_exists};
+use crate::framework::countdown::DeletionCountdowns;
+use crate::framework::error::{
+    ApiErrorContext, Error, chain, ignore_missing_object, is_already_exists,
+};
 use crate::framework::events::Severity::{self, Normal, Warning};
 use crate::framework::indexes::ATTACHED_VOLUME_ANNOTATION;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::framework::{meta, pods};
 
 /// The name under which this controller appears as the source of Events.
@@ -62,7 +64,7 @@ const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct AttachDetachController {
     context: Context,
     /// The countdowns to a forced detach, by volume name and then by the name of the lost node.
-    countdowns: Mutex<HashMap<String, HashMap<String, Countdowns<()>>>>,
+    countdowns: Mutex<HashMap<String, HashMap<String, DeletionCountdowns<()>>>>,
     /// The time at which each recent warning was recorded, by the pod's uid and the message.
     warned: Mutex<HashMap<(String, String), Instant>>,
     /// The attachments whose create request has an unknown result, by volume name.
@@ -76,7 +78,7 @@ impl Controller for AttachDetachController {
     type Key = String;
     const NAME: &'static str = "attach-detach";
 
-    async fn pass(&self, name: &String) -> Result<Next, Error> {
+    async fn pass(&self, name: &String) -> Result<NextReconcile, Error> {
         self.repeat_unconfirmed_create(name).await?;
         // After a restore, the API objects do not yet show where the volume is in use. Wait until
         // the volume is released.
@@ -84,17 +86,17 @@ impl Controller for AttachDetachController {
             .context
             .caches
             .volumes
-            .by_index_term(name)
+            .find_by_index_key(name)
             .iter()
             .any(|volume| Holders::of(volume).is_some())
         {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let mut volume = observe::observe_volume(&self.context.caches, name, None);
         let (overdue, next_countdown_step) = self.advance_detach_countdowns(&volume);
         if !plan_attach_steps(&volume, &overdue).is_empty() {
             let listed = self.attachment_api().list(&ListParams::default()).await;
-            let listed = listed.doing(|| "list volume attachments".into())?;
+            let listed = listed.with_action_context(|| "list volume attachments".into())?;
             volume = observe::observe_volume(&self.context.caches, name, Some(listed));
         }
         // If a step fails on one node, the steps for the other nodes must still be applied.
@@ -135,8 +137,8 @@ impl AttachDetachController {
         let mut overdue = Vec::new();
         let mut next = None;
         for node in volume.lost_nodes() {
-            let countdown = before.remove(node).unwrap_or_else(Countdowns::new);
-            match countdown.advance(&(), "", &[(node, FORCE_DETACH_TIMEOUT)]) {
+            let countdown = before.remove(node).unwrap_or_else(DeletionCountdowns::new);
+            match countdown.advance_countdowns(&(), "", &[(node, FORCE_DETACH_TIMEOUT)]) {
                 None => overdue.push(node.to_owned()),
                 wait => next = wait,
             }
@@ -167,7 +169,8 @@ impl AttachDetachController {
                 let Some(attachment) = volume.managed_attachment_on(node) else { return Ok(()) };
                 self.update_volumes_attached(volume, node, step).await?;
                 let deleted = self.context.delete(attachment, meta::same_uid_preconditions).await;
-                deleted.doing(|| format!("detach {} from node {node}", volume.name))?;
+                deleted
+                    .with_action_context(|| format!("detach {} from node {node}", volume.name))?;
             }
         }
         info!(volume = %volume.name, ?step, "applied an attach or detach step");
@@ -198,7 +201,7 @@ impl AttachDetachController {
                 );
             }
         }
-        created.map(drop).doing(|| format!("attach {} to node {node}", volume.name))
+        created.map(drop).with_action_context(|| format!("attach {} to node {node}", volume.name))
     }
 
     /// Repeats a create request for an attachment whose result is unknown, even if the pod is gone.
@@ -210,7 +213,9 @@ impl AttachDetachController {
         };
         let created = self.attachment_api().create(&PostParams::default(), &attachment).await;
         if !created.as_ref().is_err_and(is_already_exists) {
-            created.doing(|| format!("attach {volume} to node {}", attachment.spec.node_name))?;
+            created.with_action_context(|| {
+                format!("attach {volume} to node {}", attachment.spec.node_name)
+            })?;
         }
         self.unconfirmed_attachments.lock().remove(volume);
         Ok(())
@@ -227,7 +232,7 @@ impl AttachDetachController {
         let _guard = self.node_update_lock.lock().await;
         let api = self.context.api::<Node>();
         let node = ignore_missing_object(name, api.get(name).await)
-            .doing(|| format!("get node {name}"))?;
+            .with_action_context(|| format!("get node {name}"))?;
         if let AttachStep::Detach(_, evidence) = step
             && !evidence.is_true_for(&volume.name, node.as_ref())
         {

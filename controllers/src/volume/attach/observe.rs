@@ -13,7 +13,7 @@ use super::plan::{CsiVolume, VolumeUser, is_exclusive, is_out_of_service, volume
 use crate::framework::cache::Cache;
 use crate::framework::context::Caches;
 use crate::framework::indexes::{
-    attached_volumes, attachment_volume_names, claim_key, claim_ref_term, csi_unique_name,
+    attached_volumes, attachment_volume_names, claim_key, csi_unique_name, index_key_for_claim_ref,
 };
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
@@ -28,7 +28,7 @@ pub(super) fn observe_volume(
     name: &str,
     listed: Option<Vec<VolumeAttachment>>,
 ) -> CsiVolume {
-    let sources = caches.volumes.by_index_term(name);
+    let sources = caches.volumes.find_by_index_key(name);
     let mut volume = CsiVolume { name: name.to_owned(), ..CsiVolume::default() };
     volume.is_exclusive = sources.iter().any(|source| is_exclusive(source));
     if csi::requires_attach(caches.csi_drivers.get(&Key::new("", volume.driver_name())).as_deref())
@@ -50,7 +50,7 @@ pub(super) fn observe_volume(
     };
     volume.attachments = match listed {
         Some(listed) => listed.into_iter().filter(belongs).map(Arc::new).collect(),
-        None => caches.attachments.by_index_terms(&terms),
+        None => caches.attachments.find_by_index_keys(&terms),
     };
     volume.attachments.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     volume.attachments.dedup_by(|a, b| a.metadata.name == b.metadata.name);
@@ -58,7 +58,7 @@ pub(super) fn observe_volume(
     let attached_nodes =
         volume.attachments.iter().map(|attachment| attachment.spec.node_name.as_str());
     let names = volume.users.iter().map(|user| pods::node_name(&user.pod)).chain(attached_nodes);
-    let mut nodes = caches.nodes.by_index_term(name);
+    let mut nodes = caches.nodes.find_by_index_key(name);
     nodes.extend(names.filter_map(|node| caches.nodes.get(&Key::new("", node))));
     volume.nodes =
         nodes.into_iter().map(|node| (meta::name(&node.metadata).to_owned(), node)).collect();
@@ -73,7 +73,7 @@ fn pods_using_volume(caches: &Caches, volume: &PersistentVolume) -> Option<Vec<V
         bound_claim_uid(volume) == Some(meta::uid(&claim.metadata))
             && volume_name(claim) == Some(source)
     })?;
-    let mut claim_pods = caches.pods.by_index_term(&pods::claim_user_term(&key));
+    let mut claim_pods = caches.pods.find_by_index_key(&pods::index_key_for_pods_using_claim(&key));
     claim_pods.retain(|pod| {
         // An ephemeral volume never uses a claim that has its name but another owner. So the pod
         // must own the claim, or refer to it with `claimName`.
@@ -144,11 +144,11 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
         );
         let state = |node: &Arc<Node>| (is_ready(node), is_out_of_service(node));
         if let Some(node) = new.or(old).filter(|_| old.map(state) != new.map(state)) {
-            let on_this_node = pods::node_term(meta::name(&node.metadata));
-            for pod in all_pods.by_index_term(&on_this_node) {
+            let on_this_node = pods::index_key_for_node(meta::name(&node.metadata));
+            for pod in all_pods.find_by_index_key(&on_this_node) {
                 names.extend(csi_names_of_claims(&volumes, pods::claim_keys(&pod)));
             }
-            for attachment in attachments.by_index_term(&on_this_node) {
+            for attachment in attachments.find_by_index_key(&on_this_node) {
                 names.extend(csi_names_of_attachment(&volumes, &attachment));
             }
         }
@@ -160,7 +160,9 @@ fn csi_names_of_claims(
     volumes: &Cache<PersistentVolume>,
     claims: impl IntoIterator<Item = Key>,
 ) -> Vec<String> {
-    let bound = claims.into_iter().flat_map(|claim| volumes.by_index_term(&claim_ref_term(&claim)));
+    let bound = claims
+        .into_iter()
+        .flat_map(|claim| volumes.find_by_index_key(&index_key_for_claim_ref(&claim)));
     bound.filter_map(|volume| csi_unique_name(&volume)).collect()
 }
 

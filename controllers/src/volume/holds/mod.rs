@@ -35,7 +35,7 @@ use crate::framework::indexes::claim_key;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The time that nodes which joined after the backup get to register again. It covers one heartbeat
 /// and its timeout.
@@ -60,17 +60,17 @@ impl Controller for VolumeHoldController {
     type Key = ();
     const NAME: &'static str = "volume-holds";
 
-    async fn pass(&self, (): &()) -> Result<Next, Error> {
+    async fn pass(&self, (): &()) -> Result<NextReconcile, Error> {
         let mut volumes = self.context.caches.volumes.all();
         volumes.retain(|volume| Holders::of(volume).is_some());
         let mut claims = self.context.caches.claims.all();
         claims.retain(|claim| is_marked(claim));
         if volumes.is_empty() && claims.is_empty() {
             self.cleared.lock().clear();
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         if let Some(delay) = NODE_REGISTRATION_WAIT.checked_sub(self.start.elapsed()) {
-            return Ok(Next::After(delay));
+            return Ok(NextReconcile::After(delay));
         }
         let nodes = self.context.caches.nodes.all();
         let responses =
@@ -137,7 +137,7 @@ impl VolumeHoldController {
         }
         let name = meta::name(&node.metadata);
         let mut running = self.list_pods_on_node(name, "runningpods/").await?;
-        let api_pods = self.context.caches.pods.by_index_term(&pods::node_term(name));
+        let api_pods = self.context.caches.pods.find_by_index_key(&pods::index_key_for_node(name));
         running
             .retain(|pod| api_pods.iter().all(|api_pod| api_pod.metadata.uid != pod.metadata.uid));
         let full_pods = if running.is_empty() {
@@ -166,7 +166,7 @@ impl VolumeHoldController {
         let needed = Vec::from_iter(api_pods.iter().flat_map(|pod| pods::claim_keys(pod)));
         let mounted = volumes_in_use(node)
             .iter()
-            .flat_map(|name| self.context.caches.volumes.by_index_term(name));
+            .flat_map(|name| self.context.caches.volumes.find_by_index_key(name));
         let unneeded =
             mounted.filter(|volume| claim_key(volume).is_none_or(|key| !needed.contains(&key)));
         unneeded

@@ -28,13 +28,13 @@ use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
 use super::local::LocalProvisioner;
 use super::{bound, bound_claim_uid};
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, chain, ignore_missing_object, is_not_found};
+use crate::framework::error::{ApiErrorContext, Error, chain, ignore_missing_object, is_not_found};
 use crate::framework::events::Severity::{self, Normal, Warning};
-use crate::framework::indexes::{claim_key, claim_ref_term};
+use crate::framework::indexes::{claim_key, index_key_for_claim_ref};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The condition of a claim whose file system can be expanded only when no pod uses it.
 const RESIZE_PENDING: &str = "FileSystemResizePending";
@@ -114,7 +114,8 @@ impl VolumePreparer {
         source: &str,
         volume: &PersistentVolume,
     ) -> Result<bool, Error> {
-        let before = self.fetch_volume(source).await?.filter(|source| !bound::is_released(source));
+        let before =
+            self.fetch_volume(source).await?.filter(|source| !bound::is_volume_released(source));
         let Some(before) = before else { return Ok(false) };
         if let Some(why) = blocked(&before) {
             return Err(Error::Unfinished(why));
@@ -139,7 +140,7 @@ impl VolumePreparer {
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
         size: Quantity,
-    ) -> Result<Next, Error> {
+    ) -> Result<NextReconcile, Error> {
         if let Some(why) = blocked(volume) {
             return Err(Error::Unfinished(why));
         }
@@ -168,7 +169,7 @@ impl VolumePreparer {
                 "VolumeResizeSuccessful",
                 format!("Expanded to {size}"),
             );
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         if resize_conditions.is_empty() {
             let message = format!(
@@ -185,7 +186,7 @@ impl VolumePreparer {
                 .await?;
             self.record_event(claim, Normal, "FileSystemResizeRequired", message);
         }
-        Ok(Next::After(RESIZE_RETRY))
+        Ok(NextReconcile::After(RESIZE_RETRY))
     }
 
     /// Tells the volume's node to create or expand the volume's file system. Does nothing if the
@@ -220,15 +221,16 @@ impl VolumePreparer {
             Err(error) if is_not_found(&error) => Err(Error::Unfinished(format!(
                 "node {node} cannot limit the size of volumes or clone them; upgrade its agent"
             ))),
-            response => {
-                response.map(Some).doing(|| format!("prepare volume {name} on node {node}"))
-            }
+            response => response
+                .map(Some)
+                .with_action_context(|| format!("prepare volume {name} on node {node}")),
         }
     }
 
     async fn fetch_volume(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {
         let api = self.context.api::<PersistentVolume>();
-        ignore_missing_object(name, api.get(name).await).doing(|| format!("get volume {name}"))
+        ignore_missing_object(name, api.get(name).await)
+            .with_action_context(|| format!("get volume {name}"))
     }
 
     fn record_event(
@@ -246,29 +248,31 @@ impl Controller for VolumePreparer {
     type Key = Key;
     const NAME: &'static str = "volume-preparer";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
-        let Some(claim) = caches.claims.get(key) else { return Ok(Next::OnChange) };
+        let Some(claim) = caches.claims.get(key) else { return Ok(NextReconcile::OnChange) };
         let volume =
-            caches.volumes.by_index_term(&claim_ref_term(key)).into_iter().find(|volume| {
-                let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
-                provisioner.is_some_and(is_built_in)
-                    && bound_claim_uid(volume) == claim.metadata.uid.as_deref()
-            });
-        let Some(volume) = volume else { return Ok(Next::OnChange) };
+            caches.volumes.find_by_index_key(&index_key_for_claim_ref(key)).into_iter().find(
+                |volume| {
+                    let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
+                    provisioner.is_some_and(is_built_in)
+                        && bound_claim_uid(volume) == claim.metadata.uid.as_deref()
+                },
+            );
+        let Some(volume) = volume else { return Ok(NextReconcile::OnChange) };
         let (reason, done) = if plan::is_unfinished(&volume) {
             (
                 "ProvisioningFailed",
-                self.finish_new_volume(&claim, &volume).await.map(|()| Next::OnChange),
+                self.finish_new_volume(&claim, &volume).await.map(|()| NextReconcile::OnChange),
             )
         } else if let Some(size) = plan::plan_expansion(&claim, &volume) {
             ("VolumeResizeFailed", self.expand_volume(&claim, &volume, size).await)
         } else {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         done.inspect_err(|error| {
             // A conflict only means that a cache is stale, so it is not reported to the user.
-            if !(matches!(error, Error::Api { .. }) && error.is_expected()) {
+            if !(matches!(error, Error::Api { .. }) && error.is_routine_failure()) {
                 self.record_event(&claim, Warning, reason, chain(error));
             }
         })

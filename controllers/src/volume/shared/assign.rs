@@ -42,11 +42,11 @@ use super::plan::{
 use crate::framework::context::Context;
 use crate::framework::error::Error;
 use crate::framework::events::Severity::Warning;
-use crate::framework::indexes::{claim_key, claim_ref_term};
+use crate::framework::indexes::{claim_key, index_key_for_claim_ref};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::volume::{local, volume_name};
 
 /// The delay before a failed assignment is sent again. A timer is needed because no event reports
@@ -197,7 +197,11 @@ impl SharedVolumeController {
 
     fn pods_needing_claim(&self, claim: Option<Key>) -> Vec<Arc<Pod>> {
         let Some(claim) = claim else { return Vec::new() };
-        let mut pods = self.context.caches.pods.by_index_term(&pods::claim_user_term(&claim));
+        let mut pods = self
+            .context
+            .caches
+            .pods
+            .find_by_index_key(&pods::index_key_for_pods_using_claim(&claim));
         pods.retain(|pod| claims_needed_by(pod).contains(&claim));
         pods
     }
@@ -268,10 +272,10 @@ impl SharedVolumeController {
         self.context.patch(claim, patch, false).await.map(drop)
     }
 
-    async fn assign_volumes_to_node(&self, name: &str) -> Next {
+    async fn assign_volumes_to_node(&self, name: &str) -> NextReconcile {
         let nodes = self.real_nodes();
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
-        let Some(node) = node.filter(|node| is_ready(node)) else { return Next::OnChange };
+        let Some(node) = node.filter(|node| is_ready(node)) else { return NextReconcile::OnChange };
         let volumes = self.shared_volumes_with_nodes(self.context.caches.volumes.all());
         // After a restore, leave all exports unchanged until it is known which nodes use the
         // volumes.
@@ -279,7 +283,7 @@ impl SharedVolumeController {
             .iter()
             .any(|(volume, _)| Holders::of(volume).is_some_and(|holders| holders.0.is_empty()));
         if has_unknown_users {
-            return Next::OnChange;
+            return NextReconcile::OnChange;
         }
         let mut desired = plan_assignment(node, &nodes, &volumes, &self.responses.lock());
         self.restrict_new_exports_to_pod_nodes(&mut desired);
@@ -300,7 +304,7 @@ impl SharedVolumeController {
             let mut accesses = response.report.values().flat_map(|clients| clients.values());
             !accesses.any(|access| matches!(access, Access::Refused(_)))
         });
-        if is_done { Next::OnChange } else { Next::After(RETRY_DELAY) }
+        if is_done { NextReconcile::OnChange } else { NextReconcile::After(RETRY_DELAY) }
     }
 
     /// Changes `desired` so that a node gets a new export only if the API shows a pod of the volume
@@ -383,13 +387,14 @@ impl Controller for SharedVolumeController {
     type Key = SharedVolumeTask;
     const NAME: &'static str = "shared-volumes";
 
-    async fn pass(&self, task: &SharedVolumeTask) -> Result<Next, Error> {
+    async fn pass(&self, task: &SharedVolumeTask) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         match task {
             SharedVolumeTask::Node(name) => return Ok(self.assign_volumes_to_node(name).await),
             SharedVolumeTask::Claim(key) => {
-                let volumes = self
-                    .shared_volumes_with_nodes(caches.volumes.by_index_term(&claim_ref_term(key)));
+                let volumes = self.shared_volumes_with_nodes(
+                    caches.volumes.find_by_index_key(&index_key_for_claim_ref(key)),
+                );
                 volumes.iter().for_each(|usage| self.queue_nodes_of_volume(usage));
                 if let Some(claim) = caches.claims.get(key) {
                     self.select_home_node(&claim).await?;
@@ -412,7 +417,7 @@ impl Controller for SharedVolumeController {
                 }
             }
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 

@@ -40,11 +40,11 @@ use self::plan::{
 };
 use crate::framework::context::Context;
 use crate::framework::error::Error;
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::Normal;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
@@ -225,7 +225,7 @@ impl Autoscalers {
         plan.set_condition("AbleToScale", true, "SucceededRescale", message);
         plan.status.last_scale_time = Some(meta::time(meta::now()));
         let message = format!("New size: {replicas}; reason: {reason}");
-        plan.notices.push(Notice::new(Normal, "SuccessfulRescale", message));
+        plan.notices.push(PlannedEvent::new(Normal, "SuccessfulRescale", message));
     }
 }
 
@@ -233,17 +233,17 @@ impl Controller for Autoscalers {
     type Key = Key;
     const NAME: &'static str = "horizontalpodautoscaler";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let Some(autoscaler) = self.context.caches.autoscalers.get(key) else {
             self.states.lock().remove(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
-        let Some(spec) = &autoscaler.spec else { return Ok(Next::OnChange) };
+        let Some(spec) = &autoscaler.spec else { return Ok(NextReconcile::OnChange) };
         let mut plan = AutoscalerPlan::new(&autoscaler, meta::now());
         self.reconcile(key, &autoscaler, spec, &mut plan).await;
 
         let next_pass_in = if plan.is_starting_up { STARTUP_SYNC_PERIOD } else { SYNC_PERIOD };
-        for Notice { severity, reason, message } in plan.notices {
+        for PlannedEvent { severity, reason, message } in plan.notices {
             self.context.record_event(COMPONENT, &*autoscaler, severity, reason, message);
         }
         let is_status_unchanged =
@@ -253,6 +253,6 @@ impl Controller for Autoscalers {
                 HorizontalPodAutoscaler { status: Some(plan.status), ..(*autoscaler).clone() };
             self.context.write_status("autoscaler", key, &update).await?;
         }
-        Ok(Next::After(next_pass_in))
+        Ok(NextReconcile::After(next_pass_in))
     }
 }

@@ -28,15 +28,15 @@ use self::plan::{ScheduledRun, plan_cron_job, record_started_run, scheduled_time
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::{
-    Doing, Error, chain, ignore_not_found, is_already_exists, is_namespace_terminating,
+    ApiErrorContext, Error, chain, ignore_not_found, is_already_exists, is_namespace_terminating,
 };
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const COMPONENT: &str = "cronjob-controller";
 /// The annotation that stores when a CronJob's schedule changed, so that the next leader knows this
@@ -125,7 +125,7 @@ impl CronJobs {
     /// exist.
     async fn fetch_job(&self, key: &Key, name: &str) -> Result<Option<Job>, Error> {
         ignore_not_found(self.job_api(key).get(name).await)
-            .doing(|| format!("get job {}/{name}", key.namespace))
+            .with_action_context(|| format!("get job {}/{name}", key.namespace))
     }
 
     fn job_api(&self, key: &Key) -> Api<Job> {
@@ -172,7 +172,7 @@ impl CronJobs {
         if is_already_exists(&create_error) {
             return Ok(None);
         }
-        Err(create_error).doing(|| format!("create job {}/{name}", key.namespace))
+        Err(create_error).with_action_context(|| format!("create job {}/{name}", key.namespace))
     }
 
     async fn delete_job(&self, key: &Key, cron: &CronJob, job: &Job) -> Result<(), Error> {
@@ -190,7 +190,7 @@ impl CronJobs {
         self.job_expectations.cancel_expected_deletion(key, uid);
         let message = format!("Deleted job: {}", chain(&err));
         self.context.record_event(COMPONENT, cron, Warning, "FailedDelete", message);
-        Err(err).doing(|| format!("delete job {}/{name}", key.namespace))
+        Err(err).with_action_context(|| format!("delete job {}/{name}", key.namespace))
     }
 
     /// Writes the CronJob's status and the annotation with the time of its last schedule change,
@@ -229,16 +229,16 @@ impl Controller for CronJobs {
     type Key = Key;
     const NAME: &'static str = "cronjob";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let cron_job_revision = caches.cron_jobs.revision();
         let job_revision = caches.jobs.revision();
         let Some(cron) = caches.cron_jobs.get(key) else {
             self.cron_job_expectations.forget(key);
             self.job_expectations.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
-        let mut jobs = caches.jobs.by_index_term(&pods::controlled_by_term(&cron.metadata));
+        let mut jobs = caches.jobs.find_by_index_key(&pods::index_key_for_owner(&cron.metadata));
 
         // Wait until the caches show the writes of the previous pass.
         let is_job_live = |uid: &str| {
@@ -248,10 +248,10 @@ impl Controller for CronJobs {
         if let Some(wait) =
             self.cron_job_expectations.time_to_wait(key, cron_job_revision, |_| false)
         {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         if let Some(wait) = self.job_expectations.time_to_wait(key, job_revision, is_job_live) {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         let uncached_jobs = self.fetch_uncached_active_jobs(key, &cron, &jobs).await?;
         jobs.extend(uncached_jobs);
@@ -273,7 +273,7 @@ impl Controller for CronJobs {
             }
         }
         self.write_status(key, &cron, plan.status, schedule_changed_at).await?;
-        for Notice { severity, reason, message } in plan.notices {
+        for PlannedEvent { severity, reason, message } in plan.notices {
             self.context.record_event(COMPONENT, &*cron, severity, reason, message);
         }
         for job in &plan.expired {

@@ -31,7 +31,7 @@ use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::backoff::PodFailures;
 use crate::workloads::claim::{apply_claim, plan_claim};
 use crate::workloads::pod_control::PodControl;
@@ -140,7 +140,7 @@ impl Controller for DaemonSets {
     type Key = Key;
     const NAME: &'static str = "daemonset";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let daemon_set_revision = caches.daemon_sets.revision();
         let pod_revision = caches.pods.revision();
@@ -148,7 +148,7 @@ impl Controller for DaemonSets {
             self.pods.forget(key);
             self.daemon_set_expectations.forget(key);
             self.revisions.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         let uid = meta::uid(&set.metadata);
         let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
@@ -161,27 +161,27 @@ impl Controller for DaemonSets {
             })
         });
         if let Some(wait) = wait {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         // Adopt and release pods, so that the DaemonSet owns the pods that its selector matches.
-        let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
+        let Some(spec) = &set.spec else { return Ok(NextReconcile::OnChange) };
         let selector = meta::selector(&spec.selector)?;
         let is_terminating = meta::is_deleting(&set.metadata);
         let claim = plan_claim(uid, is_terminating, &selector, candidates);
         let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
         if is_terminating {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         // Make sure that the newest ControllerRevision contains the current pod template.
         let history = self.revisions.claim_revisions(key, &set, &selector).await?;
         let hash = match self.revisions.ensure_newest(key, &set, &history).await? {
             NewestRevision::Current(revision) => template_hash_of(&revision.metadata).to_owned(),
-            NewestRevision::JustWritten => return Ok(Next::OnChange),
+            NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
             NewestRevision::Collision(count) => {
                 let stored_status = set.status.clone().unwrap_or_default();
                 let status = DaemonSetStatus { collision_count: Some(count), ..stored_status };
                 self.write_status(key, &set, status).await?;
-                return Ok(Next::OnChange);
+                return Ok(NextReconcile::OnChange);
             }
         };
 

@@ -40,13 +40,15 @@ use self::rollout::{Resize, RolloutStep, plan_cleanup, plan_rollout};
 use self::spec::replica_set_size;
 pub(crate) use self::spec::{Rounding, resolve_int_or_percent};
 use crate::framework::context::{Caches, Context};
-use crate::framework::error::{Doing, Error, chain, is_already_exists, is_namespace_terminating};
+use crate::framework::error::{
+    ApiErrorContext, Error, chain, is_already_exists, is_namespace_terminating,
+};
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::claim::{apply_claim, plan_claim};
 use skiff_api::reasons;
 use skiff_api::shape::equal;
@@ -67,7 +69,7 @@ impl Controller for DeploymentController {
     type Key = Key;
     const NAME: &'static str = "deployment";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         // Observe the Deployment. Read the revisions of the caches first, so that all objects
         // that are read afterwards are at least as new as these revisions.
         let caches = &self.context.caches;
@@ -76,19 +78,19 @@ impl Controller for DeploymentController {
         let Some(deployment) = caches.deployments.get(key) else {
             self.replica_set_expectations.forget(key);
             self.deployment_expectations.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
 
         // Wait until the caches show the writes of the last pass.
         let cache_delay =
             self.delay_for_stale_caches(key, deployment_cache_revision, replica_set_cache_revision);
         if let Some(delay) = cache_delay {
-            return Ok(Next::After(delay));
+            return Ok(NextReconcile::After(delay));
         }
 
         // Claim the Deployment's ReplicaSets, and find out which of them has the current template.
         let Some(mut replica_sets) = self.claim_replica_sets(key, &deployment).await? else {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
 
         // A terminating Deployment does not continue its rollout. It only reports its status.
@@ -101,7 +103,7 @@ impl Controller for DeploymentController {
         // is outdated. The watch event for the write then triggers the next pass.
         let wrote_deployment = self.mark_revision(key, &deployment, &mut replica_sets).await?;
         if wrote_deployment {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
 
         // Plan the next step of the rollout, and apply this step.
@@ -112,7 +114,7 @@ impl Controller for DeploymentController {
             }
             RolloutStep::Resize(resizes) => {
                 self.resize_replica_sets(key, &deployment, resizes).await?;
-                Ok(Next::OnChange)
+                Ok(NextReconcile::OnChange)
             }
             RolloutStep::Wait => {
                 // No ReplicaSet is about to change, so report the status and clean up.
@@ -239,7 +241,7 @@ impl DeploymentController {
         let api = self.context.api_in::<Deployment>(&key.namespace);
         let result =
             api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-        let patched = result.doing(|| format!("set revision of deployment {key}"))?;
+        let patched = result.with_action_context(|| format!("set revision of deployment {key}"))?;
         self.deployment_expectations.expect_write(key, &patched.metadata);
         Ok(())
     }
@@ -249,7 +251,7 @@ impl DeploymentController {
         let pod_cache = &self.context.caches.pods;
         replica_sets.old.iter().any(|replica_set| {
             let old_pods =
-                pod_cache.by_index_term(&pods::controlled_by_term(&replica_set.metadata));
+                pod_cache.find_by_index_key(&pods::index_key_for_owner(&replica_set.metadata));
             old_pods.iter().any(|pod| !pods::is_terminal(pod))
         })
     }
@@ -262,8 +264,8 @@ impl DeploymentController {
         deployment: &Deployment,
         replica_sets: &OwnedReplicaSets,
         replicas: i32,
-    ) -> Result<Next, Error> {
-        let Some(template) = spec::template(deployment) else { return Ok(Next::OnChange) };
+    ) -> Result<NextReconcile, Error> {
+        let Some(template) = spec::template(deployment) else { return Ok(NextReconcile::OnChange) };
         let next_revision = revision::next_revision(replica_sets);
         let desired = revision::build_replica_set(deployment, template, replicas, next_revision)?;
         let name = meta::name(&desired.metadata);
@@ -277,7 +279,7 @@ impl DeploymentController {
                 }
                 let outcome = CreationOutcome::Created { name };
                 self.report_status(key, deployment, replica_sets, outcome).await?;
-                Ok(Next::OnChange)
+                Ok(NextReconcile::OnChange)
             }
             Err(err) if is_already_exists(&err) => {
                 // The name ends with a hash of the template and of `status.collisionCount`. After a
@@ -286,10 +288,10 @@ impl DeploymentController {
                     let outcome = CreationOutcome::NameCollision;
                     self.report_status(key, deployment, replica_sets, outcome).await?;
                 }
-                Err(err).doing(|| format!("create replica set {name}"))
+                Err(err).with_action_context(|| format!("create replica set {name}"))
             }
             // A terminating namespace accepts no new objects, so a retry would be useless.
-            Err(err) if is_namespace_terminating(&err) => Ok(Next::OnChange),
+            Err(err) if is_namespace_terminating(&err) => Ok(NextReconcile::OnChange),
             Err(err) => {
                 // Report any other error both in an Event and in the Deployment's status.
                 let error = chain(&err);
@@ -299,7 +301,7 @@ impl DeploymentController {
 
                 let outcome = CreationOutcome::Failed { name, error: &error };
                 self.report_status(key, deployment, replica_sets, outcome).await?;
-                Err(err).doing(|| format!("create replica set {name}"))
+                Err(err).with_action_context(|| format!("create replica set {name}"))
             }
         }
     }
@@ -362,7 +364,8 @@ impl DeploymentController {
         let name = meta::name(&desired.metadata);
         let api = self.context.api_in::<ReplicaSet>(&key.namespace);
         let result = api.replace(name, &PostParams::default(), desired).await;
-        let updated = result.doing(|| format!("update replica set {}/{name}", key.namespace))?;
+        let updated = result
+            .with_action_context(|| format!("update replica set {}/{name}", key.namespace))?;
         self.replica_set_expectations.expect_write(key, &updated.metadata);
         Ok(updated)
     }
@@ -382,7 +385,7 @@ impl DeploymentController {
         deployment: &Deployment,
         replica_sets: &OwnedReplicaSets,
         outcome: CreationOutcome<'_>,
-    ) -> Result<Next, Error> {
+    ) -> Result<NextReconcile, Error> {
         let plan = plan_status(deployment, replica_sets, outcome, meta::now());
 
         let is_up_to_date =
@@ -413,8 +416,9 @@ impl DeploymentController {
             let name = meta::name(&replica_set.metadata);
             // The precondition makes the deletion fail if another client has changed the
             // ReplicaSet in the meantime, for example by scaling it up.
-            let result = self.context.delete(&*replica_set, meta::unchanged_preconditions).await;
-            result.doing(|| format!("delete replica set {}/{name}", key.namespace))?;
+            let result = self.context.delete(&*replica_set, meta::same_version_preconditions).await;
+            result
+                .with_action_context(|| format!("delete replica set {}/{name}", key.namespace))?;
         }
         Ok(())
     }

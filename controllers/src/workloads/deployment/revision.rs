@@ -212,7 +212,7 @@ pub(crate) fn build_replica_set(
 ) -> Result<ReplicaSet, Error> {
     let collision_count = deployment.status.as_ref().and_then(|status| status.collision_count);
     let hash = template_hash(template, collision_count)?;
-    let name = meta::derived_name(meta::name(&deployment.metadata), &hash, meta::LONGEST_NAME);
+    let name = meta::name_with_suffix(meta::name(&deployment.metadata), &hash, meta::LONGEST_NAME);
 
     // Add the hash to the labels of the pods. The ReplicaSet itself gets the same labels.
     let mut template = template.clone();

@@ -33,14 +33,14 @@ pub(crate) use self::stale::StaleDisruptions;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::Error;
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::keys_of_selecting_objects;
+use crate::framework::runner::{Controller, NextReconcile};
+use crate::framework::triggers::find_objects_whose_selector_matches;
 use crate::workloads::deployment::{Rounding, resolve_int_or_percent};
 use crate::workloads::scale::ScaleClient;
 
@@ -66,7 +66,7 @@ impl Disruptions {
         queue.reconciles(&caches.disruption_budgets);
         let budgets = caches.disruption_budgets.clone();
         queue.watches(&caches.pods, move |old, new| {
-            keys_of_selecting_objects(&budgets, old, new, budget_covers_pod)
+            find_objects_whose_selector_matches(&budgets, old, new, budget_covers_pod)
         });
         watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.deployments);
         watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.stateful_sets);
@@ -96,7 +96,9 @@ fn watch_workload_replicas<W>(
 {
     let budgets = budgets.clone();
     queue.watches(workloads, move |_, new| {
-        keys_of_selecting_objects(&budgets, None, new, |budget, _| depends_on_replicas(budget))
+        find_objects_whose_selector_matches(&budgets, None, new, |budget, _| {
+            depends_on_replicas(budget)
+        })
     });
 }
 
@@ -104,15 +106,15 @@ impl Controller for Disruptions {
     type Key = Key;
     const NAME: &'static str = "disruption";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let budget_revision = caches.disruption_budgets.revision();
         let Some(budget) = caches.disruption_budgets.get(key) else {
             self.budget_expectations.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         if let Some(wait) = self.budget_expectations.time_to_wait(key, budget_revision, |_| false) {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         let mut covered_pods = caches.pods.in_namespace(&key.namespace);
         covered_pods.retain(|pod| budget_covers_pod(&budget, pod));
@@ -131,7 +133,7 @@ impl Controller for Disruptions {
             self.budget_expectations.expect_write(key, &updated.metadata);
             let notice =
                 plan_budget_event(&budget, &covered_pods, workload_replicas.as_ref().err());
-            if let Some(Notice { severity, reason, message }) = notice {
+            if let Some(PlannedEvent { severity, reason, message }) = notice {
                 self.context.record_event(COMPONENT, &*budget, severity, reason, message);
             }
         }
@@ -163,12 +165,16 @@ fn plan_budget_event(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
     error: Option<&Error>,
-) -> Option<Notice> {
+) -> Option<PlannedEvent> {
     if let Some(error) = error {
-        return Some(Notice::new(Warning, "CalculateExpectedPodCountFailed", error.to_string()));
+        return Some(PlannedEvent::new(
+            Warning,
+            "CalculateExpectedPodCountFailed",
+            error.to_string(),
+        ));
     }
     if covered.is_empty() {
-        return Some(Notice::new(Normal, "NoPods", "No matching pods found".into()));
+        return Some(PlannedEvent::new(Normal, "NoPods", "No matching pods found".into()));
     }
     let unmanaged = covered.iter().find(|pod| meta::controller_of(&pod.metadata).is_none())?;
     let message = format!(
@@ -176,7 +182,7 @@ fn plan_budget_event(
          minAvailable to a whole number",
         meta::name(&unmanaged.metadata)
     );
-    depends_on_replicas(budget).then(|| Notice::new(Warning, "UnmanagedPods", message))
+    depends_on_replicas(budget).then(|| PlannedEvent::new(Warning, "UnmanagedPods", message))
 }
 
 /// Returns the status for a budget whose numbers cannot be computed. This status allows no

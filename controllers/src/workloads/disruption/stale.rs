@@ -14,11 +14,11 @@ use serde_json::json;
 
 use super::DELETION_TIMEOUT;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error};
+use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 
@@ -43,13 +43,17 @@ impl Controller for StaleDisruptions {
     type Key = Key;
     const NAME: &'static str = "stale-disruption";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
-        let Some(pod) = self.context.caches.pods.get(key) else { return Ok(Next::OnChange) };
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
+        let Some(pod) = self.context.caches.pods.get(key) else {
+            return Ok(NextReconcile::OnChange);
+        };
         let now = meta::now();
-        let Some(marked_at) = disruption_target_since(&pod) else { return Ok(Next::OnChange) };
+        let Some(marked_at) = disruption_target_since(&pod) else {
+            return Ok(NextReconcile::OnChange);
+        };
         let remaining = DELETION_TIMEOUT.saturating_sub(skiff_clock::elapsed(marked_at, now));
         if !remaining.is_zero() {
-            return Ok(Next::After(remaining));
+            return Ok(NextReconcile::After(remaining));
         }
         let patch = json!({
             "metadata": { "resourceVersion": pod.metadata.resource_version },
@@ -63,8 +67,8 @@ impl Controller for StaleDisruptions {
         let patched =
             api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(&patch)).await;
         patched
-            .map(|_| Next::OnChange)
-            .doing(|| format!("reset the condition DisruptionTarget of pod {key}"))
+            .map(|_| NextReconcile::OnChange)
+            .with_action_context(|| format!("reset the condition DisruptionTarget of pod {key}"))
     }
 }
 

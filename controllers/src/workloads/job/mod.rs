@@ -40,14 +40,14 @@ use self::orphans::{TrackingState, pod_tracking_state};
 use self::plan::{JobPlan, PlannedPod, plan_job, time_until_expiry};
 use self::retry::JobBackOff;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, ignore_not_found};
+use crate::framework::error::{ApiErrorContext, Error, ignore_not_found};
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
-use crate::framework::triggers::keys_of_selecting_objects;
+use crate::framework::runner::{Controller, NextReconcile};
+use crate::framework::triggers::find_objects_whose_selector_matches;
 use crate::workloads::claim::{apply_claim, plan_claim};
 use crate::workloads::cronjob;
 use crate::workloads::pod_control::PodControl;
@@ -103,7 +103,8 @@ impl Jobs {
             if let Some(old) = old
                 && new.is_none_or(|new| new.metadata.uid != old.metadata.uid)
             {
-                let owned_pods = pod_cache.by_index_term(&pods::controlled_by_term(&old.metadata));
+                let owned_pods =
+                    pod_cache.find_by_index_key(&pods::index_key_for_owner(&old.metadata));
                 keys.extend(owned_pods.iter().map(|pod| JobQueueKey::Pod(Key::of(&pod.metadata))));
             }
             keys
@@ -124,7 +125,7 @@ impl Jobs {
         let job_cache = caches.jobs.clone();
         queue.watches(&caches.pods, move |_, new| {
             let orphan = new.filter(|pod| meta::controller_of(&pod.metadata).is_none());
-            keys_of_selecting_objects(&job_cache, None, orphan, orphans::would_adopt_pod)
+            find_objects_whose_selector_matches(&job_cache, None, orphan, orphans::would_adopt_pod)
                 .into_iter()
                 .map(JobQueueKey::Job)
         });
@@ -217,7 +218,7 @@ impl Jobs {
         }});
         let api = self.context.api_in::<Pod>(&key.namespace);
         let patched = api.patch(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-        ignore_not_found(patched).doing(|| format!("set finalizers of pod {key}"))
+        ignore_not_found(patched).with_action_context(|| format!("set finalizers of pod {key}"))
     }
 
     /// Removes finalizers, deletes pods and creates pods, as `plan` specifies.
@@ -241,7 +242,7 @@ impl Jobs {
 
         // After a conflict, the rest of the plan is outdated. Other errors may be permanent, so
         // they must not block the work on the other pods.
-        if untrack_result.as_ref().is_err_and(Error::is_expected) {
+        if untrack_result.as_ref().is_err_and(Error::is_routine_failure) {
             pods.delete(&pods_to_delete).await?;
             return untrack_result;
         }
@@ -255,17 +256,17 @@ impl Jobs {
 
     async fn delete_expired_job(&self, key: &Key, job: &Job) -> Result<(), Error> {
         let api = self.context.api_in::<Job>(&key.namespace);
-        let params =
-            DeleteParams::foreground().preconditions(meta::unchanged_preconditions(&job.metadata));
+        let params = DeleteParams::foreground()
+            .preconditions(meta::same_version_preconditions(&job.metadata));
         let result = ignore_not_found(api.delete(&key.name, &params).await);
-        result.doing(|| format!("delete job {key}"))?;
+        result.with_action_context(|| format!("delete job {key}"))?;
         Ok(())
     }
 
     /// Removes the tracking finalizer from the pod `key` if no Job will ever count the pod.
-    async fn reconcile_tracked_pod(&self, key: &Key) -> Result<Next, Error> {
+    async fn reconcile_tracked_pod(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
-        let Some(pod) = caches.pods.get(key) else { return Ok(Next::OnChange) };
+        let Some(pod) = caches.pods.get(key) else { return Ok(NextReconcile::OnChange) };
         let keeps_finalizer =
             match pod_tracking_state(&pod, &caches.jobs.in_namespace(&key.namespace)) {
                 TrackingState::KeepFinalizer => true,
@@ -277,7 +278,7 @@ impl Jobs {
         if !keeps_finalizer {
             self.set_tracking_finalizer(&pod, false).await?;
         }
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 
     /// Asks the API server, and not the cache, whether the Job with the name `job` exists and
@@ -289,14 +290,14 @@ impl Jobs {
         pod: &Pod,
     ) -> Result<bool, Error> {
         let api = self.context.api_in::<Job>(namespace);
-        let live_job =
-            ignore_not_found(api.get(job).await).doing(|| format!("get job {namespace}/{job}"))?;
+        let live_job = ignore_not_found(api.get(job).await)
+            .with_action_context(|| format!("get job {namespace}/{job}"))?;
         Ok(live_job
             .is_some_and(|job| meta::is_controlled_by(&pod.metadata, meta::uid(&job.metadata))))
     }
 
     /// Runs one pass for the Job `key`: writes its status, and creates and deletes its pods.
-    async fn reconcile_job(&self, key: &Key) -> Result<Next, Error> {
+    async fn reconcile_job(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let job_revision = caches.jobs.revision();
         let pod_revision = caches.pods.revision();
@@ -304,7 +305,7 @@ impl Jobs {
             self.pods.expectations.forget(key);
             self.job_expectations.forget(key);
             self.back_offs.lock().remove(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         let uid = meta::uid(&job.metadata);
         let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
@@ -316,12 +317,12 @@ impl Jobs {
             })
         });
         if let Some(wait) = wait {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
-        let Some(spec) = &job.spec else { return Ok(Next::OnChange) };
+        let Some(spec) = &job.spec else { return Ok(NextReconcile::OnChange) };
         let is_managed_here = is_managed_by_this_controller(spec.managed_by.as_deref());
         if !is_managed_here && meta::is_deleting(&job.metadata) {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         // Delete a finished Job when its `ttlSecondsAfterFinished` is over.
         let expires_in = time_until_expiry(&job, meta::now());
@@ -336,7 +337,7 @@ impl Jobs {
                 ));
             }
             self.delete_expired_job(key, &job).await?;
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         if !is_managed_here {
             return Ok(expires_in.into());
@@ -349,7 +350,7 @@ impl Jobs {
             let results =
                 join_all(owned_pods.map(|pod| self.remove_tracking_finalizer(key, pod))).await;
             results.into_iter().collect::<Result<(), _>>()?;
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         // Adopt and release pods. A finished Job adopts no pod, because it would delete the adopted
         // pod.
@@ -383,7 +384,7 @@ impl Jobs {
             self.queue.add_after(JobQueueKey::Job(key.clone()), delay);
         }
         self.apply_plan(key, &job, plan).await?;
-        Ok(Next::OnChange)
+        Ok(NextReconcile::OnChange)
     }
 }
 
@@ -391,7 +392,7 @@ impl Controller for Jobs {
     type Key = JobQueueKey;
     const NAME: &'static str = "job";
 
-    async fn pass(&self, queue_key: &JobQueueKey) -> Result<Next, Error> {
+    async fn pass(&self, queue_key: &JobQueueKey) -> Result<NextReconcile, Error> {
         match queue_key {
             JobQueueKey::Job(key) => self.reconcile_job(key).await,
             JobQueueKey::Pod(key) => self.reconcile_tracked_pod(key).await,
@@ -420,7 +421,7 @@ fn build_job_pod(job: &Job, key: &Key, planned: &PlannedPod) -> Option<Pod> {
     let Some(index) = planned.index else { return Some(pod) };
     // The API server appends five random characters to `generateName`, and truncates a prefix that
     // is too long. Shorten the Job's name here, so that the index is not cut off.
-    let prefix = meta::derived_name(&key.name, &format!("{index}-"), meta::LONGEST_LABEL - 5);
+    let prefix = meta::name_with_suffix(&key.name, &format!("{index}-"), meta::LONGEST_LABEL - 5);
     pod.metadata.generate_name = Some(prefix);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(COMPLETION_INDEX_KEY.into(), index.to_string());

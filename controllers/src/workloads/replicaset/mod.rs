@@ -37,7 +37,7 @@ use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::{self, Availability};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::claim::{apply_claim, plan_claim};
 use crate::workloads::pod_control::{MAX_PODS_PER_PASS, PodControl};
 
@@ -57,7 +57,7 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
     type Key = Key;
     const NAME: &'static str = O::CONTROLLER;
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         // Observe the ReplicaSet. Read the revisions of the caches first, so that all objects that
         // are read afterwards are at least as new as these revisions.
         let pod_cache = &self.context.caches.pods;
@@ -67,7 +67,7 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
             // The ReplicaSet was deleted. The garbage collector takes care of its pods.
             self.pod_control.forget(key);
             self.status_expectations.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
 
         // Wait until the cache shows the status that the last pass wrote. This controller never
@@ -76,7 +76,7 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
         if let Some(delay) =
             self.status_expectations.time_to_wait(key, replica_set_cache_revision, awaits_deletion)
         {
-            return Ok(Next::After(delay));
+            return Ok(NextReconcile::After(delay));
         }
 
         // Observe the ReplicaSet's pods and the orphans in its namespace. Wait until the cache
@@ -87,7 +87,7 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
         if let Some(delay) =
             self.pod_control.expectations.time_to_wait(key, pod_cache_revision, is_not_deleted)
         {
-            return Ok(Next::After(delay));
+            return Ok(NextReconcile::After(delay));
         }
 
         // Ignore the pods that have succeeded or failed. They are kept only for their logs.
@@ -161,8 +161,8 @@ impl<O: Replicated> ReplicaSetController<O> {
         let mut related = Vec::new();
         for candidate in self.replica_sets.in_namespace(meta::namespace(replica_set.meta())) {
             if meta::is_controlled_by(candidate.meta(), &deployment.uid) {
-                let index_term = pods::controlled_by_term(candidate.meta());
-                related.extend(pod_cache.by_index_term(&index_term));
+                let index_term = pods::index_key_for_owner(candidate.meta());
+                related.extend(pod_cache.find_by_index_key(&index_term));
             }
         }
         related
@@ -474,12 +474,12 @@ mod tests {
             ReplicaSet { metadata: testing::meta("web"), spec: testing::typed(spec), status: None };
         context.caches.replica_sets.apply(set);
         let (controller, _) = ReplicaSetController::new(&context, &context.caches.replica_sets);
-        let mut next = Next::OnChange;
+        let mut next = NextReconcile::OnChange;
         for _ in 0..20 {
             next = controller.pass(&Key::new("default", "web")).await.unwrap();
         }
         let created =
             sent_requests.lock().iter().filter(|request| request.0.starts_with("POST")).count();
-        assert_eq!((created, next), (15, Next::After(Duration::from_secs(1))));
+        assert_eq!((created, next), (15, NextReconcile::After(Duration::from_secs(1))));
     }
 }

@@ -29,7 +29,7 @@ use self::plan::{RevisionChange, plan_revision_change, plan_revision_cleanup};
 pub(crate) use self::plan::{has_usable_name, revision_pod_template};
 use crate::framework::context::Context;
 use crate::framework::error::{
-    Doing, Error, ignore_not_found, is_already_exists, is_namespace_terminating,
+    ApiErrorContext, Error, ignore_not_found, is_already_exists, is_namespace_terminating,
 };
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
@@ -107,8 +107,8 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
     ) -> Result<Vec<Arc<ControllerRevision>>, Error> {
         let cache = &self.context.caches.controller_revisions;
         let uid = meta::uid(owner.meta());
-        let mut candidates = cache.by_index_term(&pods::controlled_by_term(owner.meta()));
-        candidates.extend(cache.by_index_term(&pods::orphans_term(&key.namespace)));
+        let mut candidates = cache.find_by_index_key(&pods::index_key_for_owner(owner.meta()));
+        candidates.extend(cache.find_by_index_key(&pods::index_key_for_orphans(&key.namespace)));
         let claim = plan_claim(uid, meta::is_deleting(owner.meta()), selector, candidates);
         let adopts_revisions = !claim.adopt.is_empty();
         let owned = apply_claim(&self.context.client, owner, claim).await?;
@@ -135,7 +135,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
                 let name = meta::name(&earlier.metadata);
                 let patch = json!({ "revision": number });
                 let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
-                patched.doing(|| format!("renumber revision {name}"))?
+                patched.with_action_context(|| format!("renumber revision {name}"))?
             }
             RevisionChange::Create(revision) => {
                 let name = meta::name(&revision.metadata);
@@ -146,7 +146,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
                     Err(err) if is_namespace_terminating(&err) => {
                         return Ok(NewestRevision::JustWritten);
                     }
-                    created => created.doing(|| format!("create revision {name}"))?,
+                    created => created.with_action_context(|| format!("create revision {name}"))?,
                 }
             }
         };
@@ -166,7 +166,8 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         name: &str,
     ) -> Result<NewestRevision, Error> {
         let fetched = ignore_not_found(api.get(name).await);
-        let existing = fetched.doing(|| format!("get revision {name}"))?.map(Arc::new);
+        let existing =
+            fetched.with_action_context(|| format!("get revision {name}"))?.map(Arc::new);
         let is_cache_stale = match &existing {
             Some(existing) => {
                 let controller = meta::controller_of(&existing.metadata);
@@ -199,7 +200,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         for surplus in plan_revision_cleanup(owner.history_limit(), observed, is_used) {
             let name = meta::name(&surplus.metadata);
             let deleted = self.context.delete(&*surplus, meta::same_uid_preconditions).await;
-            deleted.doing(|| format!("delete revision {name}"))?;
+            deleted.with_action_context(|| format!("delete revision {name}"))?;
         }
         Ok(())
     }

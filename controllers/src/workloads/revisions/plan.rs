@@ -66,7 +66,7 @@ pub(super) fn plan_revision_change<O: RevisionedWorkload>(
 
     // No revision has the current template, so build a new revision.
     let hash = template_hash(template, owner.collision_count())?;
-    let name = meta::derived_name(meta::name(owner.meta()), &hash, O::MAX_REVISION_NAME_LENGTH);
+    let name = meta::name_with_suffix(meta::name(owner.meta()), &hash, O::MAX_REVISION_NAME_LENGTH);
     let template_labels = template.metadata.as_ref().map(meta::labels);
     let mut labels = template_labels.cloned().unwrap_or_default();
     labels.insert(O::HASH_LABEL.into(), hash);

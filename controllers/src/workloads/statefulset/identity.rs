@@ -29,7 +29,7 @@ pub(super) fn pod_name(set: &str, ordinal: i32) -> String {
 /// long, the part before the ordinal is shortened.
 fn host_name_for_pod(pod: &str) -> String {
     let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
-    meta::derived_name(set, ordinal, meta::LONGEST_LABEL)
+    meta::name_with_suffix(set, ordinal, meta::LONGEST_LABEL)
 }
 
 /// Returns the ordinal in the pod name `pod`, or `None` if the StatefulSet `set` would not give

@@ -47,13 +47,15 @@ use self::plan::{ObservedState, PlanStep, plan_stateful_set, plan_status, pod_re
 use self::retention::has_conflicting_controller;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
-use crate::framework::error::{Doing, Error, chain, is_already_exists, is_namespace_terminating};
+use crate::framework::error::{
+    ApiErrorContext, Error, chain, is_already_exists, is_namespace_terminating,
+};
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::backoff::PodFailures;
 use crate::workloads::claim::{apply_claim, patch_owners, plan_claim};
 use crate::workloads::pod_control::{
@@ -167,7 +169,7 @@ impl Controller for StatefulSets {
     type Key = Key;
     const NAME: &'static str = "statefulset";
 
-    async fn pass(&self, key: &Key) -> Result<Next, Error> {
+    async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let cache_revisions =
             [caches.stateful_sets.revision(), caches.claims.revision(), caches.pods.revision()];
@@ -176,16 +178,16 @@ impl Controller for StatefulSets {
             self.stateful_set_expectations.forget(key);
             self.claim_expectations.forget(key);
             self.revisions.forget(key);
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         let uid = meta::uid(&set.metadata);
         let mut candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
         if let Some(wait) = self.time_to_wait_for_caches(key, cache_revisions, &candidates) {
-            return Ok(Next::After(wait));
+            return Ok(NextReconcile::After(wait));
         }
         // Adopt and release pods. Only pods whose names contain an ordinal can belong to the
         // StatefulSet.
-        let Some(spec) = &set.spec else { return Ok(Next::OnChange) };
+        let Some(spec) = &set.spec else { return Ok(NextReconcile::OnChange) };
         let selector = meta::selector(&spec.selector)?;
         let ordinal_of_pod = |pod: &Pod| ordinal_in_pod_name(&key.name, meta::name(&pod.metadata));
         candidates.retain(|pod| ordinal_of_pod(pod).is_some());
@@ -193,7 +195,7 @@ impl Controller for StatefulSets {
         let claim = plan_claim(uid, is_terminating, &selector, candidates);
         let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
         if is_terminating {
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         }
         let pods_by_ordinal: BTreeMap<i32, Arc<Pod>> =
             owned_pods.into_iter().filter_map(|pod| Some((ordinal_of_pod(&pod)?, pod))).collect();
@@ -202,12 +204,12 @@ impl Controller for StatefulSets {
         let history = self.revisions.claim_revisions(key, &set, &selector).await?;
         let update_revision = match self.revisions.ensure_newest(key, &set, &history).await? {
             NewestRevision::Current(revision) => revision,
-            NewestRevision::JustWritten => return Ok(Next::OnChange),
+            NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
             NewestRevision::Collision(count) => {
                 let stored_status = set.status.clone().unwrap_or_default();
                 let status = StatefulSetStatus { collision_count: Some(count), ..stored_status };
                 self.write_status(key, &set, status).await?;
-                return Ok(Next::OnChange);
+                return Ok(NextReconcile::OnChange);
             }
         };
 
@@ -426,7 +428,8 @@ impl PlanExecutor<'_> {
                 self.pods.record_owner_event(Warning, reasons::FAILED_CREATE, message);
                 let error = format!("failed to create PVC {name}: {error}");
                 self.pods.record_pod_action(PodAction::Create, pod, Some(&error));
-                Err(err).doing(|| format!("create claim {}/{name}", self.key.namespace))
+                Err(err)
+                    .with_action_context(|| format!("create claim {}/{name}", self.key.namespace))
             }
         }
     }
@@ -440,7 +443,8 @@ impl PlanExecutor<'_> {
         let patched = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await;
         let error = patched.as_ref().err().map(|err| chain(err));
         self.pods.record_pod_action(PodAction::Update, name, error.as_deref());
-        let patched = patched.doing(|| format!("label pod {}/{name}", self.key.namespace))?;
+        let patched =
+            patched.with_action_context(|| format!("label pod {}/{name}", self.key.namespace))?;
         self.controller.pods.expectations.expect_write(self.key, &patched.metadata);
         Ok(())
     }

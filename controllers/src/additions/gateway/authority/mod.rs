@@ -31,11 +31,11 @@ use skiff_api::gateway::authority::{
 use self::signer::Signer;
 use super::GatewayController;
 use crate::framework::cache::Cache;
-use crate::framework::error::{Doing, Error};
+use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::events::Severity;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
-use crate::framework::runner::{Controller, Next};
+use crate::framework::runner::{Controller, NextReconcile};
 
 /// The controller that creates the ingress CA and issues the certificates of the gateway's hosts.
 pub(crate) struct IngressCaController {
@@ -53,17 +53,17 @@ impl IngressCaController {
         let queue = Queue::new();
         let caches = &gateways.context.caches;
         for (.., cache) in gateways.caches_with_resources() {
-            controller.queue_pass_on_change(&queue, cache, |old, new| {
+            controller.reconcile_when_cache_changes(&queue, cache, |old, new| {
                 old.data == new.data && old.metadata.annotations == new.metadata.annotations
             });
         }
-        controller.queue_pass_on_change(&queue, &caches.ingress_ca, Secret::eq);
-        controller.queue_pass_on_change(&queue, &caches.host_certificates, Secret::eq);
-        controller.queue_pass_on_change(&queue, &caches.ingress_ca_map, ConfigMap::eq);
+        controller.reconcile_when_cache_changes(&queue, &caches.ingress_ca, Secret::eq);
+        controller.reconcile_when_cache_changes(&queue, &caches.host_certificates, Secret::eq);
+        controller.reconcile_when_cache_changes(&queue, &caches.ingress_ca_map, ConfigMap::eq);
         (Arc::new(controller), queue)
     }
 
-    fn queue_pass_on_change<K: Resource + Clone + Send + Sync + 'static>(
+    fn reconcile_when_cache_changes<K: Resource + Clone + Send + Sync + 'static>(
         &self,
         queue: &Queue<&'static str>,
         cache: &Cache<K>,
@@ -88,7 +88,7 @@ impl IngressCaController {
             Some(_) => api.replace(name, &params, secret).await,
             None => api.create(&params, secret).await,
         };
-        written.map(drop).doing(|| format!("write secret {NAMESPACE}/{name}"))
+        written.map(drop).with_action_context(|| format!("write secret {NAMESPACE}/{name}"))
     }
 
     async fn ensure_ca_config_map(
@@ -105,12 +105,14 @@ impl IngressCaController {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}, "data": {"ca.crt": pem}});
         let api = self.gateways.untyped_api("", "v1", "configmaps", PUBLIC_NAMESPACE);
         let applied = api.patch(NAME, &PatchParams::apply(NAME).force(), &Patch::Apply(&map)).await;
-        applied.map(drop).doing(|| format!("apply config map {PUBLIC_NAMESPACE}/{NAME}"))
+        applied
+            .map(drop)
+            .with_action_context(|| format!("apply config map {PUBLIC_NAMESPACE}/{NAME}"))
     }
 
     /// Creates, updates or deletes the shard (Secret) `name`, so that it contains the certificates
     /// of `hosts`. Returns the time until the next renewal, or `None` if there are no hosts.
-    async fn ensure_shard(
+    async fn ensure_host_certificates_secret(
         &self,
         ca: &Secret,
         signer: &Signer,
@@ -122,12 +124,12 @@ impl IngressCaController {
         if hosts.is_empty() {
             let Some(observed) = observed else { return Ok(None) };
             let deleted =
-                self.gateways.context.delete(&*observed, meta::unchanged_preconditions).await;
-            deleted.doing(|| format!("delete secret {NAMESPACE}/{name}"))?;
+                self.gateways.context.delete(&*observed, meta::same_version_preconditions).await;
+            deleted.with_action_context(|| format!("delete secret {NAMESPACE}/{name}"))?;
             return Ok(None);
         }
         let (desired, renewal) = signer
-            .plan_shard(name, hosts, observed.as_deref(), skiff_clock::now())
+            .plan_host_certificates_secret(name, hosts, observed.as_deref(), skiff_clock::now())
             .map_err(signing_error)?;
         let has_certificate =
             |host: &str| desired.data.iter().any(|entries| entries.contains_key(&entry_of(host)));
@@ -153,7 +155,7 @@ impl Controller for IngressCaController {
     type Key = &'static str;
     const NAME: &'static str = "ingress-ca";
 
-    async fn pass(&self, _: &&'static str) -> Result<Next, Error> {
+    async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         self.gateways.wait_for_caches().await;
         let caches = &self.gateways.context.caches;
         let hosts = self.gateways.certificate_hosts();
@@ -169,7 +171,7 @@ impl Controller for IngressCaController {
                 )
                 .await?;
             }
-            return Ok(Next::OnChange);
+            return Ok(NextReconcile::OnChange);
         };
         let signer = Signer::from_secret(&secret, skiff_clock::now()).map_err(|why| {
             let message = format!(
@@ -187,7 +189,9 @@ impl Controller for IngressCaController {
         let mut ensured = self.ensure_ca_config_map(published.as_deref(), &signer.root).await;
         let mut renewals = Vec::<Duration>::new();
         for (shard, hosts) in (0..SHARDS).zip(&shards) {
-            let renewal = self.ensure_shard(&secret, &signer, &shard_name(shard), hosts).await;
+            let renewal = self
+                .ensure_host_certificates_secret(&secret, &signer, &shard_name(shard), hosts)
+                .await;
             ensured = ensured.and(renewal.map(|renewal| renewals.extend(renewal)));
         }
         ensured.map(|()| renewals.into_iter().min().into())

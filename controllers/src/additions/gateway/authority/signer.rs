@@ -56,7 +56,7 @@ pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error>
     let name = format!("Skiff ingress CA {:.8}", Uuid::new_v4().to_string());
     // The clock may be wrong now. The CA must still be valid after the clock has been corrected.
     let until = later(now.max(EARLIEST_PLAUSIBLE), CA_VALIDITY);
-    let mut params = common_certificate_params(&name, now.min(EARLIEST_PLAUSIBLE), until);
+    let mut params = base_params_for_new_certificate(&name, now.min(EARLIEST_PLAUSIBLE), until);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
@@ -131,7 +131,7 @@ impl Signer {
 
     /// Returns the desired shard (Secret) with the certificates for `hosts`, and the time until its
     /// renewal. Existing certificates are kept unless they need renewal.
-    pub(super) fn plan_shard(
+    pub(super) fn plan_host_certificates_secret(
         &self,
         name: &str,
         hosts: &BTreeSet<String>,
@@ -200,7 +200,7 @@ impl Signer {
         // A certificate's common name can have at most 64 characters. A placeholder does no harm,
         // because clients read only the subject alternative name.
         let name = if host.len() <= 64 { host } else { "Skiff ingress host" };
-        let mut params = common_certificate_params(name, from, later(from, VALIDITY));
+        let mut params = base_params_for_new_certificate(name, from, later(from, VALIDITY));
         params.subject_alt_names = vec![SanType::DnsName(host.try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
@@ -210,7 +210,11 @@ impl Signer {
 
 /// Returns the parameters that the CA and the hosts' certificates have in common. All of them may
 /// be used only for TLS servers.
-fn common_certificate_params(name: &str, from: Timestamp, until: Timestamp) -> CertificateParams {
+fn base_params_for_new_certificate(
+    name: &str,
+    from: Timestamp,
+    until: Timestamp,
+) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -249,16 +253,25 @@ mod tests {
         let [first_ca, other_ca] =
             [(); 2].map(|()| Signer::from_secret(&generate_ca_secret(NOW).unwrap(), NOW).unwrap());
         let hosts = |names: &str| BTreeSet::from_iter(names.split(' ').map(str::to_owned));
-        let (first, renewal) = first_ca.plan_shard("s", &hosts("a b"), None, NOW).unwrap();
+        let (first, renewal) =
+            first_ca.plan_host_certificates_secret("s", &hosts("a b"), None, NOW).unwrap();
         assert_eq!(renewal, RENEW_AFTER);
-        assert_eq!(first_ca.plan_shard("s", &hosts("a b"), Some(&first), NOW).unwrap().0, first);
+        assert_eq!(
+            first_ca
+                .plan_host_certificates_secret("s", &hosts("a b"), Some(&first), NOW)
+                .unwrap()
+                .0,
+            first
+        );
         for (signer, now, stays) in [
             (&first_ca, later(NOW, BACKDATE), true),
             (&first_ca, later(NOW, RENEW_AFTER), false),
             (&first_ca, earlier(NOW, RENEW_AFTER), false),
             (&other_ca, NOW, false),
         ] {
-            let (next, _) = signer.plan_shard("s", &hosts("a *.c"), Some(&first), now).unwrap();
+            let (next, _) = signer
+                .plan_host_certificates_secret("s", &hosts("a *.c"), Some(&first), now)
+                .unwrap();
             let old = first.data.as_ref().unwrap();
             let new = next.data.unwrap();
             assert_eq!(Vec::from_iter(new.keys()), [CHAIN_ENTRY, KEY_ENTRY, "_.c", "a"]);
@@ -270,10 +283,11 @@ mod tests {
     fn a_full_shard_keeps_its_hosts_and_takes_no_new_one() {
         let mut signer = Signer::from_secret(&generate_ca_secret(NOW).unwrap(), NOW).unwrap();
         let mut hosts = BTreeSet::from(["old".to_owned()]);
-        let (first, _) = signer.plan_shard("s", &hosts, None, NOW).unwrap();
+        let (first, _) = signer.plan_host_certificates_secret("s", &hosts, None, NOW).unwrap();
         hosts.insert("new".to_owned());
         signer.chain = " ".repeat(SHARD_FULL_BYTES);
-        let (next, _) = signer.plan_shard("s", &hosts, Some(&first), NOW).unwrap();
+        let (next, _) =
+            signer.plan_host_certificates_secret("s", &hosts, Some(&first), NOW).unwrap();
         assert_eq!(Vec::from_iter(next.data.unwrap().keys()), [CHAIN_ENTRY, KEY_ENTRY, "old"]);
     }
 
@@ -281,7 +295,7 @@ mod tests {
     fn a_ca_whose_certificates_clients_would_reject_is_refused() {
         let key = KeyPair::generate().unwrap();
         let [mut twice, mut unfit] =
-            [(); 2].map(|()| common_certificate_params("a", NOW, later(NOW, VALIDITY)));
+            [(); 2].map(|()| base_params_for_new_certificate("a", NOW, later(NOW, VALIDITY)));
         twice.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "b");
         unfit.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         for (mut ca, expected) in [(twice, "repeats"), (unfit, "keyCertSign")] {

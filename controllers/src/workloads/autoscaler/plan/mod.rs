@@ -25,7 +25,7 @@ use self::proposal::{describe_metric_failure, propose_replicas};
 use super::behavior::{ScalingHistory, ScalingLimits};
 use super::metrics::Measurement;
 use super::replicas::{ScaledWorkload, Tolerance};
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::workloads::autoscaler::error::MetricError;
@@ -43,7 +43,7 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AutoscalerPlan {
     pub(super) status: HorizontalPodAutoscalerStatus,
-    pub(super) notices: Vec<Notice>,
+    pub(super) notices: Vec<PlannedEvent>,
     /// The new number of replicas and the reason for the change, or `None` if the target is not
     /// scaled.
     pub(super) rescale: Option<(i32, String)>,
@@ -129,7 +129,7 @@ impl AutoscalerPlan {
     }
 
     pub(super) fn add_warning_event(&mut self, reason: &'static str, message: String) {
-        self.notices.push(Notice::new(Warning, reason, message));
+        self.notices.push(PlannedEvent::new(Warning, reason, message));
     }
 
     /// Reports in the condition `ScalingActive` and in an Event that the metrics cannot be used.

@@ -12,7 +12,7 @@ use skiff_api::job;
 use skiff_api::reasons;
 use skiff_api::validation::cron::{Schedule, Times, time_zone};
 
-use crate::framework::events::Notice;
+use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::meta;
 
@@ -31,7 +31,7 @@ pub(super) struct CronJobPlan {
     pub(super) start: Option<ScheduledRun>,
     /// The CronJob's new status. If the controller starts a run, it adds the run to this status.
     pub(super) status: CronJobStatus,
-    pub(super) notices: Vec<Notice>,
+    pub(super) notices: Vec<PlannedEvent>,
     /// The finished Jobs to delete, because they exceed the history limits.
     pub(super) expired: Vec<Arc<Job>>,
     /// The time until the next scheduled run.
@@ -95,7 +95,7 @@ impl CronJobPlan {
                         active.remove(position);
                         let message =
                             format!("Saw completed job: {name}, condition: {}", end.type_);
-                        self.notices.push(Notice::new(Normal, "SawCompletedJob", message));
+                        self.notices.push(PlannedEvent::new(Normal, "SawCompletedJob", message));
                     }
                     let completed_at =
                         job.status.as_ref().and_then(|status| status.completion_time.as_ref());
@@ -109,13 +109,13 @@ impl CronJobPlan {
                 (None, Some(_)) => {}
                 // An earlier pass started the Job, but could not write the status.
                 (None, None) if unrecorded_run.is_some() => {
-                    active.push(meta::object_reference(&**job))
+                    active.push(meta::reference_to_object(&**job))
                 }
                 (None, None) if meta::is_deleting(&job.metadata) => {}
                 (None, None) => {
                     let message =
                         format!("Saw a job that the controller did not create or forgot: {name}");
-                    self.notices.push(Notice::new(Warning, reasons::UNEXPECTED_JOB, message));
+                    self.notices.push(PlannedEvent::new(Warning, reasons::UNEXPECTED_JOB, message));
                 }
             }
         }
@@ -128,7 +128,7 @@ impl CronJobPlan {
         for reference in missing {
             let name = reference.name.unwrap_or_default();
             let message = format!("Active job went missing: {name}");
-            self.notices.push(Notice::new(Normal, "MissingJob", message));
+            self.notices.push(PlannedEvent::new(Normal, "MissingJob", message));
         }
         self.status.active = (!existing.is_empty()).then_some(existing);
     }
@@ -142,7 +142,7 @@ impl CronJobPlan {
         jobs: &[Arc<Job>],
         schedule_changed_at: Option<Timestamp>,
         now: Timestamp,
-    ) -> Result<(), Notice> {
+    ) -> Result<(), PlannedEvent> {
         let zone = schedule_time_zone(spec)?;
         if spec.suspend == Some(true) {
             return Ok(());
@@ -150,7 +150,7 @@ impl CronJobPlan {
         let text = &spec.schedule;
         let schedule = Schedule::parse(text).map_err(|error| {
             let message = format!("unparseable schedule: {text:?} : {error}");
-            Notice::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
+            PlannedEvent::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
         })?;
 
         // Runs count from the last run, or from the CronJob's creation if it has never run.
@@ -163,7 +163,7 @@ impl CronJobPlan {
             let message = format!(
                 "invalid schedule: {text} : the schedule matches no time in the next years"
             );
-            Notice::new(Warning, reasons::INVALID_SCHEDULE, message)
+            PlannedEvent::new(Warning, reasons::INVALID_SCHEDULE, message)
         })?;
         self.next_run_in = Some(skiff_clock::elapsed(now, next_run));
 
@@ -184,7 +184,7 @@ impl CronJobPlan {
         if due <= earliest {
             let due_text = due.strftime("%a, %d %b %Y %H:%M:%S +0000");
             let message = format!("Missed scheduled time to start a job: {due_text}");
-            return Err(Notice::new(Warning, reasons::MISS_SCHEDULE, message));
+            return Err(PlannedEvent::new(Warning, reasons::MISS_SCHEDULE, message));
         }
         let missed_runs = times.after(earliest).take_while(|time| *time <= now);
         let missed_count =
@@ -192,14 +192,18 @@ impl CronJobPlan {
         if missed_count > MISSED_RUNS_WARNING_THRESHOLD {
             let message = "too many missed start times. Set or decrease \
                            .spec.startingDeadlineSeconds or check clock skew";
-            self.notices.push(Notice::new(Warning, "TooManyMissedTimes", message.into()));
+            self.notices.push(PlannedEvent::new(Warning, "TooManyMissedTimes", message.into()));
         }
         if self.status.active.is_some() {
             match spec.concurrency_policy.as_deref() {
                 Some("Forbid") => {
                     let message = "Not starting job because prior execution is running and \
                                    concurrency policy is Forbid";
-                    return Err(Notice::new(Normal, reasons::JOB_ALREADY_ACTIVE, message.into()));
+                    return Err(PlannedEvent::new(
+                        Normal,
+                        reasons::JOB_ALREADY_ACTIVE,
+                        message.into(),
+                    ));
                 }
                 // If the stored status lacks a run, the Job is the only evidence of that run and
                 // must not be deleted yet. This pass writes the status. The write queues another
@@ -228,11 +232,11 @@ impl CronJobPlan {
 
 /// Returns the time zone of the schedule. The default is UTC and not the zone of this machine,
 /// because the masters may be in different zones.
-fn schedule_time_zone(spec: &CronJobSpec) -> Result<TimeZone, Notice> {
+fn schedule_time_zone(spec: &CronJobSpec) -> Result<TimeZone, PlannedEvent> {
     let Some(name) = &spec.time_zone else { return Ok(TimeZone::UTC) };
     time_zone(name).ok_or_else(|| {
         let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
-        Notice::new(Warning, "UnknownTimeZone", message)
+        PlannedEvent::new(Warning, "UnknownTimeZone", message)
     })
 }
 
@@ -269,7 +273,7 @@ pub(super) fn record_started_run(status: &mut CronJobStatus, job: &Job, schedule
     let active = status.active.get_or_insert_default();
     let is_listed = active.iter().any(|reference| reference.uid == job.metadata.uid);
     if job::end_of(job).is_none() && !is_listed {
-        active.push(meta::object_reference(job));
+        active.push(meta::reference_to_object(job));
     }
     status.active.take_if(|active| active.is_empty());
     status.last_schedule_time = Some(meta::time(scheduled_at));
