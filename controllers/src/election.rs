@@ -37,12 +37,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// Skiff holds the Lease. The work runs on the master that is the Raft leader.
+    /// Skiff holds the leader election Lease. Skiff's own scheduler or controllers therefore run,
+    /// on the master that is the Raft leader.
     Skiff,
     /// An external scheduler or controller manager. The string is its identity in the Lease.
     Other(String),
-    /// Skiff's own component is disabled with `--without`, and no external component has taken the
-    /// Lease.
+    /// Nobody holds the leader election Lease. Skiff's own scheduler or controller manager is
+    /// disabled with `--without`, and no external one has taken the Lease.
     Nobody,
 }
 
@@ -62,16 +63,19 @@ impl Election {
         Self { api, name: "kube-scheduler", is_candidate, without: without.clone() }
     }
 
-    /// Creates the election for the Lease `kube-controller-manager`.
+    /// Creates the leader election that decides who runs the controllers. It uses the Lease
+    /// `kube-controller-manager`.
     pub fn manager(client: Client, without: &Without) -> Self {
         let name = "kube-controller-manager";
         let is_candidate = !without.manager();
         Self { name, is_candidate, ..Self::scheduler(client, without) }
     }
 
-    /// Calls `work` with the current holder of the Lease, until `cancel` is cancelled. When the
-    /// holder changes, the token that `work` received is cancelled. After that call has finished,
-    /// `work` is called again with the new holder.
+    /// Takes part in the leader election until `cancel` is cancelled.
+    ///
+    /// Calls `work` with two arguments: the current holder of the Lease, and a new
+    /// `CancellationToken`. When the holder changes, that token is cancelled. After `work` has
+    /// returned, it is called again with the new holder.
     pub async fn run<F: Future<Output = anyhow::Result<()>>>(
         self,
         cancel: &CancellationToken,
@@ -136,16 +140,18 @@ impl Election {
                 if is_conflict(&error) || is_already_exists(&error) {
                     continue;
                 }
-                // No other component holds the Lease. So the holder is reported despite the error,
-                // and the cluster keeps working.
+                // Only log the failed write, and still send `holder` to `holder_tx` below. This
+                // keeps the cluster working, and it is safe because no external component holds the
+                // Lease.
                 warn!(lease = self.name, %error, "cannot write the Lease, will try again");
             }
             holder_tx.send_if_modified(|known| known.replace(holder.clone()) != Some(holder));
         }
     }
 
-    /// Takes the Lease if Skiff is a candidate, and releases it otherwise. Call this only if no
-    /// other component holds the Lease.
+    /// Takes the Lease if Skiff is a candidate in the leader election. Releases the Lease if Skiff
+    /// is not a candidate, because `--without` has disabled its scheduler or controllers. Call this
+    /// only if no external component holds the Lease.
     async fn ensure_lease(&self, observed: &mut Lease) -> kube::Result<()> {
         let desired = self.plan_lease(observed, jiff::Timestamp::now());
         let params = PostParams::default();
@@ -186,8 +192,9 @@ fn external_holder(lease: &Lease) -> Option<(&str, Duration)> {
     let spec = lease.spec.as_ref()?;
     let identity =
         spec.holder_identity.as_deref().filter(|name| !["", SKIFF_IDENTITY].contains(name))?;
-    // `i32::MAX` is the duration that Skiff wrote. If it is still there, the new holder has changed
-    // only the identity, so the default duration applies.
+    // When Skiff takes a Lease, it sets the Lease's duration to `i32::MAX`. Another component may
+    // later take the Lease by changing only the holder's identity. So ignore `i32::MAX`, and use
+    // the default duration instead.
     let seconds = spec.lease_duration_seconds.filter(|seconds| *seconds != i32::MAX);
     Some((
         identity,

@@ -101,8 +101,8 @@ impl<K: ExpiringObject> ExpiryController<K> {
     /// Creates the controller and its work queue, and subscribes the queue to the cache `objects`.
     pub(crate) fn new(context: &Context, objects: &Cache<K>) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
-        // `queue.watches` would start a pass after every change. Here a pass is needed only when
-        // the object expires.
+        // Add each object to the work queue for the time at which it expires. `queue.watches` is
+        // not used, because it would run the controller immediately after every change.
         let tx = queue.clone();
         objects.subscribe(move |_, new| {
             let Some(object) = new else { return };

@@ -40,7 +40,8 @@ const MISSING_NODE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The work that one pass of the pod garbage collector does.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum PodGcTask {
-    /// Check whether this pod must be deleted.
+    /// Check whether the pod with this key must be deleted, for example because its node no longer
+    /// exists.
     Pod(Key),
     /// Check whether there are too many terminated pods.
     TerminatedPods,

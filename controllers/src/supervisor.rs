@@ -58,16 +58,19 @@ pub struct Options {
     pub dns: Option<MasterDns>,
     /// The controllers that are disabled with `--without`.
     pub without: Without,
-    /// The time for which this master has already observed each object. With this information, the
-    /// timeouts for lost nodes continue after a leader change.
+    /// Records how long this master has been watching each object, also before it became the
+    /// leader. When this master becomes the leader, the timeouts for lost nodes can therefore
+    /// continue instead of starting again.
     pub watched: Watched,
-    /// A client whose requests bypass admission webhooks. It is used to release restored volumes,
-    /// because a webhook's pod may itself be waiting for such a volume.
+    /// A client whose requests bypass admission webhooks. After a restore from a backup, pods
+    /// cannot use a volume until a controller has unblocked it. That controller uses this client,
+    /// because a webhook's own pod may be waiting for such a volume.
     pub unreviewed: Option<Client>,
 }
 
-/// Like [`run_with_tokens`], but for a caller that cannot sign tokens. ServiceAccount token Secrets
-/// are not changed.
+/// Runs the controllers with the default [`Options`] until `cancel` is cancelled. Unlike
+/// [`run_with_tokens`], this function cannot sign tokens, so it does not change ServiceAccount
+/// token Secrets.
 pub async fn run(client: Client, config: Config, cancel: CancellationToken) -> anyhow::Result<()> {
     run_with_tokens(client, config, None, cancel).await
 }
@@ -109,8 +112,9 @@ pub async fn run_with(
         {
             return result;
         }
-        // A leader change waits until this function returns, so cancellation must interrupt the
-        // back-off.
+        // Wait before the controllers restart, but return at once if `cancel` is cancelled. A
+        // master that is no longer the leader waits for this function to return, and the back-off
+        // must not delay that master.
         if cancel.run_until_cancelled(tokio::time::sleep(backoff.failed())).await.is_none() {
             return Ok(());
         }
@@ -174,9 +178,9 @@ struct TaskBuilder<'a> {
 }
 
 impl TaskBuilder<'_> {
-    /// Returns the task that runs the controller's passes. If the controller is disabled, the task
-    /// only empties the work queue. A disabled controller is still created, because other
-    /// controllers share its queue or its watches.
+    /// Returns the task that runs the controller for each key in its work queue. If the controller
+    /// is disabled, the task only empties the work queue. A disabled controller is still created,
+    /// because other controllers share its queue or its watches.
     fn controller_task<C: Controller>(
         &self,
         (controller, queue): (Arc<C>, Queue<C::Key>),
@@ -202,8 +206,8 @@ fn named_task(
     ControllerTask { name, work: Box::pin(work) }
 }
 
-/// Creates all controllers, subscribes them to the caches, and returns their tasks. To add a
-/// controller, add one line here.
+/// Creates all controllers, subscribes them to the object caches, and returns one task for each
+/// controller. A new controller must be added to the list `controllers` in this function.
 fn all_controllers(
     context: &Context,
     options: Options,

@@ -51,8 +51,8 @@ pub(crate) struct TokenSecrets {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TokenSecretKey {
     secret: Key,
-    /// The Secret's ServiceAccount. It is part of the key, so that it is still known after the
-    /// Secret was deleted.
+    /// The namespace and name of the Secret's ServiceAccount. They are stored in the work queue's
+    /// key, so that the controller still knows the account after the Secret was deleted.
     account: Key,
     /// The uid of the Secret's ServiceAccount. It is empty if the Secret accepts any account of
     /// that name.
@@ -112,9 +112,10 @@ fn plan_token_secret<'a>(
             TokenSecretPlan::Warn("the Secret is immutable; create it again without `immutable`")
         }
         Some(account) => TokenSecretPlan::Fill(account),
-        // Skiff versions without this controller accepted such Secrets, and users may have stored
-        // their own data in them. So keep a Secret that lacks the cluster's CA, unless it was
-        // created after this controller started.
+        // The Secret's ServiceAccount does not exist. Older Skiff versions never deleted a token
+        // Secret in that case, and users may have stored their own data in it. So only warn if the
+        // Secret lacks the cluster's CA certificate, unless the Secret was created after this
+        // controller started.
         None if !has_ca
             && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {

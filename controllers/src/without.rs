@@ -9,9 +9,13 @@ const SCHEDULER: &str = "scheduler";
 const CONTROLLERS: &str = "controllers";
 const NONE: &str = "none";
 
-/// A controller's name and its aliases. The name is the one that kube-controller-manager uses,
-/// without the suffix `-controller`. The aliases are the `Controller::NAME` of each Skiff
-/// controller that does this work, and the older name in Kubernetes.
+/// A controller's name and its aliases, which `--without` also accepts.
+///
+/// The name is the one that kube-controller-manager uses, without the suffix `-controller`. An
+/// alias is one of two things:
+///
+/// - Skiff's internal name for the controller (`Controller::NAME`),
+/// - an older name of the controller in Kubernetes.
 type NameAndAliases = (&'static str, &'static [&'static str]);
 
 /// The controllers that kube-controller-manager runs by default.
@@ -83,8 +87,8 @@ impl Without {
             || canonical_controller_name(name).is_some_and(|name| self.0.contains(name))
     }
 
-    /// Returns a copy of this set that also disables all controllers that kube-controller-manager
-    /// runs by default.
+    /// Returns a longer list of disabled components. It contains everything in `self`, and also all
+    /// controllers that kube-controller-manager runs by default.
     pub fn and_manager(&self) -> Self {
         [self.clone(), Self([CONTROLLERS].into())].into_iter().collect()
     }

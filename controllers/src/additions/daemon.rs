@@ -26,9 +26,10 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::NextReconcile;
 
-/// The time for which the pods keep running after they were last needed. During this time, the pods
-/// remove their entries from the statuses of objects. If an object is deleted and created again at
-/// once, the pods do not have to restart.
+/// The time for which the pods of the gateway or the mesh keep running after they were last needed.
+/// The pods use this time to remove what they wrote into the status of objects, such as routes.
+/// Also, the pods do not have to restart if a user deletes such an object and creates it again at
+/// once.
 const UNUSED_DELETION_DELAY: Duration = Duration::from_secs(5);
 
 /// The annotation of the pod template that lists the Skiff versions of all nodes. Each pod runs the
@@ -41,8 +42,9 @@ const VERSIONS_ANNOTATION: &str = "skiff.dev/versions";
 /// account therefore needs new pods.
 const ACCOUNT_UID_ANNOTATION: &str = "skiff.dev/account-uid";
 
-/// The fields of a pod's spec that decide on which nodes the pod runs. They need special care,
-/// because server-side apply would replace their lists completely.
+/// The fields of a pod's spec that decide on which nodes the pod runs. An administrator's changes
+/// to these fields are copied into Skiff's template before it is applied. Otherwise server-side
+/// apply would replace the lists in these fields completely.
 const PLACEMENT_FIELDS: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
 
 /// The [`PLACEMENT_FIELDS`] in which the DaemonSet differs from Skiff's template. A field that was
@@ -58,16 +60,19 @@ pub(crate) struct ManagedDaemonSet {
     unused_since: Mutex<Option<Instant>>,
 }
 
-/// The objects that differ between the DaemonSets of the gateway and the mesh.
+/// The pod template and the optional Secret from which Skiff builds a DaemonSet. The gateway and
+/// the mesh each provide their own.
 pub(crate) struct DaemonSetTemplates {
     pub(crate) template: Value,
-    /// An optional Secret that is created once, before the pods start.
+    /// The manifest of a Secret that the DaemonSet's pods need, if any. The Secret is created once,
+    /// before those pods start.
     pub(crate) secret: Option<Value>,
 }
 
 impl ManagedDaemonSet {
-    /// Creates the manager of the DaemonSet `name`. It adds `name` to `queue` after each change
-    /// that may give [`Self::ensure_deployed_while_used`] work to do.
+    /// Creates the manager of the DaemonSet `name`. It adds `name` to the work queue `queue`
+    /// whenever the DaemonSet may need an update. That is the case when the DaemonSet, its
+    /// ServiceAccount, its namespace or the version of a node changes.
     pub(crate) fn new(
         name: &'static str,
         objects: fn() -> DaemonSetTemplates,
@@ -94,8 +99,8 @@ impl ManagedDaemonSet {
         self.context.caches.daemon_sets.get(&Key::new(NAMESPACE, self.name))
     }
 
-    /// Creates or upgrades the DaemonSet if `is_used` is true. Otherwise deletes it after a short
-    /// delay.
+    /// Creates or upgrades the DaemonSet of the gateway or the mesh if `is_used` is true. Otherwise
+    /// deletes that DaemonSet after a short delay.
     pub(crate) async fn ensure_deployed_while_used(
         &self,
         is_used: bool,
@@ -163,8 +168,9 @@ impl ManagedDaemonSet {
             template.put(&["spec", field], value.clone());
         }
         let mut set = daemon_set_manifest(name, template, versions, account);
-        // With the `resourceVersion`, the apply fails instead of overwriting a change of the
-        // placement that the cache does not show yet.
+        // A user may just have edited the DaemonSet's affinity, node selector or tolerations, and
+        // the cache may not show that edit yet. Send the `resourceVersion`, so that the request
+        // fails instead of overwriting the edit.
         if let Some(revision) = observed.and_then(|set| set.metadata.resource_version.as_deref()) {
             set.put(&["metadata", "resourceVersion"], revision);
         }
@@ -176,7 +182,7 @@ impl ManagedDaemonSet {
     }
 
     /// Returns true if the DaemonSet exists. Asks the API server, because the cache may not yet
-    /// show a DaemonSet that the last pass created.
+    /// show a DaemonSet that was created a moment ago.
     async fn exists_on_server(&self) -> Result<bool, Error> {
         let set = self.untyped_api("apps", "daemonsets").get_opt(self.name).await;
         Ok(set
@@ -201,8 +207,9 @@ impl ManagedDaemonSet {
         self.annotate_namespace(&key, desired.as_deref()).await
     }
 
-    /// Reads the placement that is saved in the namespace's annotation. Asks the API server,
-    /// because the cache may not show the last change yet.
+    /// Returns an administrator's changes to the DaemonSet's affinity, node selector and
+    /// tolerations. These changes are saved in an annotation of the namespace. The annotation is
+    /// read from the API server, because the cache may not show its newest value yet.
     async fn fetch_saved_scheduling_overrides(&self) -> Result<PlacementOverrides, Error> {
         let key = self.placement_annotation_key();
         let api = self.context.api::<Namespace>();

@@ -68,8 +68,9 @@ impl Controller for MeshController {
     async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let is_used = caches.pods.all().iter().any(|pod| needs_mesh(pod, &caches.namespaces));
-        // Announce the mesh before its pods start, so that the gateway knows about the mesh before
-        // any mesh member runs.
+        // An annotation on the mesh's namespace tells the gateway that the mesh is running. Set it
+        // before the mesh proxies start, so that the gateway knows about the mesh before any pod
+        // joins the mesh.
         self.ensure_mesh_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
             .await?;
         self.daemon.ensure_deployed_while_used(is_used).await
@@ -93,8 +94,8 @@ fn is_mesh_marked_as_running(namespace: &Namespace) -> bool {
     meta::annotation(&namespace.metadata, RUNNING).is_some()
 }
 
-/// Returns the pod template of the mesh proxy. The pod has no volume, because the agent mounts the
-/// proxy's socket by itself.
+/// Returns the templates for the mesh proxy's DaemonSet: a pod template, and no Secret. The pod has
+/// no volume, because the node's agent mounts the proxy's socket by itself.
 fn mesh_daemon_set_templates() -> daemon::DaemonSetTemplates {
     let env = json!([
         env_var_from_field("SKIFF_POD_NAME", "metadata.name"),

@@ -1,5 +1,5 @@
-//! Computes topology hints, which specify the zone or the node whose clients should use an
-//! endpoint.
+//! Computes topology hints. A hint on an endpoint names a zone or a node. Clients in that zone or
+//! on that node should prefer this endpoint.
 //!
 //! With `spec.trafficDistribution`, the hint is the endpoint's own zone. For `PreferSameNode`, the
 //! hint also contains the endpoint's node.
@@ -21,21 +21,24 @@ use crate::framework::context::Context;
 use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
-/// The annotations with which a Service requests hints in proportion to the zones' CPUs. The first
-/// annotation is the older one, and takes precedence.
+/// A Service can set one of these annotations to `Auto`. Its endpoints are then divided among the
+/// zones, and a zone with more CPUs gets more endpoints. The first annotation is the older one, and
+/// takes precedence.
 const TOPOLOGY_MODE_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 
-/// The labels of control-plane nodes. The CPUs of these nodes do not count for their zone.
+/// The labels of control-plane nodes. Topology hints depend on the total number of CPUs in each
+/// zone, and nodes with these labels are left out of that total.
 const CONTROL_PLANE_LABELS: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 
-/// The highest load that an endpoint may be expected to get, in percent of the load with an even
-/// distribution.
+/// Topology hints can give some endpoints more traffic than others. This is the limit for one
+/// endpoint, in percent of the traffic that it would get if all endpoints got the same amount.
 const MAX_LOAD_PERCENT: u128 = 120;
 
-/// Queues all Services that use topology hints whenever a node's zone or CPU capacity changes, or
-/// the node starts or stops counting for its zone.
+/// Adds all Services that use topology hints to `queue` when a node changes in a way that affects
+/// the hints. The hints depend on each node's zone, on its allocatable CPU, and on whether it is a
+/// ready worker node.
 pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
     fn fields_that_affect_topology_hints(node: &Arc<Node>) -> impl PartialEq {
         (node_zone(node), is_ready_worker_node(node), allocatable_cpu_milli(node))
@@ -106,8 +109,8 @@ fn plan_zone_hints(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Optio
     Some(zones)
 }
 
-/// Returns the allocatable CPU of each zone in millicores. Every value is above zero. Returns
-/// `None` if a node that counts has no zone or no allocatable CPU.
+/// Adds up the allocatable CPU of the ready worker nodes in each zone, in millicores. Every sum is
+/// above zero. Returns `None` if one of these nodes has no zone or no allocatable CPU.
 fn cpu_milli_by_zone(nodes: &[Arc<Node>]) -> Option<BTreeMap<&str, u128>> {
     let mut cpus = BTreeMap::new();
     for node in nodes.iter().filter(|node| is_ready_worker_node(node)) {

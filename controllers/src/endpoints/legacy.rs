@@ -37,8 +37,9 @@ const MAX_ADDRESSES: usize = 1000;
 
 pub(crate) struct LegacyEndpointsController {
     context: Context,
-    /// This controller's writes to Endpoints that the cache may not show yet. A pass waits for
-    /// them, so that it does not act on stale state.
+    /// Remembers the Endpoints that this controller has written, until the cache shows these
+    /// writes. Until then, the controller does not reconcile the Service again, so that it does not
+    /// act on stale data.
     expectations: Expectations<Key>,
 }
 
@@ -152,7 +153,8 @@ fn plan_endpoints(
     let mut usable: Vec<(&Backend, &str)> =
         listed.filter_map(|backend| Some((backend, backend.address(family?)?))).collect();
     if usable.len() > MAX_ADDRESSES {
-        // Keep the ready backends rather than the others, because only they receive traffic.
+        // There are too many addresses for one Endpoints object, so the list must be truncated.
+        // Sort the ready pods to the front, because only they receive traffic.
         usable.sort_by_key(|(backend, _)| !backend.is_ready(service));
         usable.truncate(MAX_ADDRESSES);
         desired

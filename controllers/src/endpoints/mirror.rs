@@ -30,13 +30,14 @@ use crate::framework::runner::{Controller, NextReconcile};
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// The label that marks Endpoints that must not be mirrored.
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// The annotation of Endpoints that are used only as a lock for leader election. They are not
-/// mirrored.
+/// The annotation of Endpoints that are used only as a lock for leader election. Such Endpoints are
+/// not copied to EndpointSlices.
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 /// The annotation that `kubectl apply` sets. It describes the Endpoints object, so it is not copied
 /// to the EndpointSlice.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// The maximum number of addresses for one list of ports. Further addresses are not mirrored.
+/// The maximum number of addresses that are copied from an Endpoints object to one EndpointSlice.
+/// Further addresses with the same IP family and the same ports are left out.
 const MAX_ADDRESSES: usize = 1000;
 
 pub(crate) struct EndpointSliceMirroringController {

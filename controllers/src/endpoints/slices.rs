@@ -44,8 +44,8 @@ const SLICE_CAPACITY: usize = 100;
 /// The controller that keeps the EndpointSlices of each Service in line with the Service's pods.
 pub(crate) struct EndpointSliceController {
     context: Context,
-    /// The controller's writes to EndpointSlices that the cache does not show yet, for each
-    /// Service.
+    /// Remembers which EndpointSlices of each Service the controller has written or deleted, until
+    /// the cache shows these changes. This keeps the controller from repeating a write.
     expectations: Expectations<Key>,
 }
 
@@ -102,8 +102,9 @@ impl Controller for EndpointSliceController {
     }
 }
 
-/// Returns the time of the change that makes this pass write slices, or `None` if the time is
-/// unknown. Proxies and DNS servers measure their delay from this time.
+/// Returns the time of the change to the Service or its pods that makes an update of the
+/// EndpointSlices necessary. Returns `None` if the time is unknown. Proxies and DNS servers measure
+/// their delay from this time.
 fn time_of_service_or_pod_change(
     service: &Service,
     backends: &[Backend],
@@ -129,7 +130,7 @@ fn is_managed_slice(slice: &EndpointSlice) -> bool {
     meta::label(&slice.metadata, MANAGED_BY) == Some(MANAGER)
 }
 
-/// The EndpointSlices that one pass must create, update and delete.
+/// The EndpointSlices that must be created, updated and deleted for one Service.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct SlicePlan {
     pub(super) create: Vec<EndpointSlice>,
@@ -170,7 +171,8 @@ pub(super) async fn apply_slice_plan(
     for slice in plan.delete {
         let name = meta::name(&slice.metadata);
         let uid = meta::uid(&slice.metadata);
-        // Expect the deletion before the request is sent. Cancel the expectation if it fails.
+        // Before sending the request, record that the slice should disappear from the cache. If the
+        // request fails, remove that record again.
         expectations.expect_deletion(key, uid);
         if let Err(err) = context.delete(&*slice, meta::same_uid_preconditions).await {
             expectations.cancel_expected_deletion(key, uid);
@@ -198,9 +200,11 @@ struct SliceDraft {
     changed: bool,
 }
 
-/// The desired endpoints of one group, divided by whether a slice already lists them.
+/// Desired endpoints with the same IP family and ports, split into two parts: the endpoints that an
+/// existing EndpointSlice already lists, and the new endpoints.
 struct ExistingAndNewEndpoints {
-    /// One draft for each existing slice, with the desired endpoints that the slice already lists.
+    /// The planned content of each existing EndpointSlice: the endpoints that the slice already
+    /// lists and that are still desired.
     drafts: Vec<SliceDraft>,
     /// The desired endpoints that no slice lists yet.
     unplaced: Vec<Endpoint>,
@@ -217,7 +221,8 @@ fn plan_slices(
 
     // Group the endpoints, because one slice has only one IP family and one list of ports.
     for (group, desired) in group_endpoints(service, backends) {
-        // Take this group's existing slices out of `observed`.
+        // Take the existing slices that have the IP family and the ports of `group` out of
+        // `observed`.
         let ports = to_endpoint_ports(&group.ports);
         let group_slices = observed.extract_if(.., |slice| {
             is_owned_by_service(slice, service)
@@ -229,11 +234,13 @@ fn plan_slices(
         let mut placement = keep_endpoints_in_their_slices(group_slices, desired);
         add_new_endpoints(&mut placement.drafts, placement.unplaced);
 
-        // Write only the slices that differ from their drafts.
+        // Plan a write only for the slices whose planned content differs from their current
+        // content.
         plan_slice_writes(service, group.family, &ports, placement.drafts, &mut plan);
     }
 
-    // Delete the slices that remain in `observed`, because they belong to no current group.
+    // Delete the slices that remain in `observed`. No desired endpoint has their IP family and
+    // ports, or the Service does not own them.
     plan.delete.extend(observed);
     reuse_obsolete_slices(service, &mut plan);
 
@@ -298,8 +305,9 @@ fn group_endpoints(
     groups
 }
 
-/// Assigns each `desired` endpoint to the `observed` slice that already lists it. The drafts
-/// contain the desired state of these endpoints, and omit endpoints that are no longer desired.
+/// Assigns each `desired` endpoint to the `observed` EndpointSlice that already lists it. Returns
+/// the planned content of each slice, and the endpoints that no slice lists yet. The planned
+/// content has the desired state of each endpoint, and omits endpoints that are no longer desired.
 fn keep_endpoints_in_their_slices(
     observed: impl Iterator<Item = Arc<EndpointSlice>>,
     desired: Vec<Endpoint>,
@@ -311,7 +319,8 @@ fn keep_endpoints_in_their_slices(
         unplaced_by_identity.insert(identity.clone(), endpoint);
     }
 
-    // Each slice takes the endpoints that it already lists out of the map.
+    // For each existing slice, move the endpoints that it already lists from `unplaced_by_identity`
+    // into the slice's planned content.
     let mut drafts = Vec::new();
     for slice in observed {
         let mut endpoints: Vec<Endpoint> = Vec::new();
@@ -324,7 +333,8 @@ fn keep_endpoints_in_their_slices(
         drafts.push(SliceDraft { observed: Some(slice), endpoints, changed });
     }
 
-    // The endpoints that remain in the map are new. Return them in their original order.
+    // The endpoints that remain in `unplaced_by_identity` are in no slice yet. Return them in their
+    // original order.
     let mut unplaced = Vec::new();
     for identity in &identities {
         if let Some(endpoint) = unplaced_by_identity.remove(identity) {
@@ -334,12 +344,13 @@ fn keep_endpoints_in_their_slices(
     ExistingAndNewEndpoints { drafts, unplaced }
 }
 
-/// Adds `new_endpoints` to the drafts that have room, and adds more drafts if necessary.
-/// Afterwards, there is always at least one draft.
+/// Adds `new_endpoints` to the planned EndpointSlices (`drafts`) that have room, and plans more
+/// slices if necessary. Afterwards, `drafts` always contains at least one slice.
 fn add_new_endpoints(drafts: &mut Vec<SliceDraft>, new_endpoints: Vec<Endpoint>) {
     let mut remaining = new_endpoints.into_iter();
 
-    // Fill the changed slices first, because they must be written anyway.
+    // Add the new endpoints to the existing EndpointSlices. Prefer slices that already have other
+    // changes, because those slices must be written anyway.
     drafts.sort_by_key(|draft| !draft.changed);
     for draft in drafts.iter_mut() {
         let size_before = draft.endpoints.len();
@@ -350,14 +361,16 @@ fn add_new_endpoints(drafts: &mut Vec<SliceDraft>, new_endpoints: Vec<Endpoint>)
         }
     }
 
-    // Put the endpoints that did not fit into new slices.
+    // If the existing slices had no room for some endpoints, create new slices for these endpoints.
     while remaining.len() > 0 || drafts.is_empty() {
         let endpoints = remaining.by_ref().take(SLICE_CAPACITY).collect();
         drafts.push(SliceDraft { observed: None, endpoints, changed: true });
     }
 }
 
-/// Adds the creations, updates and deletions that the `drafts` of one group need to `plan`.
+/// Compares the planned content of EndpointSlices (`drafts`) with their current content. Adds each
+/// slice that must be created, updated or deleted to `plan`. All these slices have the same
+/// `family` and `ports`.
 fn plan_slice_writes(
     service: &Service,
     family: Family,

@@ -14,10 +14,13 @@ use super::backend::Backend;
 
 pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// Returns the time of the change that causes this write. If the Service has no endpoint objects
-/// yet, that is the Service's creation time. Otherwise it is the earliest change of a pod's
-/// readiness that `observed` does not show yet. Returns `None` for other changes, because their
-/// time is unknown.
+/// Returns the time of the change because of which a Service's Endpoints or EndpointSlices must be
+/// written.
+///
+/// - If these objects do not exist yet, returns the Service's creation time.
+/// - If pods have changed their readiness and `observed` does not show that yet, returns the time
+///   of the earliest such change.
+/// - For all other changes, returns `None`, because their time is unknown.
 pub(super) fn plan_trigger_time<'a>(
     service: &Service,
     backends: &[Backend],
@@ -34,8 +37,8 @@ pub(super) fn plan_trigger_time<'a>(
     changed.filter_map(|backend| backend.readiness_changed).min()
 }
 
-/// Sets the trigger time annotation to `time`. If `time` is `None`, removes the annotation that an
-/// earlier write has left.
+/// Sets the annotation `last-change-trigger-time` to `time`, which is the time of the Service or
+/// pod change that caused the endpoints to be updated. If `time` is `None`, removes the annotation.
 pub(super) fn set_trigger_time_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);

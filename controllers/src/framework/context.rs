@@ -58,7 +58,9 @@ pub(crate) struct Context {
     pub(crate) events: Recorder,
     /// The configuration with which the controllers were started.
     pub(crate) config: Arc<Config>,
-    /// Tells how long this master had already watched each revision when its controllers started.
+    /// A master watches the cluster even before it becomes the leader and starts its controllers.
+    /// This field tells how long before that start the master had first seen a given version of an
+    /// object.
     pub(crate) watched: Watched,
 }
 
@@ -105,8 +107,8 @@ impl Context {
     /// Applies a merge patch to `object`. If `is_status_patch` is true, the patch is sent to the
     /// object's status subresource.
     ///
-    /// The API server rejects the patch if the object has changed since it was read. The next pass
-    /// then works with the new state.
+    /// The API server rejects the patch if the object has changed since it was read. The controller
+    /// then reconciles the object again, using its new state.
     pub(crate) async fn patch<K: Resource<DynamicType = ()> + DeserializeOwned>(
         &self,
         object: &K,

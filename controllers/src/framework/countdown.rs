@@ -22,12 +22,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The usual time between two steps of a countdown.
+/// The usual interval at which a controller updates the countdown to an object's deletion.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
-/// The most that a countdown advances in one step, even if more time has passed.
+/// The most time that one update adds to the countdown to an object's deletion. If more time has
+/// passed since the last update, this master was probably not running, and the extra time is
+/// ignored.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
-/// Tells how long this master had already watched each revision when its controllers started.
+/// A master watches the cluster even before it becomes the leader and starts its controllers. This
+/// type tells how long before that start the master had first seen a given revision
+/// (`resourceVersion`) of an object.
 ///
 /// The default value reports zero for every revision. It is used, for example, when etcd is the
 /// store.
@@ -35,14 +39,16 @@ const LONGEST_STEP: Duration = Duration::from_secs(3);
 pub struct Watched(Option<Arc<dyn Fn(u64) -> Duration + Send + Sync>>);
 
 impl Watched {
-    /// Wraps the function `age`, which returns the watched time for a revision. `age` must count
-    /// only the time during which the cluster accepted writes.
+    /// Wraps the function `age`. It takes a store revision, and returns how long this master had
+    /// already known that revision when its controllers started. `age` must count only the time
+    /// during which the cluster accepted writes.
     pub fn new(age: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(age)))
     }
 
-    /// Returns how long this master had seen the object unchanged when the controllers started.
-    /// Returns zero if that time is unknown.
+    /// A master watches objects even before it becomes the leader and starts its controllers.
+    /// Returns how long the master saw this version of `object` before that start. Returns zero if
+    /// that time is unknown.
     pub(crate) fn time_unchanged(&self, object: &ObjectMeta) -> Duration {
         let revision: Option<u64> =
             object.resource_version.as_ref().and_then(|text| text.parse().ok());
@@ -57,13 +63,15 @@ impl Watched {
 /// the object, such as a taint of its node.
 pub(crate) struct DeletionCountdowns<K>(Mutex<HashMap<K, ObjectDeletionCountdowns>>);
 
-/// The countdowns of one object, as they were at the last step.
+/// The timers that count down to the deletion of one object, with the values from their last
+/// update.
 struct ObjectDeletionCountdowns {
     /// The object's uid, which distinguishes the object from a later object with the same name.
     uid: String,
-    /// The time of the last step.
+    /// The time at which `elapsed_by_reason` was last updated.
     last_step: Instant,
-    /// How long each reason for the deletion has lasted.
+    /// For each problem that can lead to the object's deletion, such as a taint on a pod's node:
+    /// how long the problem has existed.
     elapsed_by_reason: HashMap<String, Duration>,
 }
 
@@ -73,12 +81,14 @@ impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
         Self(Mutex::default())
     }
 
-    /// Advances the countdowns of an object by one step.
+    /// Updates the timers that count down to the deletion of the object `key`.
     ///
-    /// `limits` lists the reasons that apply now, each with the time that the reason may last. The
-    /// countdown of any other reason is dropped, and starts again if that reason returns.
+    /// An object is deleted if a problem, such as a taint on a pod's node, lasts too long. `limits`
+    /// lists the object's current problems, each with the time that the problem may last. The timer
+    /// of any other problem is dropped, and starts again if that problem returns.
     ///
-    /// Returns the time until the next step, or `None` if a reason has reached its limit.
+    /// Returns the time after which the caller must call this method again. Returns `None` if a
+    /// problem has lasted too long.
     pub(crate) fn advance_countdowns(
         &self,
         key: &K,
@@ -88,8 +98,10 @@ impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
         self.advance_countdowns_with_initial_time(Duration::ZERO, key, uid, limits)
     }
 
-    /// Works like [`Self::advance_countdowns`], but a new countdown starts at `head_start` instead of zero.
-    /// Use it if the reasons are known to have lasted that long already.
+    /// Updates the timers that count down to an object's deletion, like
+    /// [`Self::advance_countdowns`]. But a new timer starts with `head_start` already elapsed,
+    /// instead of zero. Use this method if the problems in `limits` are known to have existed for
+    /// that long.
     pub(crate) fn advance_countdowns_with_initial_time(
         &self,
         head_start: Duration,
@@ -97,11 +109,13 @@ impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
         uid: &str,
         limits: &[(&str, Duration)],
     ) -> Option<Duration> {
-        // Ignore the countdowns of an earlier object that had the same name.
+        // Look up the object's deletion timers. Ignore them if they belong to an earlier object
+        // that had the same name but another uid.
         let mut countdowns = self.0.lock();
         let previous = countdowns.remove(key).filter(|previous| previous.uid == uid);
 
-        // Advance the countdown of each reason, and find out how soon the first limit is reached.
+        // Update how long each problem in `limits` has lasted, and find out how soon the first
+        // problem reaches its time limit.
         let now = Instant::now();
         let mut elapsed_by_reason = HashMap::new();
         let mut until_next_step = STEP_INTERVAL;
@@ -113,7 +127,7 @@ impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
             elapsed_by_reason.insert(reason.to_owned(), elapsed);
         }
 
-        // Save the countdowns for the next step.
+        // Save the elapsed times, so that the next call can continue from them.
         let current =
             ObjectDeletionCountdowns { uid: uid.to_owned(), last_step: now, elapsed_by_reason };
         countdowns.insert(key.clone(), current);
@@ -121,18 +135,19 @@ impl<K: Clone + Eq + Hash> DeletionCountdowns<K> {
         if until_next_step.is_zero() { None } else { Some(until_next_step) }
     }
 
-    /// Removes all countdowns of an object.
+    /// Cancels all timers that count down to the deletion of the object `key`.
     pub(crate) fn forget(&self, key: &K) {
         self.0.lock().remove(key);
     }
 }
 
 impl ObjectDeletionCountdowns {
-    /// Returns how long `reason` has lasted at the time `now`, or `None` if the reason did not
-    /// apply at the last step.
+    /// Returns how long the problem `reason`, such as a node's taint, has lasted at the time `now`.
+    /// Returns `None` if the object did not have this problem when its timers were last updated.
     fn elapsed_at(&self, reason: &str, now: Instant) -> Option<Duration> {
         let elapsed_before = self.elapsed_by_reason.get(reason)?;
-        // After a long gap, assume that this master was not running, and count only one step.
+        // If the last update was long ago, assume that this master was not running in the meantime.
+        // So add at most `LONGEST_STEP` to the elapsed time.
         let step_length = now.duration_since(self.last_step).min(LONGEST_STEP);
         Some(elapsed_before.saturating_add(step_length))
     }

@@ -1,4 +1,6 @@
-//! Records which pass a task is running, for the slow motion of a lab.
+//! Records which controller and which object the current Tokio task is reconciling. One such
+//! reconciliation is called a *pass*. The record is needed for *slow motion*, a teaching mode in
+//! which the cluster pauses before each action.
 //!
 //! In slow motion, the API server announces each write together with the controller that sent it.
 //! The request itself does not identify the controller's pass. However, an API server in the same
@@ -9,17 +11,20 @@ use std::sync::{Arc, OnceLock};
 
 use crate::framework::any_key::AnyKey;
 
-/// Lines of text that slow motion stores once during a pass, and reuses for the pass's later
-/// writes.
+/// Lines of text about one reconciliation, for slow motion (a teaching mode that announces each
+/// write). Slow motion stores them once, and reuses them for the later writes of the same
+/// reconciliation.
 type PassNotes = Arc<OnceLock<Vec<String>>>;
 
-/// The description of the pass that a task is running.
+/// Describes the reconciliation that a Tokio task is running: which controller is working on which
+/// object.
 struct RunningReconcile {
-    /// The name of the controller that runs the pass.
+    /// The name of the controller that is reconciling.
     controller: &'static str,
-    /// The key that the pass reconciles.
+    /// The work queue key that is being reconciled, usually an object's namespace and name.
     key: AnyKey,
-    /// The storage for notes about the pass. It is allocated only when `current_pass` is called.
+    /// A place where the caller of `current_pass` can store lines of text until this reconciliation
+    /// ends. It is allocated only when `current_pass` is called.
     notes: OnceLock<PassNotes>,
 }
 
@@ -27,8 +32,9 @@ tokio::task_local! {
     static PASS: RunningReconcile;
 }
 
-/// Describes the pass that the calling task is running. Returns the controller's name, the key as
-/// text, and a place to store notes about the pass. Returns `None` outside a pass.
+/// Describes the reconciliation that the calling Tokio task is running. Returns the controller's
+/// name, the work queue key as text, and a place where the caller can store lines of text until the
+/// reconciliation ends. Returns `None` if the task is not reconciling anything.
 pub fn current_pass() -> Option<(&'static str, String, PassNotes)> {
     let description = PASS.try_with(|pass| {
         let key_text = format!("{:?}", pass.key);

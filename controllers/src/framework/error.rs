@@ -8,7 +8,7 @@
 
 pub(crate) use skiff_client::{chain, is_namespace_terminating};
 
-/// The reason why a pass failed.
+/// The reason why a controller failed to reconcile an object.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// The API server rejected a request or could not be reached.
@@ -19,10 +19,11 @@ pub(crate) enum Error {
         /// The API server's error response, or the error of the connection.
         source: kube::Error,
     },
-    /// The reconciled object contains a value that the controller cannot act on.
+    /// The object that the controller is working on contains an invalid value, so the controller
+    /// cannot act on it.
     #[error("{0}")]
     Invalid(String),
-    /// The pass could not finish its work, so another pass has to continue.
+    /// The controller could not finish its work on the object yet, and must try again later.
     #[error("{0}")]
     Unfinished(String),
 }
@@ -74,9 +75,11 @@ pub(crate) fn ignore_not_found<T>(
 /// Converts a 404 error into `Ok(None)`, but only if the error says that the object `name` does not
 /// exist.
 ///
-/// The API server also responds with 404 if it does not serve a kind or version, and such a
-/// response remains an error. Use this function where the absence of one object is the reason to
-/// delete another object.
+/// The API server also responds with 404 if it does not serve a kind or version. Such a response
+/// remains an error.
+///
+/// Some controllers delete an object because another object no longer exists. They must use this
+/// function, so that an unrelated 404 response cannot cause a deletion.
 pub(crate) fn ignore_missing_object<T>(
     name: &str,
     result: Result<T, kube::Error>,

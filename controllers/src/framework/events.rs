@@ -1,11 +1,12 @@
 //! Describes Events that a controller has planned but not yet recorded.
 //!
-//! A `plan_*` function performs no I/O, so it cannot record an Event. It returns a `Notice`
-//! instead, and the controller then passes the notice to the client's `Recorder`.
+//! A `plan_*` function performs no I/O, so it cannot record an Event. It returns a `PlannedEvent`
+//! instead, and the controller then passes that value to the client's `Recorder`.
 
 pub(crate) use skiff_client::{Recorder, Severity};
 
-/// An Event that a plan wants the controller to record.
+/// A Kubernetes Event that has not been recorded yet. A `plan_*` function does no I/O, so it
+/// returns this value, and the controller then records the Event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlannedEvent {
     /// The Event's type, which is `Normal` or `Warning`.

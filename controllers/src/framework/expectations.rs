@@ -29,24 +29,30 @@ use tokio::time::Instant;
 
 use crate::framework::meta;
 
-/// The lifetime of expectations for writes whose repetition is harmless or would be rejected.
+/// After a write, a controller waits until its cache shows that write before it reconciles the
+/// object again. This is the default limit for that wait. It suits writes that are harmless to
+/// repeat, or whose repetition the API server would reject.
 ///
-/// This is also the longest time that a key waits before its expectations are checked again. The
-/// check is needed because the event that fulfils an expectation may queue only a different key.
+/// A waiting controller also checks its cache at least this often. The check is needed because the
+/// awaited watch event may wake the controller only for a different object.
 const DEFAULT_EXPIRY: Duration = Duration::from_secs(30);
-/// The lifetime of expectations for pods, which is the same as in Kubernetes. It is long because a
-/// pod that is created twice would do its work twice.
+/// The longest time that a controller waits for its cache to show its own writes to pods.
+/// Kubernetes uses the same value. The time is long because a pod that is created twice would do
+/// its work twice.
 const POD_EXPIRY: Duration = Duration::from_secs(300);
 
 /// A controller's record of its own writes that its cache does not show yet.
 pub(crate) struct Expectations<K> {
-    /// The pending writes of each key in the controller's work queue.
+    /// For each reconciled object, the writes that the controller has made and that the cache may
+    /// not show yet.
     pending: Mutex<HashMap<K, PendingWrites>>,
-    /// The time after a key's last write at which the key's expectations expire.
+    /// The longest time that the controller waits for the cache, counted from its last write for an
+    /// object.
     expiry: Duration,
 }
 
-/// The writes that the cache must show before the next pass for one key may run.
+/// The writes that a controller made while it reconciled one object. The cache must show them
+/// before the controller reconciles that object again.
 struct PendingWrites {
     /// The highest revision among the objects that were created or updated.
     revision: u64,
@@ -57,13 +63,15 @@ struct PendingWrites {
 }
 
 impl<K: Clone + Eq + Hash> Expectations<K> {
-    /// Creates an empty set of expectations with the default lifetime.
+    /// Creates an empty record of writes. The controller will wait up to `DEFAULT_EXPIRY` for its
+    /// cache to show a recorded write.
     pub(crate) fn new() -> Self {
         Self { pending: Mutex::default(), expiry: DEFAULT_EXPIRY }
     }
 
-    /// Creates an empty set of expectations for writes to pods. These expectations expire later,
-    /// so that they survive a longer interruption of the watch.
+    /// Creates an empty record of writes to pods. The controller will wait up to `POD_EXPIRY` for
+    /// its cache to show such a write. That is longer than for other objects, so that a long
+    /// interruption of the watch causes no duplicate pods.
     pub(crate) fn for_pods() -> Self {
         Self { pending: Mutex::default(), expiry: POD_EXPIRY }
     }
@@ -93,13 +101,15 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
         }
     }
 
-    /// Removes all expectations of `key`. Call this method when the key's object has been deleted.
+    /// Forgets all writes that were recorded for the object `key`. Call this method when that
+    /// object has been deleted.
     pub(crate) fn forget(&self, key: &K) {
         self.pending.lock().remove(key);
     }
 
-    /// Returns `None` if a pass for `key` may run now. Otherwise returns the longest time to wait
-    /// before checking again.
+    /// Returns `None` if the object `key` may be reconciled now. If the controller must first wait
+    /// for the cache to show its earlier writes, returns the longest time to wait before checking
+    /// again.
     ///
     /// `cache_revision` is the revision that the cache has reached. `is_live` receives a uid, and
     /// returns whether the cache still shows that object without a deletion timestamp.
@@ -109,14 +119,15 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
         cache_revision: u64,
         is_live: impl Fn(&str) -> bool,
     ) -> Option<Duration> {
-        // A key without pending writes does not have to wait.
+        // If no writes are recorded for this object, there is nothing to wait for.
         let mut pending = self.pending.lock();
         let writes = pending.get_mut(key)?;
 
         // Forget the deletions that the cache already shows.
         writes.deleted_uids.retain(|uid| is_live(uid));
 
-        // The pass may run if the cache shows all writes, or if the key has waited too long.
+        // Stop waiting if the cache shows all recorded writes, or if the time limit for waiting is
+        // over.
         let age = writes.last_write.elapsed();
         let is_fulfilled = writes.revision <= cache_revision && writes.deleted_uids.is_empty();
         let has_expired = age >= self.expiry;
@@ -129,8 +140,8 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
         Some(until_expiry.min(DEFAULT_EXPIRY))
     }
 
-    /// Returns the pending writes of `key`, and restarts the time until they expire. Creates an
-    /// empty record if the key has no pending writes.
+    /// Returns the record of the writes for the object `key`, and creates an empty record if there
+    /// is none. Also sets `last_write` to now, so that the time limit for waiting starts again.
     fn get_record_and_reset_expiry<'a>(
         pending: &'a mut HashMap<K, PendingWrites>,
         key: &K,

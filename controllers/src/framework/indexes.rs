@@ -1,10 +1,11 @@
-//! Computes the index terms of cached EndpointSlices, volumes, attachments, Nodes and Secrets.
+//! Computes the index keys of cached EndpointSlices, volumes, attachments, Nodes and Secrets.
 //!
 //! A controller often needs a few related objects, such as the EndpointSlices of one Service.
-//! Scanning the whole cache for them would be slow. A cache therefore files each object under some
-//! strings, its *index terms*, and can look up all objects that have a given term.
+//! Scanning the whole cache for them would be slow. A cache therefore has an index, in which it
+//! stores each object under some strings. These strings are the object's *index keys*. The cache
+//! can look up all objects that have a given index key.
 //!
-//! The index terms of pods are in the module `pods`.
+//! The index keys of pods are in the module `pods`.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -21,7 +22,8 @@ pub(crate) const ATTACHED_VOLUME_ANNOTATION: &str = "skiff.dev/volume";
 /// The label of an EndpointSlice that contains the name of the slice's Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// Returns the index terms of an EndpointSlice. The only term is the key of the slice's Service.
+/// Returns the strings by which the cache's index can look up an EndpointSlice. The only such
+/// string is the namespace and name of the slice's Service.
 pub(crate) fn endpoint_slice_index_keys(slice: &EndpointSlice) -> Vec<String> {
     service_of(slice).iter().map(Key::to_string).collect()
 }
@@ -39,13 +41,14 @@ pub(crate) fn has_selector(service: &Service) -> bool {
     selector.is_some_and(|labels| !labels.is_empty())
 }
 
-/// Returns the index term that finds the PersistentVolumes whose `claimRef` refers to `claim`.
+/// Returns the string to look up in the cache's index to find the PersistentVolumes whose
+/// `claimRef` refers to `claim`.
 pub(crate) fn index_key_for_claim_ref(claim: &Key) -> String {
     claim.to_string()
 }
 
-/// Returns the index terms of a PersistentVolume: the claim that the volume refers to, and the
-/// unique name of a CSI volume.
+/// Returns the strings by which the cache's index can look up a PersistentVolume: the claim that
+/// the volume refers to, and the unique name of a CSI volume.
 pub(crate) fn volume_index_keys(volume: &PersistentVolume) -> Vec<String> {
     let claim_term = claim_key(volume).map(|claim| index_key_for_claim_ref(&claim));
     let unique_name = csi_unique_name(volume);
@@ -59,7 +62,8 @@ pub(crate) fn csi_unique_name(volume: &PersistentVolume) -> Option<String> {
     Some(csi::unique_name(&source.driver, &source.volume_handle))
 }
 
-/// Returns the index terms of a VolumeAttachment: the names of its volume, and a term for its node.
+/// Returns the strings by which the cache's index can look up a VolumeAttachment: the names of its
+/// volume, and a string that identifies its node.
 pub(crate) fn volume_attachment_index_keys(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_names = attachment_volume_names(attachment);
     let node_term = pods::index_key_for_node(&attachment.spec.node_name);
@@ -74,8 +78,8 @@ pub(crate) fn attachment_volume_names(attachment: &VolumeAttachment) -> Vec<Stri
     volume_name.into_iter().chain(unique_name).map(str::to_owned).collect()
 }
 
-/// Returns the unique names of the volumes in a Node's `status.volumesAttached`. These names are
-/// the Node's index terms.
+/// Returns the unique names of the volumes in a Node's `status.volumesAttached`. The cache indexes
+/// Nodes by these names, so that controllers can find the nodes to which a volume is attached.
 pub(crate) fn attached_volumes(node: &Node) -> Vec<String> {
     let volumes = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
     volumes.map(|volume| volume.name.clone()).collect()

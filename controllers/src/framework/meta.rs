@@ -33,7 +33,8 @@ pub(crate) fn name_with_suffix(stem: &str, suffix: &str, limit: usize) -> String
     let max_stem_length = limit.saturating_sub(suffix.len()).saturating_sub(1);
     let stem = stem.get(..max_stem_length).unwrap_or(stem);
 
-    // A name is invalid if a dash follows a dot.
+    // Remove dots from the end of the stem. A dash is appended next, and a name that contains `.-`
+    // is invalid.
     let stem = stem.trim_end_matches('.');
     format!("{stem}-{suffix}")
 }

@@ -13,15 +13,16 @@ use prometheus::{
 /// The metrics of one controller's work queue.
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
-    /// The number of keys that are ready for a pass.
+    /// The number of objects that are waiting in the work queue and can be reconciled now.
     pub(crate) depth: IntGauge,
-    /// The number of times that a key has become ready for a pass.
+    /// The number of times that an object has entered the work queue to be reconciled now.
     pub(crate) adds: IntCounter,
     /// The number of passes that have failed.
     pub(crate) retries: IntCounter,
-    /// The seconds that a ready key waited until its pass began.
+    /// The seconds that an object waited in the work queue until its reconciliation began. Planned
+    /// delays are not included.
     pub(crate) queue_duration: Histogram,
-    /// The seconds that a pass took.
+    /// The seconds that it took to reconcile one object.
     pub(crate) work_duration: Histogram,
 }
 

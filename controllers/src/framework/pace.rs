@@ -1,4 +1,5 @@
-//! A rate limit for the passes of one key.
+//! Limits how often a controller reconciles the same object. One reconciliation is called a *pass*,
+//! and a *key* identifies the object in the work queue.
 //!
 //! After a successful pass, the next pass for the same key may start at once. If two clients keep
 //! undoing each other's writes, they would therefore keep each other busy forever.
@@ -11,71 +12,77 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The number of passes that a key may run in a row without a pause.
+/// The number of times in a row that a controller may reconcile the same object without a pause.
 const BURST_PASSES: u32 = 100;
-/// The time in which a key regains the allowance for one pass.
+/// The interval at which an object's token bucket gets one new token. Each reconciliation of the
+/// object uses one token.
 const REFILL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time that a key must stay at the rate limit before a warning is logged.
+/// A warning is logged if the reconciliations of one object have been rate limited for this long.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The state of the rate limit for one key.
+/// A token bucket that limits how often a controller reconciles one object.
 #[derive(Debug)]
 pub(crate) struct ReconcileRateLimit {
-    /// The time at which the key may run a full burst again. Each pass moves this time later by
-    /// `REFILL_INTERVAL`, so no counter of passes is needed.
+    /// The time at which the token bucket is full again. Each reconciliation uses one token, which
+    /// moves this time later by `REFILL_INTERVAL`. So no counter of tokens is needed.
     full_burst_at: Instant,
-    /// The period during which the key is being slowed down, or `None` if the key has not reached
-    /// the limit. The period ends when the key has regained its full burst.
+    /// The period during which the object's reconciliations are being rate limited, or `None` if
+    /// they have not reached the limit. The period ends when the token bucket is full again.
     throttling: Option<ThrottlingPeriod>,
 }
 
-/// A period during which the rate limit slows a key down.
+/// A period during which a controller reconciles one object so often that the rate limit delays it.
 #[derive(Debug)]
 struct ThrottlingPeriod {
-    /// The time at which the key reached the rate limit.
+    /// The time at which the object's reconciliations reached the rate limit.
     since: Instant,
-    /// Whether a warning about this period has been logged.
+    /// Whether a warning has been logged since the rate limit was reached.
     is_logged: bool,
 }
 
 impl ReconcileRateLimit {
-    /// Creates the rate limit for a key that has not run any pass yet.
+    /// Creates the rate limit for an object that has not been reconciled yet. Its token bucket is
+    /// full.
     pub(crate) fn new(now: Instant) -> Self {
         Self { full_burst_at: now, throttling: None }
     }
 
-    /// Counts a pass that begins at the time `now`.
+    /// Records that a reconciliation of the object begins at the time `now`. This uses one token of
+    /// the rate limit.
     pub(crate) fn record_reconcile(&mut self, now: Instant) {
-        // A key that has regained its full burst is no longer throttled.
+        // If the token bucket is full again, the object no longer counts as rate limited.
         if self.is_token_bucket_full(now) {
             self.throttling = None;
         }
 
-        // Use up the allowance for one pass.
+        // Take one token from the token bucket. The bucket then needs one more `REFILL_INTERVAL` to
+        // become full.
         let refill_start = self.full_burst_at.max(now);
         self.full_burst_at = skiff_clock::after(refill_start, REFILL_INTERVAL);
 
-        // If the next pass has to wait, the key has reached the limit.
+        // If the object's next reconciliation has to wait, record that the rate limit has been
+        // reached.
         if self.next_pass_at() > now && self.throttling.is_none() {
             self.throttling = Some(ThrottlingPeriod { since: now, is_logged: false });
         }
     }
 
-    /// Returns the earliest time at which the key's next pass may begin.
+    /// Returns the earliest time at which the rate limit allows the object to be reconciled again.
     pub(crate) fn next_pass_at(&self) -> Instant {
-        // One pass is allowed as soon as only the other passes of the burst remain to be refilled.
+        // One token is enough to continue. The token bucket has its first token earlier than it is
+        // full, so subtract the time that it takes to refill all other tokens.
         let refill_time_of_others = REFILL_INTERVAL.saturating_mul(BURST_PASSES - 1);
         self.full_burst_at.checked_sub(refill_time_of_others).unwrap_or(self.full_burst_at)
     }
 
-    /// Returns whether the key may run a full burst. The queue can then drop this state, because a
-    /// new rate limit would behave in the same way.
+    /// Returns whether the token bucket is full. The work queue can then drop this rate limit,
+    /// because a new one would behave in the same way.
     pub(crate) fn is_token_bucket_full(&self, now: Instant) -> bool {
         self.full_burst_at <= now
     }
 
-    /// Returns whether the caller should now warn that the key's passes repeat without end. The
-    /// result is `true` only once in each period of throttling.
+    /// Returns whether the caller should now warn that the controller reconciles the object in an
+    /// endless loop. The result is `true` only once while the object stays rate limited.
     pub(crate) fn should_warn(&mut self, now: Instant) -> bool {
         let Some(throttling) = &mut self.throttling else { return false };
         if throttling.is_logged || now.duration_since(throttling.since) < WARN_AFTER {

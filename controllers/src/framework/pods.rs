@@ -2,7 +2,7 @@
 //!
 //! Many controllers have the same questions: which pods belong to an owner, which pods count as
 //! replicas, and which pods are available? This file answers these questions in one place. It also
-//! defines the index terms of the pod cache, and builds new pods from templates. No function here
+//! defines the index keys of the pod cache, and builds new pods from templates. No function here
 //! performs I/O.
 //!
 //! The helpers that other components need too are in `skiff_api::pod`.
@@ -21,32 +21,34 @@ use skiff_api::volume::claim_name;
 use crate::framework::cache::Cache;
 use crate::framework::meta;
 
-/// Returns the index term that finds the objects that `owner` controls.
+/// Returns the string to look up in a cache's index to find the objects that `owner` controls.
 pub(crate) fn index_key_for_owner(owner: &ObjectMeta) -> String {
     index_key_for_owner_uid(meta::namespace(owner), meta::uid(owner))
 }
 
-/// Returns the index term that finds the objects in `namespace` whose controller has this uid.
+/// Returns the string to look up in a cache's index to find the objects in `namespace` whose
+/// controlling owner has this uid.
 ///
-/// The term includes the namespace, because a user of another namespace could write any uid into an
-/// owner reference.
+/// The string includes the namespace, because a user of another namespace could write any uid into
+/// an owner reference.
 fn index_key_for_owner_uid(namespace: &str, uid: &str) -> String {
     format!("controller/{namespace}/{uid}")
 }
 
-/// Returns the index term that finds the objects in `namespace` that have no controller.
+/// Returns the string to look up in a cache's index to find the objects in `namespace` that have no
+/// controlling owner.
 pub(crate) fn index_key_for_orphans(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
-/// Returns the index term that finds the pods that are bound to `node`. With an empty node name,
-/// the term finds the unscheduled pods.
+/// Returns the string to look up in the cache's index to find the pods that are bound to `node`.
+/// With an empty node name, the lookup finds the unscheduled pods.
 pub(crate) fn index_key_for_node(node: &str) -> String {
     format!("node/{node}")
 }
 
-/// Returns the index term under which an object is filed: the term of its controller, or the term
-/// of its namespace's orphans if the object has no controller.
+/// Returns the string under which a cache's index stores an object, so that the object can be found
+/// by its controlling owner. All objects of a namespace that have no such owner share one string.
 pub(crate) fn index_key_from_owner_reference(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
         Some(owner) => index_key_for_owner_uid(meta::namespace(meta), &owner.uid),
@@ -54,7 +56,8 @@ pub(crate) fn index_key_from_owner_reference(meta: &ObjectMeta) -> String {
     }
 }
 
-/// Returns all index terms under which the cache files a pod.
+/// Returns all strings by which the cache's index can look up a pod. A pod can be found by its
+/// owner, by its node, by the claims that it uses, and by having finished.
 pub(crate) fn pod_index_keys(pod: &Pod) -> Vec<String> {
     let mut terms =
         vec![index_key_from_owner_reference(&pod.metadata), index_key_for_node(node_name(pod))];
@@ -67,10 +70,11 @@ pub(crate) fn pod_index_keys(pod: &Pod) -> Vec<String> {
     terms
 }
 
-/// The index term that finds the pods that have succeeded or failed.
+/// The string to look up in the cache's index to find the pods that have succeeded or failed.
 pub(crate) const TERMINAL_PODS_INDEX_KEY: &str = "ended";
 
-/// Returns the index term that finds the pods that use `claim`.
+/// Returns the string to look up in the cache's index to find the pods that use the
+/// PersistentVolumeClaim `claim`.
 pub(crate) fn index_key_for_pods_using_claim(claim: &meta::Key) -> String {
     format!("claim/{claim}")
 }

@@ -36,14 +36,16 @@ use crate::framework::any_key::{AnyKey, QueueKey};
 use crate::framework::metrics::QueueMetrics;
 use crate::framework::pace::ReconcileRateLimit;
 
-/// The back-off after the first failed pass of a key.
+/// The delay before the first retry, after a controller has failed to reconcile an object.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
-/// The longest back-off for a key whose passes keep failing.
+/// The longest delay before a retry, if a controller keeps failing to reconcile an object.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// The longest back-off for a failing key that is added again because an object has changed.
+/// After a failed reconciliation, a change of the object may fix the error. Such a change therefore
+/// shortens the delay before the retry to at most this time.
 const MAX_BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
-/// The longest delay for a key. A key with a longer delay gets an early pass after one day.
+/// The longest time for which the work queue postpones an object's reconciliation. If a controller
+/// asks for a longer delay, the object is reconciled after this time anyway.
 const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A controller's work queue, with keys of type `K`. A clone refers to the same queue.
@@ -65,19 +67,21 @@ impl<K: QueueKey> Queue<K> {
         Self { untyped: UntypedQueue::new(), key_type: PhantomData }
     }
 
-    /// Queues the key for a pass as soon as possible.
+    /// Adds the object identified by `key` to the work queue, so that it is reconciled as soon as
+    /// possible.
     pub(crate) fn add(&self, key: K) {
         self.untyped.add(AnyKey::new(key));
     }
 
-    /// Queues the key for a pass after `delay`, or after one day if `delay` is longer. If the key
-    /// is already due earlier, the earlier time remains.
+    /// Schedules the object `key` to be reconciled after `delay`, or after one day if `delay` is
+    /// longer. If the object is already scheduled for an earlier time, that time remains.
     pub(crate) fn add_after(&self, key: K, delay: Duration) {
         self.untyped.add_after(AnyKey::new(key), delay);
     }
 }
 
-/// A work queue for keys of any type. The runner takes the keys from this queue.
+/// A controller's work queue, for keys of any type. The controller's main loop takes the keys from
+/// this queue and reconciles the objects that they identify.
 pub(crate) struct UntypedQueue {
     state: Mutex<QueueState>,
     /// Wakes the task that waits in [`Self::next`] when a key has been added.
@@ -87,38 +91,42 @@ pub(crate) struct UntypedQueue {
 /// The keys of a work queue. A key moves from `delayed` (if it has a delay) to `ready`, and then
 /// to `running`.
 struct QueueState {
-    /// The keys whose pass may begin now, oldest first.
+    /// The objects that can be reconciled now, in the order in which they were added.
     ready: VecDeque<ReadyQueueItem>,
-    /// The keys that need a pass: all keys in `ready`, and the running keys that were added again.
+    /// The objects that wait to be reconciled. These are all objects in `ready`, and the objects
+    /// that were added again while they were being reconciled.
     needs_pass: HashSet<AnyKey>,
-    /// The keys whose pass is running.
+    /// The objects that the controller is reconciling at this moment.
     running: HashSet<AnyKey>,
-    /// The keys that need a pass at a later time.
+    /// The objects that must be reconciled at a later time.
     delayed: DelayedKeys,
 
-    /// The back-off of each key whose last pass has failed.
+    /// The retry back-off of each object whose last reconciliation has failed.
     backoffs: HashMap<AnyKey, FailureBackoff>,
-    /// The rate limits of the keys that have had a pass recently.
+    /// The rate limit of each object that was reconciled recently.
     rate_limits: RateLimits,
 
-    /// A timer that detects whether the wall clock has jumped since the delays were computed.
+    /// A timer that detects jumps of the wall clock. After a jump, the times at which the objects
+    /// in `delayed` will be reconciled may be wrong.
     wall_timer: WallTimer,
-    /// The queue's metrics. `None` until the runner has started.
+    /// The queue's Prometheus metrics. `None` until the controller's main loop has started.
     metrics: Option<QueueMetrics>,
 }
 
-/// A key whose pass may begin now.
+/// An item of the work queue whose object can be reconciled now, without any further delay.
 struct ReadyQueueItem {
     key: AnyKey,
-    /// The time at which the key became ready.
+    /// The time since which the object could have been reconciled, and has only been waiting for
+    /// its turn.
     ready_since: Instant,
 }
 
-/// The back-off of a key whose passes keep failing.
+/// The retry state of an object that the controller keeps failing to reconcile.
 struct FailureBackoff {
-    /// The number of failed passes since the key's last successful pass.
+    /// The number of times in a row that the object's reconciliation has failed.
     failures: u32,
-    /// The earliest time for the key's next pass, even if an object changes before that time.
+    /// The earliest time at which the reconciliation is retried, even if the object changes before
+    /// that time.
     earliest_retry: Instant,
 }
 
@@ -137,8 +145,8 @@ impl UntypedQueue {
         Arc::new(Self { state: Mutex::new(state), key_added: Notify::new() })
     }
 
-    /// Makes the queue update `metrics` from now on. The keys that are already ready are counted
-    /// too.
+    /// Makes the work queue update `metrics` from now on. The objects that are already waiting for
+    /// their turn are added to the metrics too.
     pub(crate) fn attach_metrics(&self, metrics: QueueMetrics) {
         let mut state = self.state.lock();
         metrics.adds.inc_by(state.ready.len() as u64);
@@ -146,13 +154,15 @@ impl UntypedQueue {
         state.metrics = Some(metrics);
     }
 
-    /// Queues the key for a pass as soon as possible.
+    /// Adds the object identified by `key` to the work queue, so that it is reconciled as soon as
+    /// possible.
     fn add(&self, key: AnyKey) {
         self.state.lock().enqueue(key, Instant::now());
         self.key_added.notify_one();
     }
 
-    /// Queues the key for a pass after `delay`, or after one day if `delay` is longer.
+    /// Schedules the object `key` to be reconciled after `delay`, or after one day if `delay` is
+    /// longer.
     pub(crate) fn add_after(&self, key: AnyKey, delay: Duration) {
         if delay.is_zero() {
             self.add(key);
@@ -161,17 +171,19 @@ impl UntypedQueue {
 
         let delay = delay.min(MAX_DELAY);
         self.state.lock().enqueue_at(key, skiff_clock::after(Instant::now(), delay));
-        // The task in `next` may be sleeping until a later time than this key is due.
+        // Wake the task that sleeps in `next`, because the new delay may end before that task would
+        // wake up by itself.
         self.key_added.notify_one();
     }
 
     /// Waits until a key is ready, and returns the key. The key's pass counts as running until the
-    /// caller calls [`Self::finish_pass`].
+    /// caller calls [`Self::finish_reconcile`].
     ///
     /// This method is cancel-safe: no key is lost if the future is dropped.
     pub(crate) async fn next(&self) -> AnyKey {
         loop {
-            // Look for a ready key. The block releases the lock before the task sleeps.
+            // Look for an object that can be reconciled now. The block releases the lock before the
+            // task sleeps.
             let (next_due_time, wall_timer) = {
                 let mut state = self.state.lock();
                 state.requeue_after_clock_jump(Instant::now());
@@ -182,7 +194,8 @@ impl UntypedQueue {
                 (state.delayed.next_due_time(), state.wall_timer)
             };
 
-            // No key is ready, so sleep until something happens that could make a key ready.
+            // There is nothing to reconcile now. Sleep until an object is added, a delay ends, or
+            // the wall clock jumps.
             tokio::select! {
                 () = self.key_added.notified() => {}
                 () = skiff_clock::sleep_until(next_due_time) => {}
@@ -196,7 +209,8 @@ impl UntypedQueue {
         let mut state = self.state.lock();
         state.running.remove(key);
 
-        // If the key was added during its pass, the pass may have missed a change.
+        // If the object was added to the queue while it was being reconciled, the controller may
+        // have missed a change. So queue the object again.
         let needs_another_pass = state.needs_pass.remove(key);
         if needs_another_pass {
             state.enqueue(key.clone(), Instant::now());
@@ -205,8 +219,9 @@ impl UntypedQueue {
         }
     }
 
-    /// Returns whether the key has been at its rate limit for so long that the caller should log a
-    /// warning. The result is `true` only once, until the key's passes have calmed down.
+    /// Returns whether the reconciliations of the object `key` have been rate limited for so long
+    /// that the caller should log a warning. The result is `true` only once while the object stays
+    /// rate limited.
     pub(crate) fn should_warn_of_reconcile_loop(&self, key: &AnyKey) -> bool {
         let mut state = self.state.lock();
         match state.rate_limits.by_key.get_mut(key) {
@@ -215,7 +230,8 @@ impl UntypedQueue {
         }
     }
 
-    /// Forgets the key's earlier failures. Call this method after a successful pass.
+    /// Forgets the earlier failures of the object `key`. Call this method after the object was
+    /// reconciled successfully.
     pub(crate) fn reset_backoff(&self, key: &AnyKey) {
         self.state.lock().backoffs.remove(key);
     }
@@ -232,8 +248,9 @@ impl UntypedQueue {
 impl QueueState {
     /// Queues the key for a pass as soon as the queue's rules allow.
     fn enqueue(&mut self, key: AnyKey, now: Instant) {
-        // The back-off or the rate limit may forbid a pass now. For a running key, this check
-        // takes place later, when `finish_pass` enqueues the key again.
+        // Postpone the object if its back-off or its rate limit does not allow a reconciliation
+        // now. If the object is being reconciled at this moment, this check takes place later, when
+        // `finish_reconcile` queues the object again.
         let is_running = self.running.contains(&key);
         if let Some(earliest_pass) = self.earliest_allowed_reconcile_time(&key)
             && earliest_pass > now
@@ -243,10 +260,12 @@ impl QueueState {
             return;
         }
 
-        // The pass that is requested now replaces a pass that was planned for later.
+        // The object will be reconciled now, so cancel any reconciliation that was scheduled for
+        // later.
         self.delayed.remove(&key);
 
-        // A key is queued only once, and a running key must wait until its pass has ended.
+        // Do not add the object to `ready` if it is already waiting. Also do not add it while it is
+        // being reconciled; `finish_reconcile` adds it afterwards.
         let is_newly_added = self.needs_pass.insert(key.clone());
         if !is_newly_added || is_running {
             return;
@@ -259,7 +278,8 @@ impl QueueState {
         }
     }
 
-    /// Queues the key for a pass at the time `due_at`, unless the key gets an earlier pass anyway.
+    /// Schedules the object `key` to be reconciled at the time `due_at`, unless it will be
+    /// reconciled earlier anyway.
     fn enqueue_at(&mut self, key: AnyKey, due_at: Instant) {
         if self.needs_pass.contains(&key) || self.delayed.is_due_by(&key, due_at) {
             return;
@@ -267,8 +287,9 @@ impl QueueState {
         self.delayed.insert(key, due_at);
     }
 
-    /// Returns the earliest time at which both the back-off and the rate limit allow a pass for
-    /// the key. Returns `None` if the key has neither a back-off nor a rate limit.
+    /// Returns the earliest time at which both the back-off and the rate limit allow the object
+    /// `key` to be reconciled. Returns `None` if the object has neither a back-off nor a rate
+    /// limit.
     fn earliest_allowed_reconcile_time(&self, key: &AnyKey) -> Option<Instant> {
         let after_backoff = self.backoffs.get(key).map(|backoff| backoff.earliest_retry);
         let after_rate_limit =
@@ -292,7 +313,8 @@ impl QueueState {
         Some(key)
     }
 
-    /// Counts a failed pass of the key, and returns the back-off before the retry.
+    /// Records that the reconciliation of the object `key` has failed, and returns the delay before
+    /// the retry.
     fn record_failure(&mut self, key: &AnyKey, now: Instant) -> Duration {
         if let Some(metrics) = &self.metrics {
             metrics.retries.inc();
@@ -305,13 +327,15 @@ impl QueueState {
         let delay = INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF);
         backoff.failures = backoff.failures.saturating_add(1);
 
-        // A change of the object may fix the error, so a change can shorten a long delay.
+        // Normally the retry comes after `delay`. But if the failing object changes, the change may
+        // fix the error, so the retry may then start as early as `earliest_retry`.
         backoff.earliest_retry = skiff_clock::after(now, delay.min(MAX_BACKOFF_AFTER_CHANGE));
         delay
     }
 
-    /// Queues all delayed and running keys if the wall clock has jumped. The passes of these keys
-    /// may have computed a delay from the time before the jump.
+    /// If the wall clock has jumped, queues every object that is scheduled for later or is being
+    /// reconciled now. The controller may have computed the delays of these objects from the wrong
+    /// time, so it must compute them again.
     fn requeue_after_clock_jump(&mut self, now: Instant) {
         if self.wall_timer.jump().is_zero() {
             return;
@@ -347,15 +371,16 @@ impl Drop for QueueState {
 /// fast both by key and by time.
 #[derive(Default)]
 struct DelayedKeys {
-    /// The time at which each delayed key is due.
+    /// For each postponed object, the time at which it must be reconciled.
     by_key: HashMap<AnyKey, DueTime>,
-    /// The delayed keys, in the order in which they are due.
+    /// The postponed objects, sorted by the time at which they must be reconciled.
     by_due_time: BTreeMap<DueTime, AnyKey>,
-    /// The sequence number of the most recently delayed key.
+    /// The last number that was used for `DueTime::sequence`. It grows each time that an object is
+    /// postponed.
     last_sequence: u64,
 }
 
-/// The time at which a delayed key is due.
+/// The time at which a postponed object in the work queue must be reconciled.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct DueTime {
     instant: Instant,
@@ -364,7 +389,8 @@ struct DueTime {
 }
 
 impl DelayedKeys {
-    /// Makes the key due at the time `due_at`. This replaces any other due time of the key.
+    /// Schedules the object `key` to be reconciled at the time `due_at`. This replaces any other
+    /// time that was scheduled for the object.
     fn insert(&mut self, key: AnyKey, due_at: Instant) {
         self.remove(&key);
         self.last_sequence += 1;
@@ -373,25 +399,28 @@ impl DelayedKeys {
         self.by_key.insert(key, due_time);
     }
 
-    /// Cancels the key's delayed pass, if the key has a delayed pass.
+    /// Cancels the later reconciliation of the object `key`, if one is scheduled.
     fn remove(&mut self, key: &AnyKey) {
         if let Some(due_time) = self.by_key.remove(key) {
             self.by_due_time.remove(&due_time);
         }
     }
 
-    /// Returns whether the key is delayed, and is due no later than `deadline`.
+    /// Returns whether the object `key` is already scheduled to be reconciled at `deadline` or
+    /// earlier.
     fn is_due_by(&self, key: &AnyKey, deadline: Instant) -> bool {
         self.by_key.get(key).is_some_and(|due_time| due_time.instant <= deadline)
     }
 
-    /// Returns the time at which the first key is due, or `None` if no key is delayed.
+    /// Returns the earliest time at which a postponed object must be reconciled, or `None` if no
+    /// object is postponed.
     fn next_due_time(&self) -> Option<Instant> {
         let (due_time, _) = self.by_due_time.first_key_value()?;
         Some(due_time.instant)
     }
 
-    /// Removes and returns the first key whose delay is over, or `None` if no key is due yet.
+    /// Removes the postponed object with the earliest scheduled time, and returns its key. Returns
+    /// `None` if there is no such object, or if its time has not come yet.
     fn pop_due_key(&mut self, now: Instant) -> Option<AnyKey> {
         let first = self.by_due_time.first_entry()?;
         if first.key().instant > now {
@@ -403,16 +432,18 @@ impl DelayedKeys {
     }
 }
 
-/// The rate limits of the keys that have had a pass recently.
+/// The rate limit of each object that the controller has reconciled recently.
 #[derive(Default)]
 struct RateLimits {
     by_key: HashMap<AnyKey, ReconcileRateLimit>,
-    /// The size of `by_key` at which the entries of idle keys are removed.
+    /// When `by_key` reaches this size, the rate limits of objects that were not reconciled
+    /// recently are removed.
     cleanup_threshold: usize,
 }
 
 impl RateLimits {
-    /// Counts a pass that begins now against the key's rate limit.
+    /// Records in the rate limit of the object `key` that a reconciliation of the object begins
+    /// now.
     fn count_reconcile(&mut self, key: &AnyKey, now: Instant) {
         // Remove the entries of idle keys, so that the map does not grow forever. This scans the
         // whole map, so the next cleanup waits until the map has doubled in size.

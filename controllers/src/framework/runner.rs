@@ -26,17 +26,18 @@ use crate::framework::error::{Error, chain};
 use crate::framework::metrics::QueueMetrics;
 use crate::framework::queue::{Queue, UntypedQueue};
 
-/// The maximum number of passes that one controller runs concurrently. A pass mostly waits for the
-/// API server, which can save the writes of many passes with one disk sync.
+/// The maximum number of objects that one controller reconciles concurrently. A reconciliation
+/// mostly waits for the API server, which can save many concurrent writes with one disk sync.
 const MAX_CONCURRENT_PASSES: usize = 16;
 
-/// The result of a successful pass. It tells the runner when the key needs its next pass.
+/// The result of a successful reconciliation. It says when the controller must reconcile the same
+/// object again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextReconcile {
-    /// The key needs another pass only when a watched object changes.
+    /// Reconcile the object again only when it or a related object changes.
     OnChange,
-    /// The key needs another pass after this time, even if no object changes. A change can still
-    /// cause an earlier pass.
+    /// Reconcile the object again after this time, even if nothing changes. A change can still
+    /// cause an earlier reconciliation.
     After(Duration),
 }
 
@@ -51,8 +52,8 @@ impl From<Option<Duration>> for NextReconcile {
 
 /// A controller, which makes the observed state of some objects match their desired state.
 pub(crate) trait Controller: Send + Sync + 'static {
-    /// The type that identifies what one pass reconciles. It is usually an object's namespace and
-    /// name.
+    /// The type of the items in the controller's work queue. Each item identifies something to
+    /// reconcile, usually by an object's namespace and name.
     type Key: QueueKey;
     /// The controller's name in logs and metrics.
     const NAME: &'static str;
@@ -62,22 +63,24 @@ pub(crate) trait Controller: Send + Sync + 'static {
     fn pass(&self, key: &Self::Key) -> impl Future<Output = Result<NextReconcile, Error>> + Send;
 }
 
-/// The future that runs one pass.
+/// The future that reconciles one object once.
 type PassFuture = BoxFuture<'static, Result<NextReconcile, Error>>;
 
-/// A function that creates the future of the pass for a key.
+/// A function that takes an object's key from the work queue, and returns the future that
+/// reconciles that object.
 type PassFactory = Box<dyn Fn(AnyKey) -> PassFuture + Send + Sync>;
 
-/// The key and the result of a pass that has ended.
+/// The result of one reconciliation, with the work queue key of the reconciled object.
 struct FinishedReconcile {
     key: AnyKey,
     result: Result<NextReconcile, Error>,
 }
 
-/// Runs the controller's passes for the keys in `queue`, until `cancel` is cancelled.
+/// Makes the controller reconcile each object that appears in the work queue `queue`, until
+/// `cancel` is cancelled.
 ///
-/// Cancellation aborts the running passes, even between two writes, because a master that is no
-/// longer the leader must stop writing.
+/// Cancellation aborts the running reconciliations, even between two writes, because a master that
+/// is no longer the leader must stop writing.
 pub(crate) fn run<C: Controller>(
     controller: Arc<C>,
     queue: Queue<C::Key>,
@@ -110,13 +113,14 @@ async fn run_passes(
                 return Ok(());
             }
 
-            // A pass has ended. Its result decides when the key gets the next pass.
+            // A reconciliation has ended. Its result decides when the object is reconciled again.
             Some(joined) = passes.join_next() => {
                 let finished_pass = joined?;
                 handle_finished_reconcile(controller, &queue, finished_pass);
             }
 
-            // A key is ready, and there is room for another pass.
+            // The work queue has an object to reconcile, and the concurrency limit allows one more
+            // reconciliation.
             key = queue.next(), if passes.len() < MAX_CONCURRENT_PASSES => {
                 let pass = create_pass(key.clone());
                 spawn_reconcile_task(&mut passes, controller, key, pass, &metrics);
@@ -137,7 +141,8 @@ pub(crate) async fn keep_work_queue_empty(
     Ok(())
 }
 
-/// Starts `pass` as a new task in `passes`.
+/// Spawns a Tokio task that reconciles the object `key` by running the future `pass`. The task is
+/// added to the set `passes`.
 fn spawn_reconcile_task(
     passes: &mut JoinSet<FinishedReconcile>,
     controller: &'static str,
@@ -145,7 +150,8 @@ fn spawn_reconcile_task(
     pass: PassFuture,
     metrics: &QueueMetrics,
 ) {
-    // Make the pass visible to slow motion, the log and the metrics.
+    // Record which controller is reconciling which object, so that the teaching mode "slow motion"
+    // can show it. Also create a tracing span for the log, and a timer for the metrics.
     let pass = with_task_local_reconcile_info(controller, key.clone(), pass);
     let span = debug_span!("pass", controller, key = ?key);
     let timer = metrics.work_duration.start_timer();
@@ -162,7 +168,8 @@ fn spawn_reconcile_task(
     passes.spawn(task.instrument(span));
 }
 
-/// Reports the end of a pass to the queue, and queues the key again if it needs another pass.
+/// Tells the work queue that an object's reconciliation has ended. Queues the object again if the
+/// reconciliation failed, or if it asked to be repeated later.
 fn handle_finished_reconcile(
     controller: &str,
     queue: &UntypedQueue,
@@ -200,8 +207,9 @@ fn handle_finished_reconcile(
         }
     }
 
-    // Passes repeat without end if another client keeps undoing the controller's writes, or if the
-    // writes of each pass queue the next pass.
+    // Warn if the controller reconciles this object in an endless loop. This happens if another
+    // client keeps undoing the controller's writes. It also happens if the controller's own writes
+    // always trigger another reconciliation.
     if queue.should_warn_of_reconcile_loop(&key) {
         warn!(
             controller,

@@ -71,8 +71,11 @@ impl Queue<Key> {
         });
     }
 
-    /// Registers a trigger for adoption. When an object in `cache` changes and has no controller
-    /// before or after the change, the trigger queues the `owners` that select the object.
+    /// Makes the controller notice orphans that one of its `owners` could adopt. An orphan is an
+    /// object in `cache` that has no controlling owner.
+    ///
+    /// When an object changes and is an orphan before or after the change, all `owners` whose
+    /// selector matches the orphan are added to the work queue.
     pub(crate) fn adopts<O, T>(
         &self,
         cache: &Cache<T>,
@@ -92,8 +95,9 @@ impl Queue<Key> {
     }
 }
 
-/// Returns the keys of the objects in `cache` that select a changed object, either in its `old` or
-/// in its `new` state. Only the objects in the changed object's namespace are considered.
+/// Returns the keys of the objects in `cache` whose selector matches a changed object, such as the
+/// ReplicaSets that select a pod. `old` and `new` are the changed object before and after the
+/// change, and a match with either one counts. Only the changed object's namespace is searched.
 pub(crate) fn find_objects_whose_selector_matches<O, T>(
     cache: &Cache<O>,
     old: Option<&Arc<T>>,

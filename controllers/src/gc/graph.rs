@@ -23,7 +23,8 @@ const ORPHANINGS_KEPT: usize = 1000;
 
 pub(crate) type Uid = Arc<str>;
 
-/// An API group and a kind. All objects of the kind share one value.
+/// An API group and a kind. All tracked objects of the same kind point to a single `GroupKind`
+/// through an `Arc`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct GroupKind {
     /// API group, empty for the core group.
@@ -76,9 +77,11 @@ impl TrackedObject {
         self.deleting && self.foreground
     }
 
-    /// Returns true if `owner`, an owner reference of `dependent` that has this object's uid,
-    /// really refers to this object. An object in another namespace is never an owner, even if the
-    /// uid matches.
+    /// Returns true if this object is really the owner of `dependent`. `owner` is an owner
+    /// reference of `dependent` that contains this object's uid.
+    ///
+    /// A matching uid is not enough. The name and the kind must match too, and the owner must not
+    /// be in another namespace.
     fn can_own(&self, dependent: &Self, owner: &OwnerReference) -> bool {
         self.name == owner.name
             && self.kind.matches_kind_name(&owner.kind)
@@ -107,8 +110,8 @@ pub(crate) struct OwnerGraph {
 }
 
 impl OwnerGraph {
-    /// Adds or updates an object. Returns the uids of the objects that need a pass because of this
-    /// change.
+    /// Adds or updates an object. Returns the uids of the objects that the garbage collector must
+    /// check again because of this change.
     pub(crate) fn insert_or_update(&mut self, uid: Uid, object: TrackedObject) -> Vec<Uid> {
         self.deleted.remove(&uid);
         let old = self.objects.insert(Arc::clone(&uid), object.clone());
@@ -135,8 +138,9 @@ impl OwnerGraph {
         );
         let has_finalizer_to_handle = object.deleting && (object.foreground || object.orphans);
         let owners_changed = old.as_ref().is_none_or(|old| old.owners != object.owners);
-        // Any change counts, not only the start of the deletion, because a second delete request
-        // may change the propagation policy.
+        // If the object is terminating and has the finalizer `orphan` or `foregroundDeletion`,
+        // check it again after every change. A second delete request may have changed the
+        // propagation policy.
         let deletion_changed = has_finalizer_to_handle && old.as_ref() != Some(&object);
         if deletion_changed || (owners_changed && !object.owners.is_empty()) {
             needs_pass.push(uid);
@@ -153,8 +157,8 @@ impl OwnerGraph {
         self.remove_object_from_graph(uid)
     }
 
-    /// Removes all objects of a kind from the graph, without treating them as deleted. Returns the
-    /// uids of the objects that need a pass.
+    /// Stops tracking all objects of a kind, without treating them as deleted. Returns the uids of
+    /// the objects that the garbage collector must check again.
     pub(crate) fn forget_kind(&mut self, kind: &GroupKind) -> Vec<Uid> {
         let of_kind = self.objects.iter().filter(|(_, object)| *object.kind == *kind);
         let uids: Vec<Uid> = of_kind.map(|(uid, _)| Arc::clone(uid)).collect();
@@ -231,8 +235,9 @@ impl OwnerGraph {
         })
     }
 
-    /// Returns true if a pass for the object would do nothing, because the object is not
-    /// terminating and all of its owners are `Alive`.
+    /// Returns true if the garbage collector has nothing to do for the object. That is the case if
+    /// the object is not terminating, and all of its owners exist and are not being deleted in the
+    /// foreground.
     pub(crate) fn needs_no_garbage_collection(&self, uid: &str) -> bool {
         self.get(uid).is_some_and(|object| {
             let is_alive = |owner| self.owner_state(object, owner) == Some(OwnerState::Alive);
@@ -240,8 +245,9 @@ impl OwnerGraph {
         })
     }
 
-    /// Returns the action for an object. `owner_states` contains the state of each of the object's
-    /// owners, in the same order.
+    /// Decides what the garbage collector must do with an object, such as deleting it or removing a
+    /// finalizer. `owner_states` contains the state of each of the object's owners, in the same
+    /// order.
     pub(crate) fn plan_garbage_collection(
         &self,
         uid: &str,
@@ -278,9 +284,10 @@ impl OwnerGraph {
         }
         let has_dependents = self.dependents(uid).next().is_some();
         if owners_in_state(OwnerState::AwaitingDependents).next().is_some() && has_dependents {
-            // The owner waits for this object, and this object will wait for its own dependents. If
-            // one of those dependents is already waiting too, the objects may form a cycle. Break
-            // the cycle here.
+            // In a foreground deletion, each object waits until its dependents are gone. If objects
+            // own each other in a cycle, they would wait forever. A dependent that is already
+            // waiting is a sign of such a cycle. In that case set `unblock`, so that this object's
+            // owners stop waiting for it.
             let cycle = self.dependents(uid).any(|(_, dependent)| dependent.awaits_dependents());
             return GcAction::Delete { policy: PropagationPolicy::Foreground, unblock: cycle };
         }
@@ -334,8 +341,10 @@ pub(crate) enum GcAction {
     Orphan(Vec<Uid>),
     /// The object's deletion is still blocked. Queue a pass for each of these dependents.
     QueueDependents(Vec<Uid>),
-    /// Remove the object's foreground finalizer, because no dependent blocks its deletion. These
-    /// dependents are deleted first, but the object does not wait until they are gone.
+    /// Remove the object's finalizer `foregroundDeletion`, because no dependent with
+    /// `blockOwnerDeletion` is left. The list contains the remaining dependents, which do not block
+    /// the object. Their deletion is requested first, but the object does not wait until they are
+    /// gone.
     Release(Vec<Uid>),
     /// Remove the owner references with these uids from the object. The object is kept, because it
     /// has another owner or because an owner has orphaned it.

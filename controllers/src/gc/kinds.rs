@@ -55,13 +55,14 @@ pub(super) struct KindWatches {
     graph: Arc<Mutex<OwnerGraph>>,
     queue: Queue<Uid>,
     deleted: DeletionCallback,
-    /// The kinds that need no watch here, because their objects come from the caches of other
-    /// controllers.
+    /// The kinds that other controllers already watch. The garbage collector shares their caches,
+    /// and starts no watch of its own for these kinds.
     kinds_from_shared_caches: Vec<GroupKind>,
     /// The kinds that API discovery has found. The map is empty before the first discovery.
     known: watch::Sender<HashMap<GroupKind, DiscoveredKind>>,
     outdated: Arc<Notify>,
-    /// Set if a watch has panicked. The panic may have left the graph in an inconsistent state.
+    /// Set if the task of a watch has panicked. The panic may have left the garbage collector's
+    /// graph of objects and owners in an inconsistent state.
     panicked: Arc<OnceLock<Panicked>>,
 }
 
@@ -80,8 +81,9 @@ struct MetadataWatch {
 }
 
 impl KindWatches {
-    /// Subscribes to the caches of other controllers. Each change is applied to `graph`, and the
-    /// objects that then need a pass are added to `queue`.
+    /// Subscribes to the caches of other controllers. Each change is applied to `graph`, which
+    /// records the owners of all objects. The objects that the garbage collector must check because
+    /// of the change are added to `queue`.
     pub(super) fn new(
         context: &Context,
         graph: &Arc<Mutex<OwnerGraph>>,
@@ -148,8 +150,9 @@ impl KindWatches {
         self.outdated.notify_one();
     }
 
-    /// Returns the API resource of a kind. If the kind is unknown, requests a new discovery and
-    /// returns an error.
+    /// Returns the API resource under which the API server serves `kind`. If the kind is unknown,
+    /// returns an error, and arranges that the list of served kinds is fetched from the API server
+    /// again.
     pub(super) fn served_resource(&self, kind: &GroupKind) -> Result<ServedResource, Error> {
         let known = self.known.borrow();
         let mut in_group = known.iter().filter(|(candidate, _)| candidate.group == kind.group);
@@ -169,8 +172,9 @@ impl KindWatches {
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
-    /// Returns the kinds whose first list has not arrived yet, and that can contain dependents of
-    /// an owner in `namespace`.
+    /// Returns the kinds for which the garbage collector has not yet received the first list of
+    /// objects. If `namespace` is not empty, returns only namespaced kinds, because an owner in a
+    /// namespace cannot have cluster-scoped dependents.
     pub(super) fn kinds_waiting_for_first_list(&self, namespace: &str) -> Vec<ServedResource> {
         let known = self.known.borrow();
         known
@@ -210,8 +214,10 @@ impl KindWatches {
             let kind = GroupKind { group: resource.group.clone(), kind: resource.kind.clone() };
             let watch = match before.remove(&kind) {
                 Some(old) if old.served == served => old.watch,
-                // Only the API version has changed. Keep the cache, so that the new version's list
-                // reveals which objects were deleted in the meantime.
+                // The kind is already watched, but the API server now serves it in different API
+                // versions. Restart the watch with the same cache. The new watch lists the objects
+                // again, and a comparison with the cache shows which objects were deleted in the
+                // meantime.
                 Some(DiscoveredKind { served: old, watch: Some(watch) })
                     if old.resource.plural == resource.plural =>
                 {
@@ -235,8 +241,8 @@ impl KindWatches {
         }
     }
 
-    /// Removes a kind's objects from the graph without treating them as deleted, because they may
-    /// still exist and be served again later.
+    /// Makes the garbage collector stop tracking the objects of a kind. They are not treated as
+    /// deleted, because they may still exist and be served again later.
     fn forget_kind(&self, kind: &GroupKind) {
         let needs_pass = self.graph.lock().forget_kind(kind);
         needs_pass.into_iter().for_each(|uid| self.queue.add(uid));
@@ -270,9 +276,10 @@ impl KindWatches {
         Some(self.spawn_watch(cache, served))
     }
 
-    /// Spawns the task that fills `cache`. The task watches the preferred API version, and moves on
-    /// to the next version after each failed list. One of them is the storage version, which works
-    /// without a conversion webhook.
+    /// Spawns the task that fills `cache` from a watch. The task starts with the preferred API
+    /// version, and moves on to the next version after each failed list request. If a conversion
+    /// webhook is broken, the task thus reaches the storage version, which works without the
+    /// webhook.
     fn spawn_watch(
         &self,
         cache: Cache<AnyObjectMetadata>,
@@ -300,7 +307,8 @@ impl KindWatches {
         MetadataWatch { cache, awaited_until, _feed: AbortOnDropHandle::new(tokio::spawn(feed)) }
     }
 
-    /// Fills the graph from another controller's cache, so that this kind needs no second watch.
+    /// Makes the garbage collector learn about the objects of kind `K` from another controller's
+    /// cache, so that this kind needs no second watch.
     fn use_shared_cache<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
         &mut self,
         cache: &Cache<K>,

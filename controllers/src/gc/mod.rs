@@ -48,13 +48,14 @@ use crate::resource_quota::DeletionCallback;
 
 const COMPONENT: &str = "garbage-collector-controller";
 
-/// The interval at which the API server is asked again about an owner that exists but that no watch
-/// shows.
+/// An owner reference may point to an object that exists, but that no watch of the garbage
+/// collector shows. The collector asks the API server at this interval whether that owner still
+/// exists.
 const OWNER_RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The maximum number of passes that may wait at the same time for a request about a kind that
-/// cannot be listed. The kind's conversion webhook may hang, and that must not block the passes for
-/// other objects.
+/// The maximum number of concurrent requests about kinds that cannot be listed. The conversion
+/// webhook of such a kind may hang. Without this limit, the hanging requests could keep the garbage
+/// collector from handling other objects.
 const MAX_SLOW_LOOKUPS: usize = 4;
 
 /// The maximum time that a foreground deletion spends on deleting the dependents that do not block
@@ -77,9 +78,10 @@ struct LiveObject {
 }
 
 impl GarbageCollector {
-    /// Creates the garbage collector, and subscribes it to the caches of other controllers. The
-    /// collector sees every kind, so it also calls `deleted` for each deleted object on behalf of
-    /// other controllers.
+    /// Creates the garbage collector, and subscribes it to the caches of other controllers.
+    ///
+    /// The collector also calls the callback `deleted` whenever an object is deleted. Other
+    /// controllers need this, because only the collector watches all kinds.
     pub(crate) fn new(context: &Context, deleted: DeletionCallback) -> Self {
         let graph = Arc::default();
         let queue = Queue::new();
@@ -141,7 +143,8 @@ impl GarbageCollector {
         preferred
     }
 
-    /// Asks the API server for the state of an owner that is not in the graph.
+    /// Asks the API server whether the owner of `object` still exists. This is needed if the
+    /// garbage collector's in-memory graph of objects and owners does not contain that owner.
     async fn fetch_owner_state(
         &self,
         uid: &Uid,
@@ -151,7 +154,8 @@ impl GarbageCollector {
         let group = split_api_version(&owner.api_version).0.to_owned();
         let kind = GroupKind { group, kind: owner.kind.clone() };
         // If the owner was deleted together with its CRD, the API server no longer serves its kind
-        // and cannot be asked. Then the deletion that a watch has shown is enough.
+        // and cannot be asked. In that case, treat the owner as gone if a watch event has reported
+        // its deletion.
         let was_deleted = self.graph.lock().was_deleted(object, owner);
         let served = match self.kinds.served_resource(&kind) {
             Err(_) if was_deleted => return Ok(OwnerState::Gone),
@@ -328,12 +332,13 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Lists the kind `served` in the owner's namespace only, and returns true if that succeeds and
-    /// finds no dependent of the owner `uid`.
+    /// Returns true if the owner `uid` certainly has no dependents of the kind `served` in
+    /// `namespace`. Returns false if it has some, or if the kind cannot be listed there.
     ///
-    /// This is the fallback for a kind that cannot be listed in all namespaces. Such a kind must
-    /// not block deletions in the whole cluster, and the policy `Orphan` is common because it is
-    /// the default for Jobs.
+    /// Before an owner is deleted with the policy `Orphan`, all its dependents must be known. If a
+    /// kind cannot be listed for the whole cluster, this function checks only the owner's namespace
+    /// instead. Otherwise one broken kind would block all such deletions, which are common because
+    /// `Orphan` is the default for Jobs.
     async fn has_no_dependents_in_namespace(
         &self,
         uid: &str,
@@ -384,9 +389,10 @@ impl GarbageCollector {
                 }
                 outcome?;
                 self.graph.lock().remember_owner_keeps_dependents(uid);
-                // A kind that is not listed yet may contain unknown dependents. They would keep
-                // their owner reference, and would be deleted after a restart. So keep the
-                // finalizer until such dependents are ruled out.
+                // The collector may not have been able to list all kinds yet, so the owner may have
+                // unknown dependents. These would keep their owner reference. After a restart, the
+                // collector would no longer know that they were orphaned, and would delete them. So
+                // keep the owner's finalizer until it is certain that there are no such dependents.
                 for served in self.kinds.kinds_waiting_for_first_list(&object.namespace) {
                     if self.has_no_dependents_in_namespace(uid, &object.namespace, &served).await {
                         continue;
@@ -447,9 +453,11 @@ impl GarbageCollector {
         Ok(self.graph.lock().plan_garbage_collection(uid, object, &owner_states))
     }
 
-    /// Deletes the dependents while their owner still has the foreground finalizer. After that
-    /// finalizer is removed, another finalizer may keep the owner, and the dependents would then be
-    /// kept too.
+    /// Deletes the `dependents` of an owner that is being deleted in the foreground.
+    ///
+    /// Call this before the owner's finalizer `foregroundDeletion` is removed. Afterwards, the
+    /// owner may continue to exist because of another finalizer. It would then count as a living
+    /// owner, and its dependents would not be deleted.
     async fn delete_dependents_before_owner(&self, dependents: &[Uid]) {
         for uid in dependents {
             let Some(object) = self.graph.lock().get(uid).cloned() else { continue };

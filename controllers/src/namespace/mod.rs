@@ -41,8 +41,9 @@ use crate::framework::runner::{Controller, NextReconcile};
 /// The finalizer in a namespace's `spec` that keeps the namespace until its content is deleted.
 const FINALIZER: &str = "kubernetes";
 
-/// The time for which an otherwise empty namespace waits for an aggregated API server that does not
-/// respond.
+/// Before a namespace is removed, all its objects must be deleted, including those of aggregated
+/// API servers. If such a server does not respond, the controller waits this long for it, and then
+/// removes the namespace anyway.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) struct NamespaceController {
@@ -63,8 +64,9 @@ impl NamespaceController {
         (Arc::new(Self { context: context.clone(), countdowns: DeletionCountdowns::new() }), queue)
     }
 
-    /// Returns true if the namespace `name` is terminating and still waits for its content to be
-    /// deleted. The deletion of an object in such a namespace needs a pass.
+    /// Returns true if the namespace `name` is terminating and still waits for its objects to be
+    /// deleted. Whenever an object in such a namespace is deleted, the controller must check the
+    /// namespace again.
     pub(crate) fn is_terminating(namespaces: &Cache<Namespace>, name: &str) -> bool {
         namespaces.get(&Key::new("", name)).is_some_and(|namespace| awaits_cleanup(&namespace))
     }
@@ -95,8 +97,9 @@ impl NamespaceController {
         remaining
     }
 
-    /// Writes the conditions that describe the remaining content to the namespace's status. Returns
-    /// true if the conditions have changed.
+    /// Writes conditions to the status of a terminating namespace. They tell the user which objects
+    /// still exist in the namespace, and which deletions have failed. Returns true if the
+    /// conditions have changed.
     async fn write_conditions(
         &self,
         namespace: &Namespace,
@@ -138,8 +141,9 @@ impl Controller for NamespaceController {
     const NAME: &'static str = "namespace";
 
     async fn pass(&self, name: &String) -> Result<NextReconcile, Error> {
-        // Read the namespace from the API server, because the cache may still show an earlier
-        // namespace of the same name.
+        // Read the namespace from the API server and not from the cache. The cache may still show
+        // an earlier namespace of the same name, and the objects of the new namespace must not be
+        // deleted.
         let api = self.context.api::<Namespace>();
         let live =
             api.get_opt(name).await.with_action_context(|| format!("get namespace {name}"))?;
@@ -213,8 +217,10 @@ impl RemainingNamespaceContent {
         let Err(err) = self.delete_in_version(client, namespace, served, resource).await else {
             return;
         };
-        // Try the other API versions. The pods of the conversion webhook may already be gone, and
-        // the storage version works without the webhook.
+        // The deletion failed in the preferred API version, so try the other versions. A custom
+        // resource may need a webhook that converts between versions, and the webhook's pods may
+        // already be deleted. The version in which the objects are stored works without the
+        // webhook.
         for other in &served.other_versions {
             if self.delete_in_version(client, namespace, served, other).await.is_ok() {
                 return;
@@ -284,8 +290,8 @@ impl RemainingNamespaceContent {
         self.describe_resources()
     }
 
-    /// Describes each remaining resource in Kubernetes' words, for example
-    /// `pods. has 2 resource instances`.
+    /// Returns a text that says how many objects of each resource remain in the namespace. The
+    /// wording is the same as in Kubernetes: `deployments.apps has 2 resource instances`.
     fn describe_resources(&self) -> String {
         let counted = |(resource, count)| format!("{resource} has {count} resource instances");
         self.resources.iter().map(counted).collect::<Vec<_>>().join(", ")
@@ -299,8 +305,8 @@ impl RemainingNamespaceContent {
     }
 }
 
-/// Returns the name of a resource as the conditions show it, for example `pods.` or
-/// `deployments.apps`.
+/// Returns `PLURAL.GROUP`, for example `deployments.apps`, or `pods.` for the core group. The
+/// status conditions of a terminating namespace name resources in this form.
 fn qualified_resource_name(resource: &ApiResource) -> String {
     format!("{}.{}", resource.plural, resource.group)
 }
@@ -330,8 +336,11 @@ fn plan_conditions(
             content.describe_finalizers()
         )
     });
-    // Each entry has three parts: the condition's type, the message (if there is a problem) and the
-    // reason for a problem, and the reason and the message for the case without a problem.
+    // Each item describes one condition in this form:
+    //
+    // - the condition's type,
+    // - if there is a problem: `(Some(message), reason)`,
+    // - if there is no problem: `(reason, message)`.
     let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",

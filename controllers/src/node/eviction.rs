@@ -46,8 +46,9 @@ impl TaintEvictionController {
         let pods = caches.pods.clone();
         queue.watches(&caches.nodes, move |old, new| {
             let Some(node) = new else { return Vec::new() };
-            // The removal of the last `NoExecute` taint also needs a pass, because it stops the
-            // pods' countdowns.
+            // Check the node's pods whenever its `NoExecute` taints change. This includes the
+            // removal of the last such taint, because the timers for the pods' eviction must then
+            // be cancelled.
             if old.map_or_else(Vec::new, |old| no_execute_taints(old)) == no_execute_taints(node) {
                 return Vec::new();
             }
@@ -146,8 +147,8 @@ fn plan_toleration_time_limits<'a>(
     let limit = |taint: &&'a Taint| {
         let first = tolerations.iter().find(|toleration| tolerates(toleration, taint));
         let seconds = first.map_or(Some(0), |toleration| toleration.toleration_seconds)?;
-        // A node may alternate between unreachable and not ready during one outage, so both taints
-        // share one countdown.
+        // A node may alternate between unreachable and not ready during one outage. So treat both
+        // taints as the same taint, which keeps the pod's eviction timer from starting again.
         let reason = if taint.key == UNREACHABLE { NOT_READY } else { &taint.key };
         Some((reason, meta::seconds(seconds)))
     };

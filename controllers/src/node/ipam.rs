@@ -40,7 +40,8 @@ const MAX_SUBNETS_SEARCHED: usize = 1 << 16;
 /// The node IPAM controller.
 pub(crate) struct NodeIpamController {
     context: Context,
-    /// Assignments that the cache does not show yet, by the node's uid.
+    /// The pod CIDRs that were assigned to nodes, but that the Node cache does not show yet. The
+    /// map's key is the node's uid.
     pending_assignments: Mutex<HashMap<String, CidrAssignment>>,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct NodeIpamController {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CidrAssignment {
     block: Cidrs,
-    /// True if the API server has confirmed the write of this assignment.
+    /// True if the API server has confirmed that these CIDRs were written to the Node.
     written: bool,
 }
 
@@ -142,8 +143,8 @@ fn node_pod_cidrs(node: &Node) -> Option<Cidrs> {
 }
 
 /// Returns true if the node lacks a pod CIDR for one of the cluster's IP families. A hollow
-/// (simulated) node that has any CIDR needs no other, because it brings all the addresses that it
-/// uses.
+/// (simulated) node is an exception: if it has any CIDR, it needs no other, because it already has
+/// all the addresses that it uses.
 fn lacks_pod_cidr(node: &Node, cluster: Cidrs) -> bool {
     let lacks = |block: Cidrs| cluster.families().any(|family| block.get(family).is_none());
     node_pod_cidrs(node).is_none_or(|block| lacks(block) && !is_hollow(node))
@@ -165,8 +166,9 @@ fn free_subnets(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterato
     })
 }
 
-/// Returns the CIDRs that the node's annotation prefers, starting with the primary family. Stops at
-/// the first family whose preferred CIDR is missing or not free.
+/// A node can ask for specific pod CIDRs in an annotation. Returns those of the requested CIDRs
+/// that are still unused. The IP families are checked in order, primary family first. The check
+/// stops at the first family for which no CIDR was requested, or whose CIDR is not available.
 fn requested_cidrs_if_unused(
     node: &Node,
     cluster: Cidrs,
@@ -180,9 +182,11 @@ fn requested_cidrs_if_unused(
     }))
 }
 
-/// Chooses pod CIDRs from `cluster` for each node that lacks them, starting with the lowest free
-/// CIDR and the oldest node. A node gets `None` if no CIDR is left. If an earlier assignment was
-/// not confirmed, the node gets the same CIDRs again.
+/// Chooses pod CIDRs from the cluster CIDR `cluster` for each node that lacks them. The oldest node
+/// gets the lowest unused CIDR. A node gets `None` if no CIDR is left.
+///
+/// If the API server has not confirmed an earlier write of a node's CIDRs, the node gets the same
+/// CIDRs again.
 fn plan_pod_cidrs(
     cluster: Cidrs,
     prefix: u8,
@@ -198,8 +202,8 @@ fn plan_pod_cidrs(
         .filter(|node| pending_for(node).is_none_or(|assignment| !assignment.written))
         .collect();
     nodes_without_cidr.sort_by_key(|node| node.metadata.creation_timestamp.clone());
-    // Assign the preferred CIDRs first, so that no new node gets addresses that running pods
-    // already use.
+    // A node that registers again asks, in an annotation, for the CIDRs that its running pods
+    // already use. Handle these requests first, so that no new node gets those addresses.
     let mut preferred = HashMap::new();
     for node in nodes_without_cidr
         .iter()

@@ -45,8 +45,11 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// If a timer fires later than this, the controller assumes that this master was stopped or
 /// suspended in the meantime.
 const MAX_TIMER_LATENESS: Duration = Duration::from_secs(5);
-/// The minimum time that every node gets to reach a new leader. If a quarter of the grace period is
-/// longer, the node gets that much, because an agent waits that long for a response.
+/// After a new master has become the leader, every node gets at least this time to send a heartbeat
+/// before it counts as unreachable.
+///
+/// If a quarter of the setting `node_monitor_grace` is longer, nodes get that time instead, because
+/// an agent waits that long for a response.
 const MIN_GRACE_AFTER_ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycleController {
@@ -131,8 +134,9 @@ impl NodeLifecycleController {
         // controller may have only just started.
         let Some(last) = heartbeats.get_mut(name) else { return Some(grace) };
         let grace = grace.max(last.lease_duration);
-        // If this pass is very late, the master was probably stopped and could not receive
-        // heartbeats either. So restart the grace period.
+        // If the deadline for the node's heartbeat passed long ago without being noticed, this
+        // master was probably stopped and could not receive heartbeats. So give the node its full
+        // time for a heartbeat again.
         if node_readiness(node) != Readiness::Unknown
             && last.seen.elapsed() > grace.saturating_add(MAX_TIMER_LATENESS)
         {
@@ -238,12 +242,15 @@ impl Controller for NodeLifecycleController {
         };
         let grace_left = self.remaining_grace_period(name, &node);
         if grace_left.is_none() && node_readiness(&node) != Readiness::Unknown {
-            // The watch event of this write queues the next pass, which sets the taints.
+            // The node's heartbeats have stopped, so set its conditions to `Unknown`. This change
+            // of the Node makes the controller run again, and it then sets the taints.
             self.mark_unreachable(name, &node).await?;
             return Ok(NextReconcile::OnChange);
         }
-        // Set the timer for the end of the grace period now, because this pass may still fail. Its
-        // back-off could outlast the grace period, and a late pass would restart the grace period.
+        // Schedule the next check of the node for the moment when its heartbeat becomes overdue. Do
+        // this first, because the code below may fail, and the retry could come much later.
+        // `remaining_grace_period` would mistake such a late check for a stopped master, and would
+        // give the node more time.
         if let Some(left) = grace_left {
             self.queue.add_after(name.clone(), left);
         }
@@ -252,7 +259,8 @@ impl Controller for NodeLifecycleController {
         // removed from their Services.
         let tainted = self.write_taints(name, &node, eviction).await;
         if tainted.as_ref().is_err_and(Error::is_routine_failure) {
-            // The cache is stale, and the node may be ready again. So do not mark its pods.
+            // The write failed because the cached Node is outdated, and the node may be ready
+            // again. So do not mark the node's pods as not ready.
             return tainted.map(|()| NextReconcile::OnChange);
         }
         let previous = self.nodes_with_marked_pods.lock().get(name).copied();
@@ -260,7 +268,8 @@ impl Controller for NodeLifecycleController {
         if current == Readiness::Ready {
             self.nodes_with_marked_pods.lock().remove(name);
         } else {
-            // Mark the pods when the node becomes unready, and again when its heartbeats stop.
+            // Set `Ready=False` on the node's pods when the node becomes unready, and again when
+            // the node's heartbeats stop.
             if previous.is_none_or(|previous| previous != current && current == Readiness::Unknown)
             {
                 self.mark_pods_not_ready(name).await?;
@@ -277,8 +286,11 @@ impl Controller for NodeLifecycleController {
     }
 }
 
-/// Applies `update` to the node's last heartbeat. If that changes a value, it counts as a new
-/// heartbeat that arrived `age` ago.
+/// Calls `update`, which copies timestamps from the Node or its Lease into the stored record of the
+/// node's last heartbeat.
+///
+/// If the record changes, the node has sent a new heartbeat. Its arrival time is then recorded as
+/// `age` before now.
 fn record_heartbeat(
     heartbeats: &Mutex<HashMap<String, Heartbeat>>,
     name: &str,

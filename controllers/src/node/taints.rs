@@ -11,7 +11,7 @@ use skiff_api::node::{condition, taints};
 use super::zones::EvictionDecision;
 use crate::framework::meta;
 
-/// The key of the taint for a node that reports that it is not ready.
+/// The `key` of the taint that a node gets when it reports that it is not ready.
 pub(crate) const NOT_READY: &str = "node.kubernetes.io/not-ready";
 /// The key of the taint for a node that sends no heartbeats.
 pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";

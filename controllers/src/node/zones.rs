@@ -23,8 +23,8 @@ use crate::framework::meta;
 /// The time between starting the eviction on one node and on the next, in a zone that is mostly
 /// healthy.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
-/// The time between starting the eviction on one node and on the next, in a large zone that is
-/// mostly unready.
+/// Pods are evicted from one unready node at a time. This is the pause between two nodes in a large
+/// zone in which most nodes are unready.
 const SLOW_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
 /// A zone with more nodes than this counts as large.
 const LARGE_ZONE_THRESHOLD: usize = 50;
@@ -40,11 +40,13 @@ const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 pub(crate) enum EvictionDecision {
     /// The pods are evicted now.
     Now,
-    /// The node must wait for this time before its pods may be evicted. Existing taints are kept.
+    /// The eviction of the pods on the unready node may start only after this delay, because of the
+    /// rate limit of its zone. The node keeps the taints that it already has.
     In(Duration),
-    /// The pods are not evicted until the state of other nodes in the zone changes.
+    /// The node's pods are not evicted for now, because too many nodes in its zone are unready. The
+    /// decision is made again when the readiness of these nodes changes.
     Held,
-    /// The pods are not evicted because no node of the cluster is ready. Existing `NoExecute`
+    /// No node of the cluster is ready, so all evictions are turned off. Existing `NoExecute`
     /// taints are removed.
     Off,
 }
@@ -93,7 +95,8 @@ impl ZoneState {
 
 impl ZoneEvictionLimiter {
     /// Records the current state of a node. `node` is `None` if the Node was deleted. Returns the
-    /// unready nodes that need a pass because the eviction rate of their zone has changed.
+    /// unready nodes that the controller must check again, because the eviction rate of their zone
+    /// has changed.
     ///
     /// `grace` is the time that nodes get to report again after an outage of the whole cluster.
     pub(crate) fn update_node(
@@ -149,8 +152,9 @@ impl ZoneEvictionLimiter {
         needs_pass.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Decides whether the eviction on the unready node `name` may start now. If it may, the next
-    /// node of the zone has to wait.
+    /// Decides whether the pods of the unready node `name` may be evicted now. Each zone starts
+    /// evictions on only one node per interval. So if this node may start, the other unready nodes
+    /// of its zone must wait for the next interval.
     pub(crate) fn request_eviction(&mut self, name: &str, now: Instant) -> EvictionDecision {
         if self.has_no_ready_node() {
             return EvictionDecision::Off;
@@ -161,7 +165,8 @@ impl ZoneEvictionLimiter {
             return EvictionDecision::Held;
         };
         match &zone.last_eviction {
-            // This node already has permission, but its taint has not been written yet.
+            // This node was already allowed to evict its pods, but its `NoExecute` taint has not
+            // been written yet. So allow it again.
             Some((last, _)) if last == name => EvictionDecision::Now,
             Some((_, next)) if *next > now => EvictionDecision::In(next.duration_since(now)),
             _ => {

@@ -16,10 +16,10 @@ use crate::framework::meta::Key;
 /// same value.
 const FULL_RECOUNT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The minimum time between two counts of the same quota.
+/// The minimum time between two computations of the same ResourceQuota's usage.
 const MIN_RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The kinds that a pass has to count.
+/// The kinds of objects whose usage must be recomputed for a ResourceQuota.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KindsToCount {
     All,
@@ -40,7 +40,8 @@ impl KindsToCount {
 #[derive(Clone)]
 pub(super) struct QuotaChangeTracker {
     quotas: Cache<ResourceQuota>,
-    /// The last count of each quota. A quota that was never counted has no entry.
+    /// For each ResourceQuota: when its usage was last computed, and which kinds have changed since
+    /// then. A quota whose usage was never computed has no entry.
     counted: Arc<Mutex<HashMap<Key, QuotaRecountState>>>,
 }
 
@@ -55,7 +56,8 @@ impl QuotaChangeTracker {
         Self { quotas, counted: Arc::default() }
     }
 
-    /// Records a change of a ResourceQuota. Returns the quota's key if it needs a pass.
+    /// Records a change of a ResourceQuota. Returns the quota's key if its usage must be
+    /// recomputed.
     pub(super) fn record_quota_change(
         &self,
         old: Option<&ResourceQuota>,
@@ -94,7 +96,8 @@ impl QuotaChangeTracker {
         keys
     }
 
-    /// Adds the kinds in `more` to those that the quota's next pass must count.
+    /// Records that the usage of the kinds in `more` must be recomputed when the ResourceQuota
+    /// `key` is next reconciled.
     pub(super) fn add_kinds_to_count(&self, key: &Key, more: KindsToCount) {
         match (self.counted.lock().get_mut(key).map(|counted| &mut counted.due), more) {
             (Some(KindsToCount::Only(kinds)), KindsToCount::Only(more)) => kinds.extend(more),
@@ -103,8 +106,9 @@ impl QuotaChangeTracker {
         }
     }
 
-    /// Returns the kinds that a pass must count now, and resets the record of changes. If the last
-    /// count was too recent, returns `Err` with the time until the next pass may run.
+    /// Returns the kinds whose usage must be recomputed now for the ResourceQuota `key`, and clears
+    /// the record of changed kinds. If the quota's usage was computed too recently, returns `Err`
+    /// with the time to wait.
     pub(super) fn take_kinds_to_count(&self, key: &Key) -> Result<KindsToCount, Duration> {
         let mut counted = self.counted.lock();
         let now = Instant::now();

@@ -102,8 +102,10 @@ impl ResourceQuotaController {
     }
 
     /// Returns the API resource under which a kind is currently served, or `None` if it is not
-    /// served as a namespaced resource. Built-in kinds never change, but other kinds need API
-    /// discovery. `discovered` caches its result for the rest of the pass.
+    /// served as a namespaced resource.
+    ///
+    /// Built-in kinds are known in advance. For other kinds, the API server's discovery endpoints
+    /// must be asked. The response is stored in `discovered`, so that further calls can reuse it.
     async fn resolve_api_resource(
         &self,
         (group, plural): &quota::Kind,
@@ -181,8 +183,9 @@ impl ResourceQuotaController {
         let hard = quota::parse(&spec["hard"]);
         let now = meta::now();
         let observed = serde_json::to_value(&quota.status).map_err(unreadable)?;
-        // If the limits have changed, count all kinds. `due` may not say so, because the cache may
-        // not show the new limits yet.
+        // Check whether the quota's limits have changed. If so, the usage of all kinds must be
+        // recomputed, and not only that of the kinds in `due`. `due` is based on the cache, which
+        // may not show the new limits yet.
         let has_new_limits = quota::parse(&observed["hard"]) != hard;
         let mut used = quota::parse(&observed["used"]);
         used.retain(|name, _| hard.contains_key(name) && quota::kind_of(name).is_some());

@@ -40,11 +40,13 @@ const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 /// The annotation in which a CSI resizer records the old size of a file system that a node still
 /// has to expand.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
-/// The maximum number of passes that may wait at the same time for a directory's deletion or for a
-/// NAS. The limit leaves room for the passes of new claims.
+/// The maximum number of slow storage operations that may run at the same time. Slow operations are
+/// the deletion of a volume's directory, and requests to an external file server (NAS). Without
+/// this limit, they could occupy all of the controller's tasks, and new claims would have to wait.
 const MAX_SLOW_OPERATIONS: usize = 12;
 
-/// The claim or the volume that one pass reconciles.
+/// An item in the work queue of the PersistentVolume controller: a claim or a volume that must be
+/// reconciled.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum BinderTask {
     Claim(Key),
@@ -86,8 +88,8 @@ impl VolumeBinder {
             let key = Key::of(&claim.metadata);
             let mut tasks =
                 volume_tasks(&volumes.find_by_index_key(&index_key_for_claim_ref(&key)));
-            // Claims that clone this claim wait until it is bound, so they need a pass when its
-            // phase changes.
+            // Other claims may use this claim as the source of a clone. They wait until it is
+            // bound, so reconcile them when its phase changes.
             if old.is_some_and(|old| claim_phase(old) != claim_phase(claim)) {
                 tasks.extend(tasks_for_matching_claims(&claims, |other| {
                     source_claim(other).as_ref() == Some(&key)
@@ -117,15 +119,18 @@ impl VolumeBinder {
         queue.watches(&caches.storage_classes, move |old, new| {
             let name = new.or(old).map(|class| meta::name(&class.metadata));
             tasks_for_matching_claims(&claims, |claim| {
-                // A claim that specifies no StorageClass may get this class as the default.
+                // Reconcile the unbound claims that use the changed StorageClass. Also reconcile
+                // those that specify no StorageClass, because the changed one may be their default.
                 claim_phase(claim) != Some("Bound")
                     && class_of_claim(claim).is_none_or(|class| Some(class) == name)
             })
         });
         let volumes = caches.volumes.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            // When a node becomes ready, the directories of its released volumes can be deleted.
-            // When a Node is deleted, these directories are gone.
+            // A volume is released when its claim is gone, and its directory may then have to be
+            // deleted. That is possible only while the directory's node is ready. So reconcile the
+            // released volumes when a node becomes ready. Do the same when a Node is deleted,
+            // because its directories then count as deleted.
             let is_ready_again_or_deleted =
                 new.is_none_or(|node| is_ready(node) && !old.is_some_and(|old| is_ready(old)));
             let mut released = if is_ready_again_or_deleted { volumes.all() } else { Vec::new() };
@@ -177,7 +182,8 @@ impl VolumeBinder {
                 }
             }
             claim::ClaimPlan::SetDefaultClass(name) => {
-                // The watch event of this write queues the next pass.
+                // Write the default StorageClass into the claim. This change makes the controller
+                // reconcile the claim again.
                 let patch = json!({"spec": {"storageClassName": name}});
                 self.context.patch(claim, patch, false).await?;
             }
@@ -213,7 +219,8 @@ impl VolumeBinder {
             let annotations = json!({PROVISIONER: provisioner, BETA_PROVISIONER: provisioner});
             let patch = json!({"metadata": {"annotations": annotations}});
             self.context.patch(claim, patch, false).await?;
-            // The watch event of this write queues the next pass.
+            // Stop here. The patch above has changed the claim, so the controller will reconcile
+            // the claim again and then continue.
             return Ok(());
         }
         if is_built_in(provisioner) {
@@ -301,7 +308,8 @@ impl VolumeBinder {
     async fn reconcile_volume(&self, volume: &PersistentVolume) -> Result<NextReconcile, Error> {
         let claim = claim_key(volume).and_then(|key| self.context.caches.claims.get(&key));
         if let Some(finalizers) = local::plan_finalizers(volume) {
-            // The watch event of this write queues the next pass.
+            // Update the volume's finalizers and stop. This change makes the controller reconcile
+            // the volume again.
             let patch = json!({"metadata": {"finalizers": finalizers}});
             self.context.patch(volume, patch, false).await?;
             return Ok(NextReconcile::OnChange);
@@ -324,7 +332,8 @@ impl VolumeBinder {
                     self.set_volume_phase(volume, "Bound", "").await?;
                 }
             }
-            // The claim's pass continues the binding. It was queued together with this pass.
+            // Do nothing here. The volume's claim is in the work queue too, and `reconcile_claim`
+            // will complete the binding.
             bound::VolumePlan::LeaveToClaim => {}
             bound::VolumePlan::Unbind => {
                 let mut patch = json!({"spec": {"claimRef": null}});
@@ -341,9 +350,11 @@ impl VolumeBinder {
         Ok(NextReconcile::OnChange)
     }
 
-    /// Releases a volume whose claim is gone, and applies its reclaim policy. The plan is first
-    /// made again with objects from the API server, because a deleted directory cannot be restored.
-    /// The caches may not yet show a new binding or a change of the policy.
+    /// Releases a volume whose claim is gone, and applies its reclaim policy.
+    ///
+    /// This may delete the volume's directory, which cannot be undone. The caches may not yet show
+    /// a new binding or a change of the policy. So the volume and its claim are first read from the
+    /// API server and checked again.
     async fn release_volume(&self, cached: &PersistentVolume) -> Result<NextReconcile, Error> {
         let key = Key::of(&cached.metadata);
         let live = self.fetch_from_server::<PersistentVolume>(&key).await?;
@@ -373,8 +384,8 @@ impl VolumeBinder {
         }
         match reclaim {
             ReclaimAction::LeaveToProvisioner | ReclaimAction::Retain => {}
-            // The directory's node is not available now. The next pass is queued when the node is
-            // ready again.
+            // The node that stores the volume's directory is not ready, so the directory cannot be
+            // deleted now. The volume is reconciled again when that node becomes ready.
             ReclaimAction::DeleteDirectory if !self.local.can_delete_directory(&volume) => {}
             ReclaimAction::DeleteDirectory => {
                 let busy = |_| {
@@ -404,9 +415,12 @@ impl VolumeBinder {
         Ok(NextReconcile::OnChange)
     }
 
-    /// Keeps the files of a volume whose claim is unknown in this cluster, even if the
-    /// PersistentVolume is deleted. If the volume is not terminating, records a warning Event on
-    /// the volume and on `same_name_claim`.
+    /// Handles a volume whose `claimRef` has a uid that this cluster does not know, for example
+    /// because the volume was created from saved manifests. The volume's files are kept, even if
+    /// the PersistentVolume is deleted.
+    ///
+    /// If the volume is not terminating, a warning Event is recorded on the volume and on
+    /// `same_name_claim`, which is the claim that has the name in `claimRef`.
     async fn keep_files_of_unknown_claim(
         &self,
         volume: &PersistentVolume,

@@ -1,10 +1,10 @@
-//! Plans a pass for a PersistentVolume, based on its binding and its reclaim policy. This file does
-//! no I/O.
+//! Decides what must happen to a PersistentVolume, based on its binding and its reclaim policy.
+//! This file does no I/O.
 //!
 //! A volume's files are deleted if its policy is `Delete`. The files of a volume whose preparation
-//! never finished are deleted under any policy. Before that, the binder confirms with the API
-//! server that the claim is gone or has another volume. The binder keeps a volume that may have
-//! been imported from saved manifests.
+//! never finished are deleted under any policy. Before that, the PersistentVolume controller
+//! confirms with the API server that the claim is gone or has another volume. The controller keeps
+//! a volume that may have been imported from saved manifests.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::volume::{BOUND_BY_CONTROLLER, PROVISIONED_BY, is_built_in};
@@ -19,7 +19,8 @@ pub(super) enum VolumePlan {
     Available,
     /// The volume and its claim refer to each other.
     Bound,
-    /// The claim does not refer to the volume yet. The claim's pass continues the binding.
+    /// The volume refers to a claim, but the claim does not refer to the volume yet. Do nothing,
+    /// because the binding is completed when the claim is reconciled.
     LeaveToClaim,
     /// The volume's claim is gone. Release the volume and apply its reclaim policy.
     Release(ReclaimAction),
@@ -40,8 +41,8 @@ pub(super) enum ReclaimAction {
     Unsupported(&'static str),
 }
 
-/// Plans a pass for `volume`. `claim` is the claim that currently has the name in the volume's
-/// `claimRef`, if there is one.
+/// Decides what must happen to a PersistentVolume. `claim` is the claim whose name is in the
+/// volume's `claimRef`, if such a claim exists.
 pub(super) fn plan_volume(
     volume: &PersistentVolume,
     claim: Option<&PersistentVolumeClaim>,
@@ -70,8 +71,9 @@ pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
     let policy = spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let provisioner = meta::annotation(&volume.metadata, PROVISIONED_BY);
     match (policy.unwrap_or("Retain"), provisioner) {
-        // An unfinished volume is deleted under any policy, because no pod has written to it and no
-        // claim may be bound to it.
+        // Some new volumes must be prepared before they can be used, such as clones. If the
+        // preparation never finished, delete the volume under any reclaim policy. No pod has
+        // written to it, and no claim may be bound to it.
         (_, Some(provisioner)) if is_built_in(provisioner) && is_unfinished(volume) => {
             ReclaimAction::DeleteDirectory
         }
@@ -88,9 +90,13 @@ pub(super) fn plan_reclaim(volume: &PersistentVolume) -> ReclaimAction {
     }
 }
 
-/// Returns true if the volume may have been imported from saved manifests. A cluster gives imported
-/// objects new uids, so the volume's `claimRef` then matches no claim, although nobody has deleted
-/// that claim here. `same_name_claim` is the claim that currently has the name in `claimRef`.
+/// Returns true if the volume may have been created from manifests that were saved in another
+/// cluster or at an earlier time.
+///
+/// Objects that are created from manifests get new uids. The uid in the volume's `claimRef` then
+/// matches no claim. So the claim seems to be deleted, although nobody has deleted it.
+///
+/// `same_name_claim` is the claim that currently has the name in `claimRef`.
 pub(super) fn may_come_from_saved_manifests(
     volume: &PersistentVolume,
     same_name_claim: Option<&PersistentVolumeClaim>,
@@ -99,8 +105,8 @@ pub(super) fn may_come_from_saved_manifests(
         .is_some_and(|claim| claim.metadata.uid.as_deref() == bound_claim_uid(volume));
     let claim_refers_to_volume =
         same_name_claim.and_then(volume_name) == Some(meta::name(&volume.metadata));
-    // The API server drops the status of a new object, so the phase `Bound` shows that the volume
-    // was bound in this cluster.
+    // The API server ignores the status in a manifest when it creates an object. The phase `Bound`
+    // therefore cannot come from a saved manifest, and must have been set by this cluster.
     let was_bound = volume_phase(volume) == Some("Bound");
     if has_matching_uid || is_unfinished(volume) || is_volume_released(volume) {
         return false;

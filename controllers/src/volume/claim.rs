@@ -28,12 +28,14 @@ pub(super) enum ClaimPlan {
     Wait(PlannedEvent),
     /// Leave the claim pending without recording an Event.
     WaitQuietly,
-    /// Report that the claim has permanently lost its volume.
+    /// The claim has permanently lost its volume. The controller sets the claim's phase to `Lost`,
+    /// and records this Event.
     Lost(PlannedEvent),
 }
 
-/// Plans a pass for `claim`. `volumes` contains all volumes, `class` is the claim's StorageClass if
-/// it exists, and `default` is the name of the default StorageClass.
+/// Decides what must happen to a PersistentVolumeClaim, such as binding it or provisioning a volume
+/// for it. `volumes` contains all volumes, `class` is the claim's StorageClass if it exists, and
+/// `default` is the name of the default StorageClass.
 pub(super) fn plan_claim(
     claim: &PersistentVolumeClaim,
     volumes: &[&PersistentVolume],
@@ -113,9 +115,12 @@ fn plan_unbound_claim(
     let waits_for_consumer =
         class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some(WAIT_FOR_CONSUMER));
     let delayed = waits_for_consumer && meta::annotation(&claim.metadata, SELECTED_NODE).is_none();
-    // With `WaitForFirstConsumer`, the scheduler chooses among the free volumes, because only it
-    // knows which of them the pod can reach. But the scheduler does not choose again if Skiff's
-    // provisioner refuses the claim. In that case, any free volume is better than none.
+    // Find out whether Skiff's provisioner refuses to create a volume for this claim. If it does,
+    // the claim may take any free volume, even with `WaitForFirstConsumer`.
+    //
+    // Normally the scheduler chooses the volume in that mode, because only the scheduler knows
+    // which volumes the pod can reach. But it does not choose again after a refusal, so the claim
+    // would get no volume at all.
     let refused = class.is_some_and(|class| {
         is_built_in(&class.provisioner) && local::unsupported_claim_reason(claim, class).is_some()
     });

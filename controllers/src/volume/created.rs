@@ -1,5 +1,5 @@
-//! Volume recorder, which records in a provisioned PersistentVolume that its node has created the
-//! volume's directory.
+//! The volume recorder. A node creates the directory for a provisioned PersistentVolume. This
+//! controller then records in the PersistentVolume that the directory exists.
 //!
 //! The controller reads volumes, nodes and pods, and sends requests to agents. It writes the
 //! annotation [`CREATED`], with which an agent can distinguish a lost volume from a volume that was
@@ -27,8 +27,8 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// The controller that records which volumes' directories have been created. Each queue key
-/// identifies a PersistentVolume.
+/// The controller that annotates a PersistentVolume when its node has created the volume's
+/// directory. Each key in the work queue identifies a PersistentVolume.
 pub(crate) struct VolumeRecorder {
     context: Context,
 }
@@ -68,9 +68,12 @@ impl VolumeRecorder {
             let names = names.map_err(|error| Error::Invalid(error.to_string()))?;
             return Ok(names.iter().any(|directory| directory == name));
         }
-        // An older agent lacks that route, and can only report whether the volume has files. If it
-        // reports none, retry, because the disk may be lost during the restart that upgrades the
-        // agent.
+        // An older agent does not serve the URL `localVolumes`. It can only report whether the
+        // volume has files, so ask for that instead.
+        //
+        // If it reports no files, return an error, so that the check is repeated. The directory
+        // must be recorded as soon as possible, because the disk may be lost during the restart
+        // that upgrades the agent.
         let response =
             self.get_from_agent(url(node, name, "/hasFiles", None)).await?.unwrap_or_default();
         match serde_json::from_str(response.lines().last().unwrap_or_default()) {
@@ -119,8 +122,9 @@ fn keys_of_volumes_not_marked_as_created(
     lacking.map(|volume| Key::of(&volume.metadata)).collect()
 }
 
-/// Returns true if the volume is stored on a node and lacks the annotation `CREATED`. Returns false
-/// for a volume that the binder or a transfer is about to write.
+/// Returns true if the volume is stored on a node and lacks the annotation `CREATED`, which says
+/// that its directory exists. Returns false while another writer is about to change the volume: if
+/// its phase is still `Pending`, or if it is blocked for a transfer of its files.
 fn is_directory_not_marked_as_created(volume: &PersistentVolume) -> bool {
     let is_settled = volume_phase(volume) != Some("Pending") && blocked(volume).is_none();
     home(volume).is_some() && !was_created(volume) && is_settled

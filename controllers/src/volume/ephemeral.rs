@@ -88,8 +88,9 @@ impl EphemeralVolumeController {
             let pod = new.filter(|pod| volumes_needing_claims(pod).next().is_some());
             pod.map(|pod| Key::of(&pod.metadata))
         });
-        // When a claim is deleted, a pod may need a new claim of that name. The deleted claim
-        // either belonged to the pod, or was blocking the name.
+        // When a claim is deleted, a pod may need a new claim of that name, so reconcile that pod.
+        // Either the pod's own claim was deleted, or an unrelated claim had the name that the pod
+        // needs.
         let pods = caches.pods.clone();
         queue.watches(&caches.claims, move |old, new| {
             let deleted = old.filter(|_| new.is_none());

@@ -46,20 +46,22 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Creates and deletes local volumes.
 pub(super) struct LocalProvisioner {
     context: Context,
-    /// The volumes that this process has provisioned and has not yet seen bound. Their claims are
-    /// known to belong to this cluster, although the PersistentVolumes do not show that yet. They
-    /// are therefore not mistaken for imported volumes.
+    /// The names of the volumes that this process has created and has not yet seen bound.
+    ///
+    /// A volume that was never bound and whose claim is missing may come from saved manifests, so
+    /// its files are normally kept. The volumes in this set are known to have been created here, so
+    /// that rule does not apply to them.
     pub(super) newly_provisioned: Mutex<BTreeSet<String>>,
 }
 
 /// The reason why the provisioner creates no volume for a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ProvisioningRefusal {
-    /// A directory cannot satisfy the claim, for the given reason. The user must create a different
-    /// claim.
+    /// The claim asks for something that a directory on a node cannot provide, such as a block
+    /// device. The string is the reason. The user must create a different claim.
     Unsuited(&'static str),
-    /// The node that the scheduler selected cannot store the volume. The scheduler must select
-    /// another node.
+    /// The node that the scheduler selected is gone or cannot store the volume. The scheduler must
+    /// select another node.
     SelectedNodeUnusable(String),
     /// No node can store the volume at the moment.
     NoNode,
@@ -125,7 +127,9 @@ impl LocalProvisioner {
         )
         .inspect_err(|why| report_failure(why.to_string()))?;
         if !has_own_binder && is_unfinished(&volume) {
-            // An external binder would give the volume to pods before its preparation is complete.
+            // Refuse the claim. The volume must be prepared before use, for example by cloning. But
+            // an external controller binds the volumes in this cluster, and it would give the
+            // volume to pods before the preparation is complete.
             report_failure(
                 "clones and enforceSize need Skiff's persistentvolume-binder".to_owned(),
             );
@@ -144,7 +148,8 @@ impl LocalProvisioner {
             self.newly_provisioned.lock().remove(&name);
         }
         match created {
-            // An earlier pass has created the volume, but the cache does not show it yet.
+            // This controller has already created the volume earlier, but the cache does not show
+            // it yet.
             Err(error) if is_already_exists(&error) => return Ok(()),
             created => created
                 .with_action_context(|| format!("create volume {name}"))
@@ -223,8 +228,9 @@ impl LocalProvisioner {
 
 /// Returns the volume's new list of finalizers, or `None` if the list is already correct.
 ///
-/// The volume has this provisioner's finalizer only while the deletion of its claim would delete
-/// its directory. In any other case, nothing would ever remove the finalizer.
+/// The provisioner removes its finalizer after it has deleted the volume's directory. So a volume
+/// must have that finalizer only if its directory will be deleted together with its claim. On any
+/// other volume, the finalizer would stay forever.
 pub(super) fn plan_finalizers(volume: &PersistentVolume) -> Option<Vec<&str>> {
     let meta = &volume.metadata;
     let needed = bound::plan_reclaim(volume) == ReclaimAction::DeleteDirectory

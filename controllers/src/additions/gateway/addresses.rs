@@ -1,4 +1,5 @@
-//! Tells the gateway the namespaces of the pods to which Services refer by IP address.
+//! Finds the pods whose IP addresses a user has written into a Service or its endpoints, and tells
+//! the gateway in which namespaces these pods are.
 //!
 //! The gateway must keep a route from reaching pods of another namespace, but it does not read
 //! those pods. It already knows the pods that a Service selects. Other pods can be reached only
@@ -22,17 +23,20 @@ use crate::framework::indexes::{has_selector, service_of};
 use crate::framework::meta;
 use crate::framework::queue::Queue;
 
-/// The maximum number of addresses in the annotation, whose size is limited. The gateway refuses to
-/// use pod addresses that did not fit.
+/// The maximum number of addresses in the annotation `POD_ADDRESSES` of the gateway's pods. There
+/// is a maximum because the size of annotations is limited. The gateway refuses to use pod
+/// addresses that did not fit.
 const MAX_ADDRESSES: usize = 1500;
 
-/// The addresses that appeared in manually created endpoints or in an `externalName` during the
-/// last pass. A change of a pod needs a pass only if the pod has one of these addresses.
+/// The IP addresses that users have written into manually created endpoints or into a Service's
+/// `externalName`, as the gateway controller last saw them. When a pod changes, the controller must
+/// check these addresses again only if the pod has one of them.
 #[derive(Clone, Default)]
 pub(super) struct ManualEndpointAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
 
 impl ManualEndpointAddresses {
-    /// Creates an empty set, and subscribes `queue` to all changes that can affect the annotation.
+    /// Creates an empty set of addresses. Also makes `queue` wake the controller after each change
+    /// that can affect the annotation `POD_ADDRESSES` of the gateway's pods.
     pub(super) fn new_with_watches(queue: &Queue<&'static str>, caches: &Caches) -> Self {
         let referenced = Self::default();
         queue.watches(&caches.services, |old, new| {
@@ -61,7 +65,9 @@ impl ManualEndpointAddresses {
     }
 
     /// Returns the desired value of the annotation `POD_ADDRESSES`, which is a JSON map from
-    /// namespaces to pod addresses. Returns `None` if there are no such addresses.
+    /// namespaces to pod IPs. The map lists the pods that no Service selects, but whose IP appears
+    /// in manually created endpoints or in an `externalName`. Returns `None` if there are no such
+    /// pods.
     pub(super) fn desired_pod_addresses_annotation(&self, caches: &Caches) -> Option<String> {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {
             let mut slices = caches.slices.all();
@@ -72,8 +78,9 @@ impl ManualEndpointAddresses {
         referenced.extend(
             caches.services.all().iter().filter_map(|service| external_name_address(service)),
         );
-        // Save the addresses before reading the other caches, so that any change after those reads
-        // queues another pass.
+        // The watches use the saved `referenced` addresses to decide which changes wake the
+        // controller. Save these addresses before reading the pods and the generated
+        // EndpointSlices, so that no later change is missed.
         self.0.lock().clone_from(&referenced);
         let selected = addresses(true);
         let pods = caches.pods.all();

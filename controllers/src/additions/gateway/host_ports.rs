@@ -15,8 +15,9 @@ use skiff_api::pod::node_name;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 
-/// The maximum number of ports in one annotation, whose size is limited. If there are more ports,
-/// the lowest are listed.
+/// The maximum number of ports in the annotation `HOST_PORTS` of a gateway pod. There is a maximum
+/// because the size of annotations is limited. If a node has more host ports, only the lowest are
+/// listed.
 const MAX_PORTS: usize = 500;
 
 /// Returns true if a change of this pod can affect the annotation `HOST_PORTS` of a gateway pod.

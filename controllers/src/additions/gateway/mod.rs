@@ -291,8 +291,9 @@ impl Controller for GatewayController {
     }
 }
 
-/// Returns the class name of an Ingress if no IngressClass has that name, unless Skiff serves that
-/// class even without an IngressClass.
+/// Returns the name of the Ingress's class if that class is missing. A class is missing if no
+/// IngressClass has its name. Skiff's own class and the class `nginx` are never missing, because
+/// Skiff serves them even without an IngressClass.
 fn missing_ingress_class<'a>(
     ingress: &'a DynamicObject,
     classes: &Cache<DynamicObject>,
@@ -302,9 +303,12 @@ fn missing_ingress_class<'a>(
     })
 }
 
-/// Updates the number of objects per class after an object has moved from the class `old` to the
-/// class `new`. Returns true if a class got its first object or lost its last object. Other changes
-/// need no pass.
+/// `counts` contains the number of Ingresses or Gateways that use each IngressClass or
+/// GatewayClass. This function updates it after one object has moved from the class `old` to the
+/// class `new`.
+///
+/// Returns true if a class got its first object or lost its last object. Only then does the
+/// controller have to run again.
 fn update_ingress_or_gateway_class_counts(
     counts: &mut HashMap<String, usize>,
     old: Option<String>,

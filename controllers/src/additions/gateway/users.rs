@@ -1,5 +1,6 @@
-//! Reduces cached Ingresses, Gateways and ListenerSets to their class and their host names. These
-//! objects are the *users* of a class. This file does no I/O.
+//! Saves memory in the caches of Ingresses, Gateways and ListenerSets. Of each object's spec, only
+//! the host names and the name of its IngressClass, GatewayClass or parent Gateway are kept. This
+//! file does no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -10,18 +11,19 @@ use skiff_api::untyped::{items, text};
 
 use crate::framework::meta;
 
-/// The maximum number of hosts that are taken from one object, so that there is room for the hosts
-/// of other objects.
+/// The maximum number of host names of one Ingress, Gateway or ListenerSet that get a certificate
+/// from the ingress CA. The limit leaves room for the certificates of other objects.
 const MAX_HOSTS: usize = 5000;
 
-/// Returns the class of an object that `strip_to_class_and_hosts` has reduced. For a ListenerSet,
-/// returns its parent Gateway as `NAMESPACE/NAME`.
+/// Returns the name of an Ingress's IngressClass, or of a Gateway's GatewayClass. For a
+/// ListenerSet, returns its parent Gateway as `NAMESPACE/NAME`. The argument must be in the compact
+/// form that `strip_to_class_and_hosts` produces.
 pub(super) fn class_name_or_parent_gateway(user: &DynamicObject) -> Option<&str> {
     user.data[0].as_str()
 }
 
-/// Returns the object's hosts that get a certificate from the ingress CA.
-/// `strip_to_class_and_hosts` must have reduced the object.
+/// Returns the host names of an Ingress, Gateway or ListenerSet that get a certificate from the
+/// ingress CA. The argument must be in the compact form that `strip_to_class_and_hosts` produces.
 pub(super) fn certificate_hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
     text(&user.data[1]).split_whitespace()
 }
@@ -44,8 +46,8 @@ pub(super) fn hosts_not_covered_by_wildcards(
     uncovered.map(|&(_, host)| host.to_owned()).collect()
 }
 
-/// Reduces the object to the data that [`class_name_or_parent_gateway`] and [`certificate_hosts`] read, so that
-/// the cache needs less memory.
+/// Reduces the object to the data that [`class_name_or_parent_gateway`] and [`certificate_hosts`]
+/// read, so that the cache needs less memory.
 pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     let spec = &object.data["spec"];
     let metadata = &object.metadata;
@@ -71,8 +73,9 @@ pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     object.metadata.labels = None;
 }
 
-/// Returns all hosts of an Ingress. Hosts that have their own TLS Secret are included, because that
-/// Secret may be missing or damaged.
+/// Returns all host names of an Ingress, so that the ingress CA can issue certificates for them.
+/// Hosts that have their own TLS Secret are included. They need the CA's certificate as a fallback
+/// if that Secret is missing or damaged.
 fn ingress_hosts(ingress: &DynamicObject) -> BTreeSet<String> {
     let spec: &Value = &ingress.data["spec"];
     let annotation = |name: &str| {

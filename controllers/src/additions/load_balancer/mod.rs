@@ -38,8 +38,8 @@ use plan::{AddressAssignment, ClusterSnapshot, is_load_balancer, plan_addresses,
 use settings::LoadBalancerSettings;
 
 const COMPONENT: &str = "service-controller";
-/// The time after which a pass is retried if the cache does not show the controller's last write
-/// yet.
+/// The delay after which the controller tries again if the Service cache does not show the
+/// controller's last write yet.
 const STALE_CACHE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct LoadBalancerController {
@@ -174,7 +174,8 @@ impl Controller for LoadBalancerController {
         });
         let mut outcome = Ok(NextReconcile::OnChange);
         for (service, assignment) in plan {
-            // If one write fails, the other Services must still be updated.
+            // Write the addresses to the Service's status. If that fails, remember the error and
+            // continue with the other Services.
             if let Err(err) = self.write_addresses_to_service_status(service, assignment).await {
                 outcome = Err(err);
             }

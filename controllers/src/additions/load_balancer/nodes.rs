@@ -17,7 +17,8 @@ use super::pool::metallb_annotation;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods::host_ports;
 
-/// Returns one assignment of node addresses for each of `services`, in the same order.
+/// Decides which node IP addresses each of the LoadBalancer `services` gets. Returns one result for
+/// each Service, in the same order.
 pub(super) fn plan_node_addresses(
     services: &[&Service],
     cluster: &ClusterSnapshot,
@@ -159,8 +160,8 @@ impl<'a> PortUsageOnNodeIp<'a> {
         Ok(is_reserved)
     }
 
-    /// Returns the Service that the gateway manages for the Ingresses or the Gateway that need this
-    /// port on every node.
+    /// Skiff's gateway creates Services for the ports that it listens on for Ingresses and
+    /// Gateways. Returns the key of such a Service if it uses the port of `frontend` on every node.
     fn gateway_service_on_port(&self, frontend: &Frontend) -> Option<Key> {
         let service = self.cluster.services.iter().find(|service| {
             meta::label(&service.metadata, gateway::MANAGED_BY) == Some(gateway::NAME)

@@ -28,8 +28,9 @@ pub(super) struct ClusterSnapshot {
     pub(super) services: Vec<Arc<Service>>,
     pub(super) nodes: Vec<Arc<Node>>,
     pub(super) pods: Vec<Arc<Pod>>,
-    /// The namespaces of the accounts that `skiff user` created. Load balancers take precedence
-    /// over the external IPs of Services in these namespaces.
+    /// The namespaces that `skiff user` created for individual users. Normally, a port on one of a
+    /// Service's `externalIPs` is not available to load balancers. Services in these namespaces
+    /// cannot block a port in that way.
     pub(super) user_namespaces: Vec<String>,
 }
 
@@ -37,8 +38,8 @@ pub(super) struct ClusterSnapshot {
 pub(super) struct AddressAssignment {
     pub(super) from_pool: bool,
     pub(super) addresses: Vec<IpAddr>,
-    /// A reason why the Service did not get an address that it could otherwise have. If there are
-    /// several reasons, only one is kept.
+    /// An explanation for the user of why an address could not be assigned to the Service, such as
+    /// a port conflict. If there are several reasons, only one is kept.
     pub(super) obstacle: Option<String>,
 }
 
@@ -110,8 +111,9 @@ pub(super) fn plan_status(
     let entry = |address: &IpAddr| {
         let mut entry = json!({"ip": address, "ipMode": "VIP"});
         if !desired.from_pool || ip_sharing_key(service).is_some() {
-            // This address may be shared with other Services. The status lists the ports that were
-            // checked for conflicts, and the Service proxies serve only those ports.
+            // Several Services can share a node's IP or a pool IP, if they use different ports. So
+            // list this Service's ports in the status. These ports are known to be free of
+            // conflicts, and the Service proxies serve only these ports on the IP.
             let port = |frontend: Frontend| json!({"port": frontend.socket.port(), "protocol": frontend.protocol});
             entry.put(
                 &["ports"],

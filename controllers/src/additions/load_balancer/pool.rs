@@ -40,9 +40,10 @@ pub(super) fn plan_pool_addresses(
     settings: &LoadBalancerSettings,
     foreign: BTreeSet<IpAddr>,
 ) -> Vec<AddressAssignment> {
-    // A Service that cannot get its requested address keeps its current address. Another Service
-    // may have requested that address, and then cannot move either. So repeat the assignment until
-    // no further Service is blocked.
+    // A Service may request a different address than it has now. If it cannot get the new address,
+    // it keeps the old one, and is added to `blocked_moves`. This can block a second Service that
+    // requested that old address. So assign all addresses again until no more Services become
+    // blocked.
     let mut blocked_moves = HashMap::new();
     loop {
         let mut assignments =
@@ -64,8 +65,8 @@ pub(super) fn plan_pool_addresses(
     }
 }
 
-/// Runs one round of the assignment. `blocked_moves` contains the Services that must keep their
-/// current address. It maps each Service's index to the reason.
+/// Makes one attempt to assign pool addresses to all `services`. `blocked_moves` contains the
+/// Services that must keep their current address. It maps each Service's index to the reason.
 fn assign_pool_addresses_once(
     services: &[&Service],
     settings: &LoadBalancerSettings,
@@ -76,14 +77,15 @@ fn assign_pool_addresses_once(
         vec![AddressAssignment { from_pool: true, ..AddressAssignment::default() }; services.len()];
     let mut users = AddressesInUse { foreign, services: BTreeMap::new() };
     let mut holders = Vec::from_iter(services.iter().zip(&mut assignments).enumerate());
-    // If Services on a shared address now have conflicting ports, the Service whose ports have
-    // changed must lose the address. So that Service is handled last.
+    // Several Services can share one IP if their ports differ. If a Service changes its ports and
+    // causes a conflict, that Service must give up the IP. The first Service in this list wins a
+    // conflict, so sort the Services with changed ports to the end.
     holders.sort_by_cached_key(|(_, (service, _))| {
         !assigned(service).iter().all(|ip| status_has_address_and_ports(service, *ip))
     });
     for (index, (service, assignment)) in holders {
-        // If the Service's request is invalid, ignore the request, so that the Service keeps its
-        // working address.
+        // A Service can ask for a specific IP or address pool. Ignore such a request if it is
+        // invalid, so that the Service keeps its working address.
         let request = AddressRequest::from_service(service, settings)
             .ok()
             .filter(|_| !blocked_moves.contains_key(&index));
@@ -266,10 +268,11 @@ impl<'a> AddressesInUse<'a> {
 }
 
 /// Returns the reason why two Services cannot share the address `ip`, or `None` if they can. The
-/// text continues an error message.
+/// reason is not a full sentence, because the caller appends it to "in use by service NAME, ".
 fn why_services_cannot_share_ip(new: &Service, old: &Service, ip: IpAddr) -> Option<&'static str> {
-    // Only one node announces the address. With `externalTrafficPolicy: Local`, that node needs the
-    // pods of both Services, so both must select the same pods.
+    // The Services `new` and `old` want to share an IP, but only one node receives the traffic for
+    // that IP. With `externalTrafficPolicy: Local`, that node must run pods of `new` and of `old`.
+    // So the two Services must select the same pods.
     let local_pod_selector = |service: &Service| {
         let selector = service.spec.as_ref()?.selector.clone().filter(|_| is_local(service))?;
         Some((service.metadata.namespace.clone(), selector))

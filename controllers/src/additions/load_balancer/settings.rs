@@ -7,8 +7,8 @@ use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct LoadBalancerSettings {
-    /// The default address pool. If all pools are empty, Services get the addresses of nodes
-    /// instead.
+    /// The default pool of IP addresses for LoadBalancer Services. If this pool and all
+    /// `named_pools` are empty, Services get the addresses of nodes instead.
     pub(super) pool: AddressPool,
     /// The additional pools by name. A Service gets an address from such a pool only if it requests
     /// the pool or one of the pool's addresses.

@@ -5,8 +5,8 @@
 //! controllers read that copy. The client's `Reflector` lists and watches the objects, and
 //! reconnects after errors. This cache adds two features:
 //!
-//! - An *index* finds related objects quickly, such as the pods on one node. Each object is filed
-//!   under some strings, its *index terms*.
+//! - An *index* finds related objects quickly, such as the pods on one node. It stores each object
+//!   under some strings, which are the object's *index keys*.
 //! - *Subscribers* are called for each change, in order, after the cache shows the change. Most
 //!   subscribers are `triggers`, which queue a key. A subscriber receives the object before and
 //!   after the change, because a pod that gets a new owner affects its old owner too.
@@ -63,8 +63,8 @@ pub(crate) struct CacheOptions<K> {
     /// The function that removes the fields that no controller reads, to save memory. The cache
     /// always removes `managedFields` as well.
     pub(crate) strip: fn(&mut K),
-    /// The function that returns an object's index terms. `Cache::find_by_index_key` finds the object
-    /// under each of these terms.
+    /// The function that returns an object's index keys. `Cache::find_by_index_key` finds the
+    /// object under each of these strings.
     pub(crate) index: fn(&K) -> Vec<String>,
 }
 
@@ -106,7 +106,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         }));
     }
 
-    /// Returns the object with this key, or `None` if the cache does not contain such an object.
+    /// Returns the cached object that has the namespace and name in `key`, or `None` if there is no
+    /// such object.
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<K>> {
         self.untyped.get(key).map(downcast_object)
     }
@@ -121,13 +122,14 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
         downcast_objects(self.untyped.in_namespace(namespace))
     }
 
-    /// Returns the objects that have the index term `index_key`.
+    /// Returns the objects that the cache's index stores under the string `index_key`.
     pub(crate) fn find_by_index_key(&self, index_key: &str) -> Vec<Arc<K>> {
         self.find_by_index_keys(&[index_key])
     }
 
-    /// Returns the objects that have any of the index terms. All terms are looked up under one
-    /// lock, so that the result cannot miss an object that moves from one term to another.
+    /// Looks up several strings in the cache's index, and returns the objects that are stored under
+    /// any of them. All lookups happen under one lock. The result therefore cannot miss an object
+    /// that moves from one of these strings to another.
     pub(crate) fn find_by_index_keys(&self, index_keys: &[&str]) -> Vec<Arc<K>> {
         downcast_objects(self.untyped.find_by_index_keys(index_keys))
     }

@@ -37,7 +37,8 @@ pub(super) type AnyObject = Arc<dyn CachedObject>;
 /// `None` for a creation, and the new object is `None` for a deletion.
 pub(super) type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
 
-/// A function that returns the index terms of an object.
+/// A function that returns the strings by which an object can be looked up in the cache's index,
+/// such as a string for a pod's node.
 type IndexFunction = Box<dyn Fn(&AnyObject) -> Vec<String> + Send + Sync>;
 
 /// Cached objects, sorted by namespace and name.
@@ -49,7 +50,8 @@ pub(crate) struct UntypedCache {
     /// The functions to call for each change. They are called after the lock on `state` has been
     /// released, so that they can read the cache.
     subscribers: RwLock<Vec<Subscriber<dyn CachedObject>>>,
-    /// Whether the first complete list has arrived. Tasks can wait for this value to become true.
+    /// Whether the cache has received its first complete list of objects from the API server. Tasks
+    /// can wait for this value to become true.
     synced_tx: watch::Sender<bool>,
 }
 
@@ -57,10 +59,11 @@ pub(crate) struct UntypedCache {
 struct CacheState {
     /// All objects in the cache.
     objects: ObjectsByKey,
-    /// The function that computes the index terms of an object.
+    /// The function that returns the strings under which `index` stores an object.
     index_keys_of: IndexFunction,
-    /// The objects that have each index term. The index stores the objects and not only their
-    /// keys, because each pass of a large workload reads thousands of objects.
+    /// Maps a lookup string, such as `node/worker-1`, to the objects that belong to it. The index
+    /// stores the objects and not only their names, because each reconciliation of a large workload
+    /// reads thousands of objects.
     index: HashMap<String, ObjectsByKey>,
     /// The newest revision that the cache has seen.
     revision: u64,
@@ -114,7 +117,8 @@ impl UntypedCache {
         entries.map(|(_, object)| Arc::clone(object)).collect()
     }
 
-    /// Returns the objects that have any of the index terms, in the order of the terms.
+    /// Looks up each of the strings `index_keys` in the cache's index, in order, and returns all
+    /// objects that are found.
     pub(super) fn find_by_index_keys(&self, index_keys: &[&str]) -> Vec<AnyObject> {
         let state = self.state.read();
         let objects_per_term = index_keys.iter().filter_map(|term| state.index.get(*term));
@@ -144,7 +148,8 @@ impl UntypedCache {
         reflector: Reflector<AnyObject>,
         cancel: CancellationToken,
     ) {
-        // With `whole_lists`, the reflector never delivers the objects of a list that fails.
+        // The reflector first lists all objects, and then watches them. With `whole_lists`, it
+        // delivers the listed objects only if the whole list request has succeeded.
         let mut reflector = reflector.keyed(|object| Key::of(object.metadata())).whole_lists();
         let mut listed_objects = Vec::new();
 
@@ -164,7 +169,8 @@ impl UntypedCache {
                     );
                 }
 
-                // Between two lists, apply each change at once.
+                // No list request is running, so these changes come from the watch. Apply each of
+                // them at once.
                 Change::Put(object) => self.apply(&object),
                 Change::Delete(object) => self.remove(object.metadata()),
             }
@@ -189,12 +195,13 @@ impl UntypedCache {
         }
     }
 
-    /// Replaces the content of the cache with a complete list, and notifies the subscribers of
-    /// the differences.
+    /// Replaces the content of the cache with a complete list of objects, and notifies the
+    /// subscribers of the differences.
     ///
-    /// The whole list is stored under one lock. Passes keep running during a list, and they trust
-    /// that the cache shows every change up to its revision. A part of the list could raise the
-    /// revision while older changes are still missing.
+    /// Controllers keep reading the cache in the meantime. They assume that the cache contains
+    /// every change up to the newest revision that it has seen. With only a part of the list
+    /// stored, that would be false: a new object could already be stored while an older change is
+    /// still missing. So the whole list is stored under one lock.
     fn replace_with_list(&self, listed_objects: Vec<AnyObject>, listed_keys: &BTreeSet<Key>) {
         let mut state = self.state.write();
         let mut changes = Vec::new();
@@ -245,7 +252,8 @@ impl CacheState {
         self.revision = self.revision.max(meta::revision(object.metadata()));
         let old = self.objects.insert(Arc::clone(&key), Arc::clone(object));
 
-        // Move the object from its old index terms to its new index terms.
+        // Update the index: remove the entries for the old version of the object, and add entries
+        // for the new version.
         if let Some(old) = &old {
             self.remove_from_index(&key, old, &terms);
         }
@@ -263,13 +271,15 @@ impl CacheState {
         Some(old)
     }
 
-    /// Removes the index entries of the object `old`. An entry may remain if its term is also in
-    /// `new_terms`, because the caller then overwrites the entry.
+    /// Removes the object `old` from the index. `new_terms` are the strings under which the caller
+    /// will index the object's new version. Entries under these strings may remain, because the
+    /// caller overwrites them.
     fn remove_from_index(&mut self, key: &Key, old: &AnyObject, new_terms: &[String]) {
         let old_terms = (self.index_keys_of)(old);
         for (position, term) in old_terms.iter().enumerate() {
-            // Compare only the terms at the same position, because searching `new_terms` would
-            // take quadratic time. A term whose position has changed is removed and added again.
+            // Keep the index entry if the new version of the object has the same lookup string at
+            // the same position. Searching all of `new_terms` would take quadratic time. If a
+            // string has only changed its position, its entry is removed and added again.
             if new_terms.get(position) == Some(term) {
                 continue;
             }

@@ -40,8 +40,8 @@ use crate::framework::runner::{Controller, NextReconcile};
 /// The controller that creates the ingress CA and issues the certificates of the gateway's hosts.
 pub(crate) struct IngressCaController {
     gateways: Arc<GatewayController>,
-    /// The delay between a change and the next pass, so that one pass handles many changes. The
-    /// delay grows with the number of hosts, because a pass then costs more.
+    /// The time that the controller waits after a change before it runs, so that one run handles
+    /// many changes. The delay grows with the number of hosts, because each run then costs more.
     delay_ms: Arc<AtomicU64>,
 }
 
@@ -159,8 +159,9 @@ impl Controller for IngressCaController {
         self.gateways.wait_for_caches().await;
         let caches = &self.gateways.context.caches;
         let hosts = self.gateways.certificate_hosts();
-        // Ingresses that a wildcard covers add no hosts, but each pass still reads them. So they
-        // also lengthen the delay.
+        // Choose how long the controller waits after the next change: the more work one run takes,
+        // the longer it waits. Ingresses are counted in addition to hosts. An Ingress that a
+        // wildcard certificate covers adds no host, but each run must still read it.
         let delay_ms = hosts.len() * 2 + self.gateways.ingresses.all().len() / 5;
         self.delay_ms.store(delay_ms.min(5000) as u64, Relaxed);
         let published = caches.ingress_ca_map.get(&Key::new(PUBLIC_NAMESPACE, NAME));
@@ -185,7 +186,8 @@ impl Controller for IngressCaController {
         for host in hosts {
             shards[usize::from(shard_of(&host))].insert(host);
         }
-        // If one write fails, the other shards must still be written.
+        // Write the CA's ConfigMap, and then each Secret with host certificates. If one write
+        // fails, continue with the others, and return the error at the end.
         let mut ensured = self.ensure_ca_config_map(published.as_deref(), &signer.root).await;
         let mut renewals = Vec::<Duration>::new();
         for (shard, hosts) in (0..SHARDS).zip(&shards) {

@@ -36,8 +36,8 @@ const VALIDITY: Duration = Duration::from_secs(90 * DAY_SECONDS);
 const RENEW_AFTER: Duration = Duration::from_secs(30 * DAY_SECONDS);
 const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY_SECONDS);
 
-/// The annotation of a shard in the form `HASH/TIME`. `HASH` identifies the CA that signed the
-/// certificates, and `TIME` is the time of their last renewal.
+/// The annotation of a Secret with host certificates, in the form `HASH/TIME`. `HASH` identifies
+/// the CA that signed the certificates, and `TIME` is the time of their last renewal.
 const ISSUED_ANNOTATION: &str = "skiff.dev/issued";
 
 /// A loaded and validated CA, which signs the hosts' certificates.
@@ -64,7 +64,8 @@ pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error>
     Ok(new_secret(NAME, "kubernetes.io/tls", secret_data(data)))
 }
 
-/// The reason why a Secret cannot serve as the CA.
+/// The reason why a Secret cannot serve as the ingress CA, which signs the TLS certificates for the
+/// gateway's hosts.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidCa {
     #[error("tls.crt is not a certificate in PEM format")]
@@ -129,8 +130,9 @@ impl Signer {
         })
     }
 
-    /// Returns the desired shard (Secret) with the certificates for `hosts`, and the time until its
-    /// renewal. Existing certificates are kept unless they need renewal.
+    /// Returns the desired Secret with the certificates for `hosts`, and the time until these
+    /// certificates must be renewed. The certificates in `observed` are kept unless they need
+    /// renewal.
     pub(super) fn plan_host_certificates_secret(
         &self,
         name: &str,
@@ -147,7 +149,8 @@ impl Signer {
         };
         let mut data =
             secret_data([(KEY_ENTRY, key.serialize_pem()), (CHAIN_ENTRY, self.chain.clone())]);
-        // Add the existing hosts first, so that new hosts do not displace them from a full shard.
+        // The size of a Secret is limited. Add the hosts that already have a certificate first, so
+        // that they keep their place if the Secret becomes full.
         let (old, new): (Vec<&String>, Vec<&String>) =
             hosts.iter().partition(|host| existing_certificate(host.as_str()).is_some());
         let mut bytes = self.chain.len();
@@ -176,8 +179,9 @@ impl Signer {
         Ok((shard, left(later(issued, RENEW_AFTER), now)))
     }
 
-    /// Returns the shard's key and the time at which its certificates were issued, or `None` if the
-    /// shard must be renewed.
+    /// Takes a Secret with host certificates. Returns the private key that these certificates
+    /// share, and the time at which they were issued. Returns `None` if the certificates must be
+    /// renewed.
     fn reusable_key_and_issue_time(
         &self,
         shard: &Secret,
@@ -220,8 +224,8 @@ fn base_params_for_new_certificate(
     params.distinguished_name.push(DnType::CommonName, name);
     params.not_before = SystemTime::from(earlier(from, BACKDATE).max(Timestamp::UNIX_EPOCH)).into();
     params.not_after = SystemTime::from(until).into();
-    // By default, rcgen derives the serial number from the key. All certificates of a shard share
-    // one key, so use a random serial number.
+    // By default, rcgen derives a certificate's serial number from its key. Many host certificates
+    // share one key, so use a random serial number instead.
     params.serial_number = Some(SerialNumber::from_slice(Uuid::new_v4().as_bytes()));
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params
