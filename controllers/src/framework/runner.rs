@@ -215,7 +215,8 @@ fn handle_finished_reconcile(
             controller,
             ?key,
             "the controller keeps reconciling the same key, so its passes for this key are \
-             slowed down"
+             slowed down; the key identifies an object, and another client may be undoing the \
+             controller's changes to that object"
         );
     }
 

@@ -197,7 +197,12 @@ impl KindWatches {
             .collect();
         for (GroupKind { group, kind }, cache, until) in awaited {
             if timeout_at(until, cache.wait_until_synced()).await.is_err() {
-                warn!(group, kind, "cannot list this kind, collecting garbage without it");
+                warn!(
+                    group,
+                    kind,
+                    "cannot list this kind, collecting garbage without it; until the kind can \
+                     be listed, the garbage collector does not see its objects"
+                );
             }
         }
     }
