@@ -24,7 +24,7 @@ use tokio::sync::OnceCell;
 use tracing::warn;
 
 use crate::ports;
-use crate::rules::{self, CaptureSettings, LoadTimeInputs, REPLY_MARK, TABLE};
+use crate::rules::{self, NftRuleRuntimeValues, ProxyRedirectSettings, REPLY_MARK, TABLE};
 
 /// The number of the mesh's routing table. It is also the priority of the routing rule and the
 /// protocol number of the route.
@@ -74,7 +74,7 @@ pub(crate) async fn observe_table_state() -> io::Result<TableState> {
 
 /// Prepares the network namespace before the mesh's table is first loaded. Sets the conntrack
 /// sysctls, and prevents port collisions with older connections.
-pub(crate) async fn prepare_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
+pub(crate) async fn prepare_pod_network_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
         // The conntrack sysctls exist only after an nftables rule has loaded the kernel module.
         load_rules(pod_addresses.clone(), None).await?;
@@ -90,7 +90,7 @@ pub(crate) async fn prepare_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<
 /// is `None`, the new rules capture no further connections.
 pub(crate) async fn load_rules(
     pod_addresses: Vec<IpAddr>,
-    capture: Option<CaptureSettings>,
+    capture: Option<ProxyRedirectSettings>,
 ) -> io::Result<()> {
     set_reply_routes(&pod_addresses, true).await?;
     let has_restricted_ports =
@@ -98,25 +98,27 @@ pub(crate) async fn load_rules(
     let listening_ports =
         if has_restricted_ports { ports::listening_ports()? } else { BTreeSet::new() };
     let secret = RandomState::new().hash_one(()) as u32 | 1;
-    let inputs = LoadTimeInputs {
+    let inputs = NftRuleRuntimeValues {
         listening_ports,
-        supports_socket_expression: supports_socket_expression().await?,
+        supports_socket_expression: kernel_supports_nft_socket_match().await?,
         secret,
     };
-    let script = rules::plan_script(&pod_addresses, capture.as_ref(), &inputs);
+    let script = rules::plan_mesh_nftables_script(&pod_addresses, capture.as_ref(), &inputs);
     nft::apply_script(&script).await.map_err(io::Error::other)
 }
 
 /// Whether the kernel supports the nftables expression `socket`. The kernel of WSL 2 does not.
-async fn supports_socket_expression() -> io::Result<bool> {
+async fn kernel_supports_nft_socket_match() -> io::Result<bool> {
     static IS_SUPPORTED: OnceCell<bool> = OnceCell::const_new();
     let detect_support = async || {
-        let Err(error) = nft::check_script(&rules::support_test_script(true)).await else {
+        let Err(error) = nft::check_script(&rules::kernel_feature_test_script(true)).await else {
             return Ok(true);
         };
         // The result is cached forever, and `false` makes the rules weaker. So first make sure that
         // the same script works without `socket`, which excludes other causes of the error.
-        nft::check_script(&rules::support_test_script(false)).await.map_err(io::Error::other)?;
+        nft::check_script(&rules::kernel_feature_test_script(false))
+            .await
+            .map_err(io::Error::other)?;
         warn!(
             %error,
             "the kernel lacks the module nft_socket, so closed ports of mesh members will look \

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use crate::kernel::{self, TableState};
-use crate::rules::{CaptureSettings, TABLE};
+use crate::rules::{ProxyRedirectSettings, TABLE};
 use crate::{Guarded, Hub, Namespace, Pod, PodInfo, Sockets};
 
 /// The time that all clients get to learn that the pod is no longer a mesh member.
@@ -66,7 +66,7 @@ pub struct Member {
     namespace: Namespace,
     /// The state of the pod's nftables table, or `None` until a pass has determined it.
     table: Option<TableState>,
-    loaded_capture: Option<CaptureSettings>,
+    loaded_capture: Option<ProxyRedirectSettings>,
     /// Notifications about changes to the nftables table, subscribed to while the table captures.
     /// They are needed because a pod with `NET_ADMIN` can flush its own ruleset.
     notices: Option<TableNotices>,
@@ -102,9 +102,9 @@ impl Member {
                         "cannot update the pod's mesh rules, will try again"
                     );
                     if desired.is_wanted && self.table.is_some() {
-                        on_phase(
-                            self.member_or_joining(format!("cannot capture connections: {error}")),
-                        );
+                        on_phase(self.phase_of_pod_wanted_in_mesh(format!(
+                            "cannot capture connections: {error}"
+                        )));
                     }
                     sleep(RETRY_DELAY).await;
                     continue;
@@ -134,15 +134,16 @@ impl Member {
     async fn reconcile(&mut self, desired: &Desired) -> io::Result<Phase> {
         if self.table.is_none() && self.hub.has_touched(&desired.info.uid) {
             let _permit = self.hub.load_permits.acquire().await;
-            self.table = Some(self.namespace.run_inside(kernel::observe_table_state()).await?);
+            self.table =
+                Some(self.namespace.run_in_network_namespace(kernel::observe_table_state()).await?);
         }
         let table = *self.table.get_or_insert(TableState::Absent);
         if desired.is_wanted {
             self.timer = None;
-            let failure_reason = self.ensure_capture(desired).await?;
-            return Ok(
-                self.member_or_joining(failure_reason.unwrap_or_else(|| NO_PROXY_MESSAGE.into()))
-            );
+            let failure_reason = self.ensure_connections_redirected(desired).await?;
+            return Ok(self.phase_of_pod_wanted_in_mesh(
+                failure_reason.unwrap_or_else(|| NO_PROXY_MESSAGE.into()),
+            ));
         }
         if table == TableState::Capturing {
             // The notice period starts only when the API no longer shows the pod as a member.
@@ -150,7 +151,7 @@ impl Member {
                 self.timer = None;
             }
             if desired.is_announced || !self.has_waited(LEAVE_NOTICE_PERIOD) {
-                self.ensure_capture(desired).await?;
+                self.ensure_connections_redirected(desired).await?;
                 return Ok(Phase::Leaving);
             }
             self.load_table(&desired.info, None).await?;
@@ -160,12 +161,15 @@ impl Member {
 
     /// Offers the pod to the mesh proxies, and loads the pod's nftables rules once a proxy serves
     /// the pod. Returns `Some` with the reason if a proxy reports that it cannot serve the pod.
-    async fn ensure_capture(&mut self, desired: &Desired) -> io::Result<Option<String>> {
+    async fn ensure_connections_redirected(
+        &mut self,
+        desired: &Desired,
+    ) -> io::Result<Option<String>> {
         // Check for a proxy before looking for existing listeners. A proxy hands back its listeners
         // before it counts as connected, so this order never binds a second set of listeners.
         let has_proxy = self.hub.has_proxy();
         let info = Arc::new(PodInfo { is_leaving: !desired.is_wanted, ..desired.info.clone() });
-        let sockets = match self.offered_sockets(&info) {
+        let sockets = match self.sockets_shared_with_proxies(&info) {
             Some(sockets) => sockets,
             None if has_proxy => {
                 let namespace = self.namespace.clone();
@@ -177,16 +181,22 @@ impl Member {
             None => return Ok(None),
         };
         self.hub.offer_to_proxies(Pod { info, sockets: sockets.clone() })?;
-        let (scope, service_ports, restricted_ports) = match self.hub.capture_settings(sockets.id) {
-            Ok(settings) => settings,
-            Err(reason) => return Ok(reason),
-        };
+        let (scope, service_ports, restricted_ports) =
+            match self.hub.redirect_settings_for_pod(sockets.id) {
+                Ok(settings) => settings,
+                Err(reason) => return Ok(reason),
+            };
         let restricted_ports =
             if desired.is_wanted { restricted_ports } else { Guarded::default() };
         let listeners = sockets.listener_addresses()?;
         let pod_ranges = self.hub.pod_ranges();
-        let capture =
-            Some(CaptureSettings { listeners, scope, service_ports, pod_ranges, restricted_ports });
+        let capture = Some(ProxyRedirectSettings {
+            listeners,
+            scope,
+            service_ports,
+            pod_ranges,
+            restricted_ports,
+        });
         if capture != self.loaded_capture {
             self.load_table(&desired.info, capture).await?;
         }
@@ -197,10 +207,12 @@ impl Member {
     /// need it any more.
     async fn finish_leaving(&mut self, info: &PodInfo) -> io::Result<Phase> {
         if self.table == Some(TableState::Draining) {
-            if self.offered_sockets(info).is_some() && !self.has_waited(LAST_ACCEPT_PERIOD) {
+            if self.sockets_shared_with_proxies(info).is_some()
+                && !self.has_waited(LAST_ACCEPT_PERIOD)
+            {
                 return Ok(Phase::Leaving);
             }
-            self.hub.withdraw_from_proxies(&info.uid);
+            self.hub.withdraw_pod_from_proxies(&info.uid);
             // While a proxy runs, it may still forward captured connections, which need the table.
             let has_proxy = self.hub.has_proxy();
             if has_proxy {
@@ -210,7 +222,9 @@ impl Member {
                 return Ok(Phase::Outside);
             }
             let _permit = self.hub.load_permits.acquire().await;
-            self.namespace.run_inside(kernel::remove_rules(info.addresses.clone())).await?;
+            self.namespace
+                .run_in_network_namespace(kernel::remove_rules(info.addresses.clone()))
+                .await?;
             self.table = Some(TableState::Absent);
         }
         self.hub.forget(&info.uid);
@@ -220,20 +234,27 @@ impl Member {
     async fn load_table(
         &mut self,
         info: &PodInfo,
-        capture: Option<CaptureSettings>,
+        capture: Option<ProxyRedirectSettings>,
     ) -> io::Result<()> {
         let _permit = self.hub.load_permits.acquire().await;
         if self.table == Some(TableState::Absent) {
-            self.namespace.run_inside(kernel::prepare_namespace(info.addresses.clone())).await?;
+            self.namespace
+                .run_in_network_namespace(kernel::prepare_pod_network_namespace(
+                    info.addresses.clone(),
+                ))
+                .await?;
         }
         if capture.is_none() {
             self.notices = None;
         } else if self.notices.is_none() {
-            self.notices =
-                Some(self.namespace.run_inside(async { TableNotices::subscribe(TABLE) }).await?);
+            self.notices = Some(
+                self.namespace
+                    .run_in_network_namespace(async { TableNotices::subscribe(TABLE) })
+                    .await?,
+            );
         }
         self.namespace
-            .run_inside(kernel::load_rules(info.addresses.clone(), capture.clone()))
+            .run_in_network_namespace(kernel::load_rules(info.addresses.clone(), capture.clone()))
             .await?;
         self.table =
             Some(if capture.is_some() { TableState::Capturing } else { TableState::Draining });
@@ -243,14 +264,14 @@ impl Member {
 
     /// Returns the listeners that the hub has for the pod. Returns `None` if there are none, or if
     /// they belong to an earlier sandbox of the pod.
-    fn offered_sockets(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
+    fn sockets_shared_with_proxies(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
         let sockets = self.hub.state_tx.borrow().pods.get(&info.uid)?.sockets.clone();
         sockets.namespace.is_same_as(&self.namespace).then_some(sockets)
     }
 
     /// Returns the phase of a pod that should be a member: `Member` if its connections are
     /// captured, and otherwise `Joining` with `waiting_reason`.
-    fn member_or_joining(&self, waiting_reason: String) -> Phase {
+    fn phase_of_pod_wanted_in_mesh(&self, waiting_reason: String) -> Phase {
         if self.table == Some(TableState::Capturing) {
             Phase::Member
         } else {

@@ -85,7 +85,7 @@ impl Namespace {
 
     /// Runs `work` on a separate thread that has entered this network namespace. Child processes of
     /// `work` inherit the namespace.
-    pub(crate) async fn run_inside<T: Send + 'static>(
+    pub(crate) async fn run_in_network_namespace<T: Send + 'static>(
         &self,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
@@ -94,7 +94,7 @@ impl Namespace {
         output_rx.await.map_err(io::Error::other)?
     }
 
-    /// The non-generic part of [`Self::run_inside`]. It is compiled only once, instead of once for
+    /// The non-generic part of [`Self::run_in_network_namespace`]. It is compiled only once, instead of once for
     /// each caller.
     async fn run_boxed_inside(
         &self,

@@ -19,7 +19,7 @@ pub(crate) const HOLD_SOCKET_PREFIX: &str = "skiff-mesh-hold-";
 /// The ports on which the pod listens.
 pub(crate) fn listening_ports() -> io::Result<BTreeSet<u16>> {
     // A listening socket has the remote port 0.
-    let listeners = open_port_pairs()?.into_iter().filter(|(_, remote)| *remote == 0);
+    let listeners = read_ports_of_open_sockets()?.into_iter().filter(|(_, remote)| *remote == 0);
     Ok(listeners.map(|(local, _)| local).collect())
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn listening_ports() -> io::Result<BTreeSet<u16>> {
 /// of them.
 pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
     let listening = listening_ports()?;
-    let inbound = open_port_pairs()?
+    let inbound = read_ports_of_open_sockets()?
         .into_iter()
         .filter(|(local, remote)| *remote != 0 && listening.contains(local));
     let already_reserved = fs::read_to_string(RESERVED_PORTS_SYSCTL)?;
@@ -46,7 +46,7 @@ pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
 /// Conntrack did not see these connections close. Such an entry lasts for days, and the next
 /// connection from the same port would be refused.
 pub(crate) fn delete_stale_conntrack_entries(pod_addresses: &[IpAddr]) -> io::Result<()> {
-    let open = BTreeSet::from_iter(open_port_pairs()?);
+    let open = BTreeSet::from_iter(read_ports_of_open_sockets()?);
     for &pod_ip in pod_addresses {
         let is_closed = |local: SocketAddr, remote: SocketAddr| {
             local.ip() == pod_ip && !open.contains(&(local.port(), remote.port()))
@@ -100,7 +100,7 @@ pub(crate) fn has_open_connections() -> io::Result<bool> {
 }
 
 /// Returns the local and the remote port of each listening or established TCP socket.
-fn open_port_pairs() -> io::Result<Vec<(u16, u16)>> {
+fn read_ports_of_open_sockets() -> io::Result<Vec<(u16, u16)>> {
     Ok(read_tcp_socket_table()?.lines().filter_map(parse_port_pair).collect())
 }
 

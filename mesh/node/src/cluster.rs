@@ -35,29 +35,29 @@ pub(crate) struct Cluster {
 
 /// The reason why the mesh proxy does not serve a pod's connections.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotServing {
+pub(crate) enum PodNotServedError {
     #[error("the mesh proxy has not loaded the routes and policies yet")]
     PoliciesNotLoaded,
     #[error("the pod has ended")]
     PodEnded,
 }
 
-impl From<NotServing> for String {
-    fn from(error: NotServing) -> Self {
+impl From<PodNotServedError> for String {
+    fn from(error: PodNotServedError) -> Self {
         error.to_string()
     }
 }
 
 impl Cluster {
     /// Returns the newest routing table, which contains the routes and the access rules.
-    pub(crate) fn routing_table(&self) -> Result<Arc<Table>, NotServing> {
-        self.table_rx.borrow().clone().ok_or(NotServing::PoliciesNotLoaded)
+    pub(crate) fn routing_table(&self) -> Result<Arc<Table>, PodNotServedError> {
+        self.table_rx.borrow().clone().ok_or(PodNotServedError::PoliciesNotLoaded)
     }
 
     /// Returns the destinations that the agent has to capture, and the address and port of each
     /// Service port. Returns `None` until the routing table and the Service address ranges have
     /// been loaded.
-    pub(crate) fn capture_scope(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
+    pub(crate) fn destinations_to_redirect(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
         let table = self.routing_table().ok()?;
         let ranges = self.ranges_rx.borrow().clone()?;
         let pods = self.directory.all();
@@ -92,7 +92,8 @@ impl Cluster {
             }
         };
         let to = random_service_endpoint().unwrap_or(to);
-        let is_member = |address: &SocketAddr| matches!(self.member_at(address.ip()), Ok(Some(_)));
+        let is_member =
+            |address: &SocketAddr| matches!(self.mesh_member_at(address.ip()), Ok(Some(_)));
         self.directory.behind_host_port(to).filter(is_member).unwrap_or(to)
     }
 
@@ -101,7 +102,7 @@ impl Cluster {
     /// Fails if the address could lead to a member without the proxy noticing. That is true for a
     /// pod address that the directory does not know, and for a Service address, which the node
     /// would translate.
-    pub(crate) fn member_at(&self, ip: IpAddr) -> io::Result<Option<Arc<Workload>>> {
+    pub(crate) fn mesh_member_at(&self, ip: IpAddr) -> io::Result<Option<Arc<Workload>>> {
         let reason = match self.directory.get(ip) {
             Some(pod) => return Ok(pod.is_member.then_some(pod)),
             None if self.is_pod_address(ip) => format!("no pod has the address {ip}"),
@@ -129,7 +130,7 @@ impl Cluster {
             let mut table_rx = self.table_rx.clone();
             let known = table_rx
                 .wait_for(|table| table.as_ref().is_some_and(|table| table.is_cluster_ip(ip)));
-            // A timeout is ignored here, because `member_at` later rejects an address that is still
+            // A timeout is ignored here, because `mesh_member_at` later rejects an address that is still
             // unknown.
             let _ = tokio::time::timeout(PATIENCE, known).await;
         }

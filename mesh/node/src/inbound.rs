@@ -21,7 +21,7 @@ use crate::pod::LocalPod;
 
 /// The server's side of the mesh proxy for one pod. It handles the connections from the pod's
 /// inbound listeners.
-pub(crate) struct InboundHop {
+pub(crate) struct InboundConnectionHandler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
@@ -31,10 +31,10 @@ pub(crate) struct InboundHop {
     pub(crate) outbound_dialler: Dialler,
 }
 
-impl Hop for InboundHop {
+impl Hop for InboundConnectionHandler {
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let table = self.cluster.routing_table()?;
-        let pod = self.pod.workload_unless_ended()?;
+        let pod = self.pod.running_workload()?;
         let to = peer.destination.filter(|to| pod.addresses.contains(&to.ip()));
         let to = to.ok_or("the connection's original destination is not an address of this pod")?;
         Ok(Arc::new(Destination {

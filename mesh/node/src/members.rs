@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::cluster::Cluster;
-use crate::inbound::InboundHop;
-use crate::outbound::{OutboundHop, PodDialler};
+use crate::inbound::InboundConnectionHandler;
+use crate::outbound::{OutboundConnectionHandler, PodDialler};
 use crate::pod::LocalPod;
 
 /// The delay before the proxy tries again to serve a pod that it could not serve.
@@ -31,7 +31,7 @@ pub(crate) struct Members {
     cluster: Arc<Cluster>,
     proxy: Arc<Proxy>,
     /// The members whose connections this proxy accepts or is about to accept, by `Sockets::id`.
-    members: BTreeMap<u64, Member>,
+    members: BTreeMap<u64, LocalMeshMember>,
     /// The pods that are members or still have open connections, by UID. A connection can stay open
     /// after its pod has left the mesh. If the pod joins again, its access rules must apply to that
     /// connection too.
@@ -40,7 +40,7 @@ pub(crate) struct Members {
     is_accepting: bool,
 }
 
-struct Member {
+struct LocalMeshMember {
     pod: Arc<LocalPod>,
     sockets: Arc<Sockets>,
     certificate: Held,
@@ -72,7 +72,7 @@ impl Members {
     pub(crate) fn update(&mut self, desired: Pods, ended: &[u64]) {
         let withdrawn = self.pods.iter().filter(|(uid, _)| !desired.contains_key(*uid));
         for pod in withdrawn.filter_map(|(_, pod)| pod.upgrade()) {
-            if pod.mark_withdrawn(&self.cluster.directory) {
+            if pod.mark_no_longer_served(&self.cluster.directory) {
                 self.recheck_open_connections();
             }
         }
@@ -95,7 +95,7 @@ impl Members {
                 let mut member = observed.remove(&sockets.id).unwrap_or_else(|| {
                     let certificate =
                         self.cluster.certificates.hold(&info.namespace, &info.account);
-                    Member {
+                    LocalMeshMember {
                         pod,
                         sockets,
                         certificate,
@@ -113,7 +113,7 @@ impl Members {
 
     /// Starts serving every pod that can be served. Returns a report of the served pods, and of the
     /// reasons why other pods cannot be served.
-    pub(crate) fn ensure_served(&mut self) -> Report {
+    pub(crate) fn ensure_pods_served(&mut self) -> Report {
         let mut report = Report::default();
         let Ok(table) = self.cluster.routing_table() else { return report };
         for (id, member) in &mut self.members {
@@ -126,13 +126,13 @@ impl Members {
             {
                 report.failures.insert(*id, format!("cannot accept connections: {error}"));
             } else {
-                report.served.insert(*id, member.pod.restricted_ports(&table));
+                report.served.insert(*id, member.pod.ports_with_access_rules(&table));
             }
         }
         report
     }
 
-    /// Waits until it is worth calling `ensure_served` again: either a missing certificate has
+    /// Waits until it is worth calling `ensure_pods_served` again: either a missing certificate has
     /// arrived, or a pod is still not served after the retry delay.
     pub(crate) async fn wait_for_retry(&self) {
         let waiting = self.members.values().filter(|member| !member.is_issued);
@@ -159,7 +159,7 @@ impl Members {
     }
 }
 
-impl Member {
+impl LocalMeshMember {
     /// Starts accepting connections on the pod's listeners. Does nothing if they are already being
     /// served.
     fn ensure_serving(
@@ -171,7 +171,7 @@ impl Member {
         if !self.serving.is_empty() {
             return Ok(());
         }
-        let (outbound, inbound) = self.create_hops(cluster);
+        let (outbound, inbound) = self.create_connection_handlers(cluster);
         let serve = |Listener { role, socket }: &Listener| {
             let (side, hop) = match role {
                 Role::Outbound => (Side::Outbound, &outbound),
@@ -192,7 +192,10 @@ impl Member {
     }
 
     /// Creates the pod's two sides of the proxy, and returns them as (outbound, inbound).
-    fn create_hops(&mut self, cluster: &Arc<Cluster>) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
+    fn create_connection_handlers(
+        &mut self,
+        cluster: &Arc<Cluster>,
+    ) -> (Arc<dyn Hop>, Arc<dyn Hop>) {
         let dialler = Dialler::new(PodDialler {
             cluster: cluster.clone(),
             namespace: self.sockets.namespace.clone(),
@@ -203,7 +206,7 @@ impl Member {
         self.dialler = Some(dialler.clone());
         let pod = self.pod.workload();
         let observer = |side| cluster.telemetry.observer(&pod.namespace, &pod.name, side);
-        let inbound = InboundHop {
+        let inbound = InboundConnectionHandler {
             observer: observer(Destination),
             cluster: cluster.clone(),
             pod: self.pod.clone(),
@@ -211,7 +214,7 @@ impl Member {
             tls: self.certificate.identity().server(),
             outbound_dialler: dialler.clone(),
         };
-        let outbound = OutboundHop {
+        let outbound = OutboundConnectionHandler {
             observer: observer(Source),
             cluster: cluster.clone(),
             pod: self.pod.clone(),

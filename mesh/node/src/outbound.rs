@@ -27,7 +27,7 @@ const MAX_CACHED_TLS_SETTINGS: usize = 8;
 /// The client's side of the mesh proxy for one pod. It handles the connections from the pod's
 /// outbound listeners. The client is identified by the listener that accepted the connection, never
 /// by the packet's source address.
-pub(crate) struct OutboundHop {
+pub(crate) struct OutboundConnectionHandler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
@@ -35,7 +35,7 @@ pub(crate) struct OutboundHop {
     pub(crate) dialler: Dialler,
 }
 
-impl Hop for OutboundHop {
+impl Hop for OutboundConnectionHandler {
     fn ready<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if let Some(to) = peer.destination {
@@ -51,7 +51,7 @@ impl Hop for OutboundHop {
         let to = peer.destination.ok_or("the connection's original destination is unknown")?;
         let table = self.cluster.routing_table()?;
         let directory = &self.cluster.directory;
-        if let Some(service) = table.outbound(&*self.pod.workload_unless_ended()?, to) {
+        if let Some(service) = table.outbound(&*self.pod.running_workload()?, to) {
             return Ok(service);
         }
         let to = directory.behind_host_port(to).unwrap_or(to);
@@ -97,11 +97,11 @@ impl Dial for PodDialler {
     }
 
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
-        self.namespace.outbound(to, self.cluster.member_at(to.ip())?.is_some())
+        self.namespace.outbound(to, self.cluster.mesh_member_at(to.ip())?.is_some())
     }
 
     fn identity(&self, to: SocketAddr) -> io::Result<Option<Arc<ClientTls>>> {
-        let Some(server) = self.cluster.member_at(to.ip())? else { return Ok(None) };
+        let Some(server) = self.cluster.mesh_member_at(to.ip())? else { return Ok(None) };
         let has_same_account =
             |pod: &Workload| pod.account == server.account && pod.namespace == server.namespace;
         let mut tls_cache = self.tls_cache.lock();

@@ -12,7 +12,7 @@ use skiff_gateway_control::mesh::Table;
 use skiff_mesh_capture::{Guarded, PodInfo};
 use skiff_mesh_identity::directory::{Directory, Workload};
 
-use crate::cluster::NotServing;
+use crate::cluster::PodNotServedError;
 
 /// The newest description of a pod on this node. All connections of the pod share it.
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl LocalPod {
     /// Updates a pod that the agent no longer offers, because the pod has either left the mesh or
     /// terminated. The directory tells which is the case. Returns whether the pod's state has
     /// changed.
-    pub(crate) fn mark_withdrawn(&self, directory: &Directory) -> bool {
+    pub(crate) fn mark_no_longer_served(&self, directory: &Directory) -> bool {
         let state = &mut *self.0.write();
         let workload = &state.workload;
         // A pod with the same name but another UID is a different pod.
@@ -66,9 +66,9 @@ impl LocalPod {
     /// The error makes the proxy close the pod's connections. They must close while the pod still
     /// has a network, and they would otherwise keep the pod's network namespace and private key in
     /// memory.
-    pub(crate) fn workload_unless_ended(&self) -> Result<Arc<Workload>, NotServing> {
+    pub(crate) fn running_workload(&self) -> Result<Arc<Workload>, PodNotServedError> {
         let state = self.0.read();
-        if state.has_ended { Err(NotServing::PodEnded) } else { Ok(state.workload.clone()) }
+        if state.has_ended { Err(PodNotServedError::PodEnded) } else { Ok(state.workload.clone()) }
     }
 
     /// Returns the policies that apply to a port of the pod. A pod that is leaving the mesh has
@@ -80,7 +80,7 @@ impl LocalPod {
 
     /// Returns the pod's ports that access rules restrict. On these ports, connections that were
     /// opened before the pod joined the mesh must be reset.
-    pub(crate) fn restricted_ports(&self, table: &Table) -> Guarded {
+    pub(crate) fn ports_with_access_rules(&self, table: &Table) -> Guarded {
         let restricts = |port| Guards(&self.policies_for_port(table, port)).restricts();
         // No policy can refer to port 0, so this port represents all ports that no policy mentions.
         let by_default = restricts(0);
@@ -125,11 +125,13 @@ mod tests {
         directory.apply(listed("1"));
         for _round in 0..2 {
             assert!(pod.update(&info, false) && !pod.update(&info, false));
-            assert!(pod.workload_unless_ended().unwrap().is_member);
-            assert!(pod.mark_withdrawn(&directory) && !pod.mark_withdrawn(&directory));
-            assert!(!pod.workload_unless_ended().unwrap().is_member);
+            assert!(pod.running_workload().unwrap().is_member);
+            assert!(
+                pod.mark_no_longer_served(&directory) && !pod.mark_no_longer_served(&directory)
+            );
+            assert!(!pod.running_workload().unwrap().is_member);
         }
         directory.apply(listed("a namesake"));
-        assert!(pod.mark_withdrawn(&directory) && pod.workload_unless_ended().is_err());
+        assert!(pod.mark_no_longer_served(&directory) && pod.running_workload().is_err());
     }
 }

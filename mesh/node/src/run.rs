@@ -59,7 +59,7 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let proxy_certificate = cluster.certificates.hold(mesh::NAMESPACE, mesh::NAME);
     let telemetry_server =
         serve_telemetry_ports(&cluster, &proxy, &config, proxy_certificate.clone());
-    proxy.set_peer_dialler(Dialler::new(PeerProxyDialler(proxy_certificate)));
+    proxy.set_peer_dialler(Dialler::new(DiallerToOtherProxies(proxy_certificate)));
     let mut members = Members::new(cluster.clone(), proxy.clone());
 
     let retired = async {
@@ -175,8 +175,10 @@ async fn reconcile_until(
             (pods.clone(), Vec::from_iter(ended.map(|pod| pod.sockets.id)))
         };
         members.update(pods, &ended);
-        if let Some((scope, service_ports)) = cluster.capture_scope() {
-            cluster.link.report_with(Report { scope, ..members.ensure_served() }, service_ports);
+        if let Some((scope, service_ports)) = cluster.destinations_to_redirect() {
+            cluster
+                .link
+                .report_with(Report { scope, ..members.ensure_pods_served() }, service_ports);
         }
         set_rate_limit_peers(proxy, &cluster.directory.processes(), &config.node);
         // Every arm is cancel-safe.
@@ -213,9 +215,9 @@ fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
 }
 
 /// Opens connections to the other mesh proxies. All mesh proxies have the same identity.
-struct PeerProxyDialler(Held);
+struct DiallerToOtherProxies(Held);
 
-impl Dial for PeerProxyDialler {
+impl Dial for DiallerToOtherProxies {
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         Dialler::PROCESS.socket(to)
     }

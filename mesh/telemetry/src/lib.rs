@@ -34,7 +34,7 @@ pub use skiff_observability::mesh::Side;
 pub struct Telemetry {
     directory: Directory,
     series: series::SeriesTable,
-    taps: tap::Taps,
+    taps: tap::TrafficSubscriptions,
     spans: spans::SpanExporter,
 }
 
@@ -47,6 +47,6 @@ impl Telemetry {
     /// Watches the mesh's ConfigMap, and sends spans to the collector that the ConfigMap specifies.
     /// Never returns.
     pub async fn export(self: Arc<Self>, client: kube::Client) {
-        tokio::join!(self.spans.watch_settings(client), self.spans.export_forever());
+        tokio::join!(self.spans.watch_settings(client), self.spans.export_spans_forever());
     }
 }

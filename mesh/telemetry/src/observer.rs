@@ -9,7 +9,7 @@ use skiff_gateway::telemetry::observer::{Flow, Memo, Observer, Outcome, Totals};
 use skiff_mesh_identity::directory::Workload;
 use skiff_observability::mesh::tap::{Event, Http};
 
-use crate::sighting::{self, CallEnds, Verdict};
+use crate::sighting::{self, ClientAndServer, TrafficOutcome};
 use crate::spans::SpanIds;
 use crate::{Side, Telemetry, redact};
 
@@ -63,8 +63,8 @@ impl Observer for PodObserver {
     fn request(&self, flow: Flow<'_>, outcome: Outcome<'_>) {
         let Telemetry { series, taps, spans, .. } = &*self.telemetry;
         let remote_pod = self.remote_pod(flow);
-        let verdict = Verdict::from_outcome(&outcome);
-        let ends = self.call_ends(remote_pod.as_deref(), flow);
+        let verdict = TrafficOutcome::from_outcome(&outcome);
+        let ends = self.describe_client_and_server(remote_pod.as_deref(), flow);
         let notes = outcome.notes;
         let status = outcome.status.as_u16();
         let grpc_status = notes.grpc_status;
@@ -83,8 +83,8 @@ impl Observer for PodObserver {
             response_headers: response_headers.unwrap_or_default(),
             ..details.http
         });
-        let error = verdict != Verdict::Success;
-        let event = Event { http, error, ..new_tap_event(&ends, outcome.reason) };
+        let error = verdict != TrafficOutcome::Success;
+        let event = Event { http, error, ..new_traffic_event(&ends, outcome.reason) };
         taps.publish(&event);
         if let Some(ids) = details.span {
             spans.finish_span(ids, event, outcome.elapsed);
@@ -93,9 +93,9 @@ impl Observer for PodObserver {
 
     fn stream(&self, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals> {
         let remote_pod = self.remote_pod(flow);
-        let ends = self.call_ends(remote_pod.as_deref(), flow);
+        let ends = self.describe_client_and_server(remote_pod.as_deref(), flow);
         if self.telemetry.taps.any_covers_namespace(&self.placeholder_pod.namespace) {
-            self.telemetry.taps.publish(&new_tap_event(&ends, refusal));
+            self.telemetry.taps.publish(&new_traffic_event(&ends, refusal));
         }
         self.telemetry.series.record_connection(&ends.key, refusal.is_some(), Instant::now())
     }
@@ -120,15 +120,23 @@ impl PodObserver {
         })
     }
 
-    fn call_ends<'a>(&'a self, remote_pod: Option<&'a Workload>, flow: Flow<'a>) -> CallEnds<'a> {
+    fn describe_client_and_server<'a>(
+        &'a self,
+        remote_pod: Option<&'a Workload>,
+        flow: Flow<'a>,
+    ) -> ClientAndServer<'a> {
         match self.side {
-            Side::Source => CallEnds::outbound(self.local_pod(), remote_pod, flow),
-            Side::Destination => CallEnds::inbound(self.local_pod(), remote_pod, flow),
+            Side::Source => {
+                ClientAndServer::for_outbound_traffic(self.local_pod(), remote_pod, flow)
+            }
+            Side::Destination => {
+                ClientAndServer::for_inbound_traffic(self.local_pod(), remote_pod, flow)
+            }
         }
     }
 }
 
-fn new_tap_event(ends: &CallEnds<'_>, reason: Option<&str>) -> Event {
+fn new_traffic_event(ends: &ClientAndServer<'_>, reason: Option<&str>) -> Event {
     Event {
         time: jiff::Timestamp::now(),
         labels: ends.key.labels(),

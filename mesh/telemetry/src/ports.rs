@@ -203,8 +203,11 @@ impl PortServer {
             }
             (Caller::Master, "/stats") => {
                 let window = Duration::from_secs(parameter("window").parse().ok()?);
-                let series =
-                    telemetry.series.recent_series(&parameter("namespace"), window, Instant::now());
+                let series = telemetry.series.recent_traffic_statistics(
+                    &parameter("namespace"),
+                    window,
+                    Instant::now(),
+                );
                 (JSON, serde_json::to_vec(&series).ok()?.into())
             }
             (Caller::Master, "/tap") => {

@@ -16,7 +16,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use skiff_gateway::telemetry::observer;
 use skiff_observability::mesh::{Counts, Labels, MAX_WINDOW_SECONDS, Series, Totals};
 
-use crate::sighting::{SeriesKey, Verdict};
+use crate::sighting::{SeriesKey, TrafficOutcome};
 
 /// The upper bounds of the buckets of the latency histogram, in seconds.
 pub(crate) const LATENCY_BUCKET_BOUNDS: [f64; 14] =
@@ -39,12 +39,12 @@ pub(crate) struct SeriesTable(Mutex<SeriesEntries>);
 struct SeriesEntries {
     /// All series, by a randomly seeded hash of their key. The map uses the hash instead of the
     /// key, so that counting a request copies no strings.
-    by_hash: HashMap<u64, Box<SeriesEntry>, foldhash::quality::RandomState>,
+    by_hash: HashMap<u64, Box<TrafficMetricSeries>, foldhash::quality::RandomState>,
     count_by_namespace: HashMap<String, usize>,
     last_pruned: Option<Instant>,
 }
 
-struct SeriesEntry {
+struct TrafficMetricSeries {
     labels: Arc<Labels>,
     counters: Counters,
     /// The counts of the recent time slots, newest first. Each slot starts at the time of its first
@@ -71,12 +71,12 @@ impl SeriesTable {
         &self,
         key: &SeriesKey<'_>,
         status: ResponseStatus,
-        verdict: Verdict,
+        verdict: TrafficOutcome,
         latency: Duration,
         now: Instant,
     ) {
         let mut entry = self.lock_entry(key, now);
-        entry.record_verdict(verdict, now).record(latency);
+        entry.record_traffic_outcome(verdict, now).record(latency);
         let Counters { statuses, buckets, latency_sum_seconds, .. } = &mut entry.counters;
         let has_room = statuses.len() < MAX_STATUSES || statuses.contains_key(&status);
         *statuses.entry(if has_room { status } else { (0, None) }).or_default() += 1;
@@ -93,15 +93,15 @@ impl SeriesTable {
         now: Instant,
     ) -> Arc<observer::Totals> {
         let mut entry = self.lock_entry(key, now);
-        let verdict = if is_refused { Verdict::Refusal } else { Verdict::Success };
-        entry.record_verdict(verdict, now).connections += u32::from(!is_refused);
+        let verdict = if is_refused { TrafficOutcome::Refusal } else { TrafficOutcome::Success };
+        entry.record_traffic_outcome(verdict, now).connections += u32::from(!is_refused);
         entry.counters.connections += u64::from(!is_refused);
         entry.bytes.clone()
     }
 
     /// Returns the series whose source or destination is in `namespace`, with their counts for the
     /// last `window`.
-    pub(crate) fn recent_series(
+    pub(crate) fn recent_traffic_statistics(
         &self,
         namespace: &str,
         window: Duration,
@@ -110,7 +110,7 @@ impl SeriesTable {
         let mut entries = self.0.lock();
         entries.remove_idle_series(now);
         let wanted = entries.by_hash.values().filter(|entry| entry.labels.touches(namespace));
-        wanted.map(|entry| entry.series_for_window(window, now)).collect()
+        wanted.map(|entry| entry.statistics_for_recent_period(window, now)).collect()
     }
 
     /// Returns a copy of all counters. With a copy, requests do not have to wait for the lock while
@@ -127,18 +127,22 @@ impl SeriesTable {
 
     /// Locks the table and returns the series for `key`, which is created if necessary. If there
     /// are too many series, returns the overflow series of the key's namespace instead.
-    fn lock_entry(&self, key: &SeriesKey<'_>, now: Instant) -> MappedMutexGuard<'_, SeriesEntry> {
+    fn lock_entry(
+        &self,
+        key: &SeriesKey<'_>,
+        now: Instant,
+    ) -> MappedMutexGuard<'_, TrafficMetricSeries> {
         MutexGuard::map(self.0.lock(), |entries| {
             let mut hash = entries.by_hash.hasher().hash_one(key);
             let mut key = *key;
             if !entries.by_hash.contains_key(&hash)
-                && !entries.admit_new_series(key.reporter_namespace(), now)
+                && !entries.admit_new_label_combination(key.measured_pod_namespace(), now)
             {
                 key = key.overflow_key();
                 hash = entries.by_hash.hasher().hash_one(key);
             }
             &mut **entries.by_hash.entry(hash).or_insert_with(|| {
-                Box::new(SeriesEntry {
+                Box::new(TrafficMetricSeries {
                     labels: key.labels().into(),
                     counters: Counters::default(),
                     slots: VecDeque::new(),
@@ -152,7 +156,7 @@ impl SeriesTable {
 
 impl SeriesEntries {
     /// Counts a new series for `namespace`. Returns whether the series is within the limits.
-    fn admit_new_series(&mut self, namespace: &str, now: Instant) -> bool {
+    fn admit_new_label_combination(&mut self, namespace: &str, now: Instant) -> bool {
         self.remove_idle_series(now);
         let namespace_count = self.count_by_namespace.entry(namespace.to_owned()).or_default();
         *namespace_count += 1;
@@ -177,10 +181,10 @@ impl SeriesEntries {
     }
 }
 
-impl SeriesEntry {
+impl TrafficMetricSeries {
     /// Counts a failure or a refusal if `verdict` is one. Returns the counts of the current time
     /// slot, and starts a new slot if necessary.
-    fn record_verdict(&mut self, verdict: Verdict, now: Instant) -> &mut Counts {
+    fn record_traffic_outcome(&mut self, verdict: TrafficOutcome, now: Instant) -> &mut Counts {
         self.last_used = now;
         if self.slots.front().is_none_or(|(start, _)| now - *start >= SLOT_DURATION) {
             self.slots.retain(|(start, _)| {
@@ -190,14 +194,14 @@ impl SeriesEntry {
         }
         let slot = &mut self.slots[0].1;
         let counters = &mut self.counters;
-        slot.failures += u32::from(verdict == Verdict::Failure);
-        slot.refusals += u32::from(verdict == Verdict::Refusal);
-        counters.failures += u64::from(verdict == Verdict::Failure);
-        counters.refusals += u64::from(verdict == Verdict::Refusal);
+        slot.failures += u32::from(verdict == TrafficOutcome::Failure);
+        slot.refusals += u32::from(verdict == TrafficOutcome::Refusal);
+        counters.failures += u64::from(verdict == TrafficOutcome::Failure);
+        counters.refusals += u64::from(verdict == TrafficOutcome::Refusal);
         slot
     }
 
-    fn series_for_window(&self, window: Duration, now: Instant) -> Series {
+    fn statistics_for_recent_period(&self, window: Duration, now: Instant) -> Series {
         let mut recent = Counts::default();
         let mut covered_seconds = 0.0;
         let mut earlier_requests = 0.0;

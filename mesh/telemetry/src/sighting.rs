@@ -15,10 +15,11 @@ use skiff_observability::mesh::{Labels, Name, Security, Side};
 /// The gRPC status codes that count as server errors: `UNKNOWN`, `DEADLINE_EXCEEDED`,
 /// `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
 const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
-const OUTSIDE: Party<'_> = Party { name: ["", "", "outside"], account: "" };
+const OUTSIDE: TrafficParticipant<'_> =
+    TrafficParticipant { name: ["", "", "outside"], account: "" };
 
 /// The client and the server of one observed request or connection.
-pub(crate) struct CallEnds<'a> {
+pub(crate) struct ClientAndServer<'a> {
     pub(crate) key: SeriesKey<'a>,
     /// The names of the source pod and the destination pod. A name is empty if that end is not a
     /// known pod.
@@ -33,20 +34,20 @@ pub(crate) struct CallEnds<'a> {
 pub(crate) struct SeriesKey<'a> {
     reporter: Side,
     /// The source and the destination of the call, in this order.
-    ends: [Party<'a>; 2],
+    ends: [TrafficParticipant<'a>; 2],
     route: Option<[&'a str; 3]>,
     security: Security,
 }
 
 #[derive(Clone, Copy, Hash)]
-struct Party<'a> {
+struct TrafficParticipant<'a> {
     /// The namespace, kind and name of the object that represents this client or server.
     name: [&'a str; 3],
     account: &'a str,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Verdict {
+pub(crate) enum TrafficOutcome {
     Success,
     /// The server responded with an error, or the client gave up waiting.
     Failure,
@@ -54,23 +55,26 @@ pub(crate) enum Verdict {
     Refusal,
 }
 
-impl<'a> CallEnds<'a> {
+impl<'a> ClientAndServer<'a> {
     /// Describes a call that `local_pod` makes. `server` is the pod at the chosen endpoint, if that
     /// pod is known.
-    pub(crate) fn outbound(
+    pub(crate) fn for_outbound_traffic(
         local_pod: &'a Workload,
         server: Option<&'a Workload>,
         flow: Flow<'a>,
     ) -> Self {
         let route = flow.route.filter(|route| !route.name.is_empty());
         let route = route.map(|route| [&*route.namespace, route.kind, &*route.name]);
-        let unknown_server = route.map_or(OUTSIDE, |name| Party { name, account: "" });
+        let unknown_server = route.map_or(OUTSIDE, |name| TrafficParticipant { name, account: "" });
         let security = match (flow.endpoint, server) {
             (None, _) => Security::Unsent,
             (_, Some(server)) if server.is_member => Security::Mutual,
             _ => Security::Plain,
         };
-        let ends = [Party::from_pod(local_pod), server.map_or(unknown_server, Party::from_pod)];
+        let ends = [
+            TrafficParticipant::from_pod(local_pod),
+            server.map_or(unknown_server, TrafficParticipant::from_pod),
+        ];
         let key = SeriesKey::new(Side::Source, ends, route, security);
         let pod_names = [&*local_pod.name, server.map_or("", |pod| &pod.name)];
         Self { key, pod_names, from: flow.peer.address, to: destination_address(flow) }
@@ -79,7 +83,7 @@ impl<'a> CallEnds<'a> {
     /// Describes a call that `local_pod` receives. `client` is the pod at the source address. If
     /// the client's certificate shows another identity, the certificate is trusted and `client` is
     /// ignored.
-    pub(crate) fn inbound(
+    pub(crate) fn for_inbound_traffic(
         local_pod: &'a Workload,
         client: Option<&'a Workload>,
         flow: Flow<'a>,
@@ -89,17 +93,21 @@ impl<'a> CallEnds<'a> {
         let client = client
             .filter(|pod| proven_account.is_none_or(|id| id == (&*pod.namespace, &*pod.account)));
         let source = match (client, proven_account) {
-            (Some(client), _) => Party::from_pod(client),
+            (Some(client), _) => TrafficParticipant::from_pod(client),
             (None, Some(id @ (namespace, account))) => {
                 let is_gateway = id == (gateway::NAMESPACE, gateway::NAME);
                 let kind = if is_gateway { "DaemonSet" } else { "ServiceAccount" };
-                Party { name: [namespace, kind, account], account }
+                TrafficParticipant { name: [namespace, kind, account], account }
             }
             (None, None) => OUTSIDE,
         };
         let security = if proven_account.is_some() { Security::Mutual } else { Security::Plain };
-        let key =
-            SeriesKey::new(Side::Destination, [source, Party::from_pod(local_pod)], None, security);
+        let key = SeriesKey::new(
+            Side::Destination,
+            [source, TrafficParticipant::from_pod(local_pod)],
+            None,
+            security,
+        );
         let pod_names = [client.map_or("", |pod| &pod.name), &*local_pod.name];
         Self { key, pod_names, from: flow.peer.address, to: flow.peer.destination }
     }
@@ -122,12 +130,16 @@ impl<'a> SeriesKey<'a> {
     /// would then appear twice.
     fn new(
         reporter: Side,
-        ends: [Party<'a>; 2],
+        ends: [TrafficParticipant<'a>; 2],
         route: Option<[&'a str; 3]>,
         security: Security,
     ) -> Self {
         let is_proven = security == Security::Mutual;
-        let ends = if is_proven { ends } else { ends.map(|end| Party { account: "", ..end }) };
+        let ends = if is_proven {
+            ends
+        } else {
+            ends.map(|end| TrafficParticipant { account: "", ..end })
+        };
         Self { reporter, ends, route, security }
     }
 
@@ -149,25 +161,26 @@ impl<'a> SeriesKey<'a> {
     }
 
     /// Returns the namespace of the pod whose side of the proxy reports the call.
-    pub(crate) fn reporter_namespace(&self) -> &'a str {
+    pub(crate) fn measured_pod_namespace(&self) -> &'a str {
         self.ends[usize::from(self.reporter == Side::Destination)].name[0]
     }
 
     /// Returns the key of the overflow series, which counts a namespace's further traffic when
     /// there are too many series.
     pub(crate) fn overflow_key(&self) -> Self {
-        let other = Party { name: [self.reporter_namespace(), "", "other"], account: "" };
+        let other =
+            TrafficParticipant { name: [self.measured_pod_namespace(), "", "other"], account: "" };
         Self { ends: [other; 2], route: None, ..*self }
     }
 }
 
-impl<'a> Party<'a> {
+impl<'a> TrafficParticipant<'a> {
     fn from_pod(pod: &'a Workload) -> Self {
         Self { name: [&pod.namespace, &pod.owner_kind, &pod.owner], account: &pod.account }
     }
 }
 
-impl Verdict {
+impl TrafficOutcome {
     pub(crate) fn from_outcome(outcome: &Outcome<'_>) -> Self {
         match (outcome.status.as_u16(), outcome.notes.grpc_status) {
             (401 | 403 | 429, _) if outcome.reason.is_some() => Self::Refusal,

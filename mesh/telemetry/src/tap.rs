@@ -15,10 +15,10 @@ pub(crate) const MAX_BATCH_EVENTS: usize = 100;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
-pub(crate) struct Taps(RwLock<Vec<Weak<Tap>>>);
+pub(crate) struct TrafficSubscriptions(RwLock<Vec<Weak<TrafficSubscription>>>);
 
 /// One reader's subscription to events. Dropping the tap cancels the subscription.
-pub(crate) struct Tap {
+pub(crate) struct TrafficSubscription {
     filter: Filter,
     /// The lines that wait to be sent, and the number of events that were dropped because the batch
     /// was full.
@@ -26,9 +26,13 @@ pub(crate) struct Tap {
     has_events: Notify,
 }
 
-impl Taps {
-    pub(crate) fn open(&self, filter: Filter) -> Arc<Tap> {
-        let tap = Arc::new(Tap { filter, batch: Mutex::default(), has_events: Notify::new() });
+impl TrafficSubscriptions {
+    pub(crate) fn open(&self, filter: Filter) -> Arc<TrafficSubscription> {
+        let tap = Arc::new(TrafficSubscription {
+            filter,
+            batch: Mutex::default(),
+            has_events: Notify::new(),
+        });
         let mut taps = self.0.write();
         taps.retain(|tap| tap.strong_count() > 0);
         taps.push(Arc::downgrade(&tap));
@@ -56,7 +60,7 @@ impl Taps {
     }
 }
 
-impl Tap {
+impl TrafficSubscription {
     /// Waits for the next batch of events, and returns it as lines of JSON.
     pub(crate) async fn next_batch(&self) -> serde_json::Result<String> {
         self.has_events.notified().await;

@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::series::{MAX_SERIES, RETENTION, SeriesTable};
-use crate::sighting::{CallEnds, Verdict};
+use crate::sighting::{ClientAndServer, TrafficOutcome};
 use crate::{Side, Telemetry, ports, prometheus, redact, tap};
 
 const WEB: [u8; 4] = [10, 244, 0, 1];
@@ -68,15 +68,15 @@ fn simulate_call(
 }
 
 fn summarize_last_30_seconds(series: &SeriesTable, now: Instant) -> Summary {
-    Summary::of(&series.recent_series("", 30 * SECOND, now), "")
+    Summary::of(&series.recent_traffic_statistics("", 30 * SECOND, now), "")
 }
 
 fn record_successful_request(series: &SeriesTable, namespace: &str, owner: usize, now: Instant) {
     let pod =
         Workload { namespace: namespace.into(), owner: owner.to_string(), ..Workload::default() };
     let flow = Flow { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
-    let key = CallEnds::inbound(&pod, None, flow).key;
-    series.record_request(&key, (200, None), Verdict::Success, SECOND, now);
+    let key = ClientAndServer::for_inbound_traffic(&pod, None, flow).key;
+    series.record_request(&key, (200, None), TrafficOutcome::Success, SECOND, now);
 }
 
 #[test]
@@ -154,9 +154,9 @@ fn rates_of_nodes_add_up_although_their_slots_differ() {
             .for_each(|second| record_successful_request(node, "shop", 0, start + second * SECOND));
     }
     for window in [10, 60] {
-        let series = nodes
-            .iter()
-            .flat_map(|node| node.recent_series("", window * SECOND, start + 100 * SECOND));
+        let series = nodes.iter().flat_map(|node| {
+            node.recent_traffic_statistics("", window * SECOND, start + 100 * SECOND)
+        });
         assert_eq!(Summary::of(&Vec::from_iter(series), "").edges[0].requests_per_second, 2.0);
     }
 }
@@ -169,7 +169,11 @@ fn a_new_account_repeats_no_series_of_plain_traffic() {
     for account in ["old", "new"] {
         let pod = Workload { account: account.into(), ..Workload::default() };
         let flow = Flow { peer: &Peer::new(WEB.into()), route: None, endpoint: None };
-        series.record_connection(&CallEnds::inbound(&pod, None, flow).key, true, Instant::now());
+        series.record_connection(
+            &ClientAndServer::for_inbound_traffic(&pod, None, flow).key,
+            true,
+            Instant::now(),
+        );
     }
     assert_eq!(prometheus::render_metrics(&series, 0).matches("refusals_total{").count(), 1);
 }
@@ -231,7 +235,7 @@ async fn spans_of_both_ends_form_a_chain() {
     }
     let request = Request::get("/").header("traceparent", format!("00-{:032}-{:016}-01", 1, 2));
     let arrived = simulate_call(&telemetry, request, (500, None));
-    tokio::spawn(async move { telemetry.spans.export_forever().await });
+    tokio::spawn(async move { telemetry.spans.export_spans_forever().await });
 
     let mut stream = listener.accept().await.unwrap().0;
     let mut read = Vec::new();

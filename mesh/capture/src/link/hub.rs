@@ -32,12 +32,12 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Hub {
     pods_dir: PathBuf,
     scope: Scope,
-    pub(crate) state_tx: watch::Sender<HubState>,
+    pub(crate) state_tx: watch::Sender<MeshPodsAndProxies>,
     pub(crate) load_permits: Semaphore,
 }
 
 #[derive(Default)]
-pub(crate) struct HubState {
+pub(crate) struct MeshPodsAndProxies {
     pub(crate) pods: Pods,
     /// The UIDs of the pods whose containers have terminated and will not restart.
     ended_uids: BTreeSet<String>,
@@ -71,15 +71,15 @@ impl Hub {
 
     /// Whether this agent or an earlier agent may have left mesh listeners or rules in the pod.
     pub fn has_touched(&self, uid: &str) -> bool {
-        self.marker_path(uid).exists()
+        self.mesh_setup_marker_path(uid).exists()
     }
 
     /// Forgets a pod whose mesh rules or whose sandbox no longer exist.
     pub fn forget(&self, uid: &str) {
         // The error is ignored, because most pods have no marker file. A stale marker only causes
         // one needless check of the pod's nftables table.
-        let _ = fs::remove_file(self.marker_path(uid));
-        self.withdraw_from_proxies(uid);
+        let _ = fs::remove_file(self.mesh_setup_marker_path(uid));
+        self.withdraw_pod_from_proxies(uid);
     }
 
     /// Waits until the last bytes that a member's terminated containers wrote have left the pod.
@@ -88,14 +88,15 @@ impl Hub {
     /// The wait is needed because an application can connect, write and exit before the mesh proxy
     /// has even connected to the destination.
     pub async fn flushed(&self, uid: &str) {
-        self.poll_pod_while(uid, ports::has_unsent_bytes).await;
+        self.wait_while_true_in_pod_namespace(uid, ports::has_unsent_bytes).await;
     }
 
     /// Waits until slow peers have received the last bytes of a terminated member. Stops waiting as
     /// soon as `has_time` returns false.
     pub async fn delivered(&self, uid: &str, has_time: impl Fn() -> bool) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
-        let has_slow_peer = || pod.sockets.namespace.run_inside(async { ports::has_slow_peer() });
+        let has_slow_peer =
+            || pod.sockets.namespace.run_in_network_namespace(async { ports::has_slow_peer() });
         while has_time() && has_slow_peer().await.unwrap_or(false) {
             tokio::time::sleep(FLUSH_POLL_INTERVAL.saturating_mul(5)).await;
         }
@@ -110,12 +111,22 @@ impl Hub {
         self.state_tx.send_if_modified(|state| {
             state.pods.contains_key(uid) && state.ended_uids.insert(uid.to_owned())
         });
-        self.poll_pod_while(uid, ports::has_open_connections).await;
+        self.wait_while_true_in_pod_namespace(uid, ports::has_open_connections).await;
     }
 
-    async fn poll_pod_while(&self, uid: &str, condition: fn() -> io::Result<bool>) {
+    async fn wait_while_true_in_pod_namespace(
+        &self,
+        uid: &str,
+        condition: fn() -> io::Result<bool>,
+    ) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
-        while pod.sockets.namespace.run_inside(async move { condition() }).await.unwrap_or(false) {
+        while pod
+            .sockets
+            .namespace
+            .run_in_network_namespace(async move { condition() })
+            .await
+            .unwrap_or(false)
+        {
             tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     }
@@ -128,7 +139,7 @@ impl Hub {
         let is_unchanged =
             |known: &Pod| *known == pod || (has_ended && known.sockets == pod.sockets);
         if !self.state_tx.borrow().pods.get(&uid).is_some_and(is_unchanged) {
-            File::create(self.marker_path(&uid))?;
+            File::create(self.mesh_setup_marker_path(&uid))?;
             self.state_tx.send_modify(|state| {
                 state.ended_uids.remove(&uid);
                 state.pods.insert(uid, pod);
@@ -137,7 +148,7 @@ impl Hub {
         Ok(())
     }
 
-    pub(crate) fn withdraw_from_proxies(&self, uid: &str) {
+    pub(crate) fn withdraw_pod_from_proxies(&self, uid: &str) {
         self.state_tx.send_if_modified(|state| {
             state.ended_uids.remove(uid);
             state.pods.remove(uid).is_some()
@@ -154,12 +165,12 @@ impl Hub {
     /// The settings come from the newest mesh proxy that serves the pod, preferably one that is not
     /// shutting down. If no proxy serves the pod, the error contains the reason that a proxy has
     /// reported, if any.
-    pub(crate) fn capture_settings(
+    pub(crate) fn redirect_settings_for_pod(
         &self,
         id: u64,
     ) -> Result<(Scope, BTreeSet<SocketAddr>, Guarded), Option<String>> {
         let state = self.state_tx.borrow();
-        let serving = state.proxies.values().filter(|proxy| proxy.serves(id));
+        let serving = state.proxies.values().filter(|proxy| proxy.serves_pod(id));
         let preferred = serving.max_by_key(|proxy| !proxy.is_retiring);
         let Some(ProcessState { report, listed, .. }) = preferred else {
             let reason = state.proxies.values().find_map(|proxy| proxy.report.failures.get(&id));
@@ -176,7 +187,7 @@ impl Hub {
     }
 
     /// The path of the marker file, which records that the pod may contain mesh listeners or rules.
-    fn marker_path(&self, uid: &str) -> PathBuf {
+    fn mesh_setup_marker_path(&self, uid: &str) -> PathBuf {
         self.pods_dir.join(uid).join("mesh")
     }
 
@@ -274,20 +285,20 @@ impl Hub {
     }
 }
 
-impl HubState {
+impl MeshPodsAndProxies {
     /// Whether this proxy is shutting down and may stop accepting connections. It may stop once
     /// each of its pods is also served by a proxy that is not shutting down.
     fn may_stop_accepting(&self, proxy_id: u64) -> bool {
         let Some(proxy) = self.proxies.get(&proxy_id) else { return false };
         let has_successor =
-            |id| self.proxies.values().any(|other| !other.is_retiring && other.serves(id));
+            |id| self.proxies.values().any(|other| !other.is_retiring && other.serves_pod(id));
         let mut ids = self.pods.values().map(|pod| pod.sockets.id);
-        proxy.is_retiring && ids.all(|id| !proxy.serves(id) || has_successor(id))
+        proxy.is_retiring && ids.all(|id| !proxy.serves_pod(id) || has_successor(id))
     }
 }
 
 impl ProcessState {
-    fn serves(&self, id: u64) -> bool {
+    fn serves_pod(&self, id: u64) -> bool {
         self.report.served.contains_key(&id)
     }
 }

@@ -33,7 +33,12 @@ const KNOCK_MARK: u32 = 0x753;
 const SYN_ACK: &str = "tcp flags & (syn | ack) == syn | ack";
 
 impl NftScript {
-    pub(super) fn add_knock_rules(&mut self, family: Family, pod_ranges: &[IpNet], secret: u32) {
+    pub(super) fn add_open_port_test_rules(
+        &mut self,
+        family: Family,
+        pod_ranges: &[IpNet],
+        secret: u32,
+    ) {
         let ip = family.nft();
         let port = format!("{ip} daddr . tcp dport");
         let flow = format!("{ip} daddr . tcp dport . tcp sport");

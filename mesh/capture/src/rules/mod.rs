@@ -64,7 +64,7 @@ const CHAINS: [(&str, &str); 8] = [
 
 /// The settings from which the rules that capture connections are built.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct CaptureSettings {
+pub(crate) struct ProxyRedirectSettings {
     pub(crate) listeners: Vec<(Role, SocketAddr)>,
     pub(crate) scope: Scope,
     /// The address and port of each Service port. Connections to any other port of these addresses
@@ -75,7 +75,7 @@ pub(crate) struct CaptureSettings {
 }
 
 /// Further inputs of the rules, which are gathered again each time that the table is loaded.
-pub(crate) struct LoadTimeInputs {
+pub(crate) struct NftRuleRuntimeValues {
     /// The ports on which the pod listens.
     pub(crate) listening_ports: BTreeSet<u16>,
     /// Whether the kernel supports the nftables expression `socket`.
@@ -86,7 +86,7 @@ pub(crate) struct LoadTimeInputs {
 
 /// Returns a small nftables script for testing what the kernel supports. The script uses the
 /// expression `socket` only if `has_socket` is true.
-pub(crate) fn support_test_script(has_socket: bool) -> String {
+pub(crate) fn kernel_feature_test_script(has_socket: bool) -> String {
     let rule = if has_socket { HAS_SOCKET } else { SYN };
     let chain = format!("chain c {{ type filter hook input priority 0; {rule}; }}");
     format!("table inet skiff-trial {{ {chain}; }}\n")
@@ -96,10 +96,10 @@ pub(crate) fn support_test_script(has_socket: bool) -> String {
 ///
 /// If `capture` is `None`, the table captures no new connections, and only keeps the open
 /// connections working.
-pub(crate) fn plan_script(
+pub(crate) fn plan_mesh_nftables_script(
     pod_addresses: &[IpAddr],
-    capture: Option<&CaptureSettings>,
-    inputs: &LoadTimeInputs,
+    capture: Option<&ProxyRedirectSettings>,
+    inputs: &NftRuleRuntimeValues,
 ) -> String {
     // Keep all chains even when nothing is captured. Without a NAT chain, the kernel would stop
     // translating the addresses of open connections.
@@ -120,8 +120,8 @@ struct NftScript(String);
 impl NftScript {
     fn add_outbound_rules(
         &mut self,
-        CaptureSettings { listeners, scope, service_ports, pod_ranges, .. }: &CaptureSettings,
-        inputs: &LoadTimeInputs,
+        ProxyRedirectSettings { listeners, scope, service_ports, pod_ranges, .. }: &ProxyRedirectSettings,
+        inputs: &NftRuleRuntimeValues,
     ) {
         // If a pod connects to itself through a Service, treat that connection like an inbound
         // connection from any other client.
@@ -148,7 +148,7 @@ impl NftScript {
                 self.add_rule("outbound", format!("{refused} accept"));
                 self.add_rule("outbound-guard", format!("{refused} {RESET}"));
             }
-            self.add_knock_rules(family, pod_ranges, inputs.secret);
+            self.add_open_port_test_rules(family, pod_ranges, inputs.secret);
             let ranges = scope.ranges.iter().filter(|range| Family::of(**range) == family);
             let ranges = ranges.map(|range| format!("{ip} daddr {}", range.trunc()));
             for captured in ranges.chain(destinations_condition(family, &scope.captured)) {
@@ -161,8 +161,8 @@ impl NftScript {
 
     fn add_inbound_rules(
         &mut self,
-        CaptureSettings { listeners, restricted_ports, .. }: &CaptureSettings,
-        inputs: &LoadTimeInputs,
+        ProxyRedirectSettings { listeners, restricted_ports, .. }: &ProxyRedirectSettings,
+        inputs: &NftRuleRuntimeValues,
     ) {
         // Do not redirect connections to a closed port, so that the client is refused. If the
         // kernel cannot check whether the port is open, the proxy accepts the connection and then
@@ -215,7 +215,7 @@ impl NftScript {
 
     /// Adds the rules for the proxy's connections to the application. These connections use the
     /// client's address as their source, so the rules must keep the replies from leaving the pod.
-    fn add_delivery_rules(&mut self, pod_addresses: &[IpAddr], inputs: &LoadTimeInputs) {
+    fn add_delivery_rules(&mut self, pod_addresses: &[IpAddr], inputs: &NftRuleRuntimeValues) {
         for pod_ip in pod_addresses {
             let family = Family::of(*pod_ip);
             let ip = family.nft();

@@ -163,7 +163,7 @@ impl DirectoryState {
         };
         let Some(pods) = self.listing.as_mut().or(self.pods.as_mut()) else { return false };
         let proxy_changed = pods.update_proxy(&key, process);
-        let workload_changed = pods.update_workload(key, workload);
+        let workload_changed = pods.update_pod(key, workload);
         // Readers see the changes of a running list request only when the list is complete.
         (proxy_changed || workload_changed) && self.listing.is_none()
     }
@@ -177,7 +177,7 @@ impl PodIndex {
     }
 
     /// Replaces a pod, or removes it if `new` is `None`. Returns whether anything has changed.
-    fn update_workload(&mut self, key: Key, new: Option<Workload>) -> bool {
+    fn update_pod(&mut self, key: Key, new: Option<Workload>) -> bool {
         if self.by_name.get(&key).map(Arc::as_ref) == new.as_ref() {
             return false;
         }

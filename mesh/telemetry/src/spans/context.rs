@@ -48,13 +48,13 @@ pub(super) fn random_span_id() -> u64 {
 /// Returns the IDs from the first header that was changed, or `None` if no header was changed.
 pub(super) fn join_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     // Update all three formats, because the next server may read any of them.
-    let from_w3c = join_w3c_trace(headers, span);
-    let from_b3_single = join_b3_single_header(headers, span);
-    let from_b3_multiple = join_b3_multiple_headers(headers, span);
+    let from_w3c = add_span_to_traceparent_header(headers, span);
+    let from_b3_single = add_span_to_b3_header(headers, span);
+    let from_b3_multiple = add_span_to_x_b3_headers(headers, span);
     from_w3c.or(from_b3_single).or(from_b3_multiple)
 }
 
-fn join_w3c_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+fn add_span_to_traceparent_header(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     let ["00", trace, parent, flags] = dash_separated_fields(headers, W3C_TRACEPARENT)[..] else {
         return None;
     };
@@ -65,7 +65,7 @@ fn join_w3c_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     Some(ids)
 }
 
-fn join_b3_single_header(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+fn add_span_to_b3_header(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     let [trace, parent, state @ ("1" | "d"), ..] = dash_separated_fields(headers, B3)[..] else {
         return None;
     };
@@ -75,7 +75,7 @@ fn join_b3_single_header(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> 
     Some(ids)
 }
 
-fn join_b3_multiple_headers(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
+fn add_span_to_x_b3_headers(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
     let mut states = [B3_SAMPLED, "x-b3-flags"]
         .into_iter()
         .filter_map(|name| single_header_value(headers, name));

@@ -32,7 +32,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct SpanExporter {
     settings: RwLock<Option<TracingSettings>>,
-    queue: Mutex<Vec<otlp::Span>>,
+    queue: Mutex<Vec<otlp::RequestTraceSpan>>,
     has_spans: Notify,
     pub(crate) dropped: AtomicU64,
 }
@@ -66,13 +66,13 @@ impl SpanExporter {
             self.has_spans.notify_one();
         }
         if queue.len() < MAX_QUEUED_SPANS {
-            queue.push(otlp::Span { ids, event, elapsed });
+            queue.push(otlp::RequestTraceSpan { ids, event, elapsed });
         } else {
             self.dropped.fetch_add(1, Relaxed);
         }
     }
 
-    pub(crate) async fn export_forever(&self) {
+    pub(crate) async fn export_spans_forever(&self) {
         let mut is_failing = false;
         loop {
             self.has_spans.notified().await;

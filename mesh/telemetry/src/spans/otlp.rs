@@ -25,7 +25,7 @@ static TLS_CLIENT_CONFIG: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(||
     skiff_http::client_config(Trust::bundle(skiff_http::system_certificates()), None, &[]).into()
 });
 
-pub(super) struct Span {
+pub(super) struct RequestTraceSpan {
     pub(super) ids: SpanIds,
     pub(super) event: Event,
     pub(super) elapsed: Duration,
@@ -33,7 +33,7 @@ pub(super) struct Span {
 
 pub(super) async fn post_spans(
     url: &Uri,
-    spans: Vec<Span>,
+    spans: Vec<RequestTraceSpan>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let authority = url.authority().ok_or("the collector's URL has no host")?;
     let is_tls = url.scheme_str() == Some("https");
@@ -58,7 +58,7 @@ pub(super) async fn post_spans(
     if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
 }
 
-fn encode_span(Span { ids, event, elapsed }: Span) -> Value {
+fn encode_span(RequestTraceSpan { ids, event, elapsed }: RequestTraceSpan) -> Value {
     let labels = &event.labels;
     let http = event.http.unwrap_or_default();
     let end = event.time;
