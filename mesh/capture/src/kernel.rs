@@ -40,8 +40,8 @@ const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
     // closed the connection over a minute ago. The next two settings prevent both cases.
     ("be_liberal", "1"),
     ("timeout_close_wait", "432000"),
-    // A conntrack entry must also last longer than the longest pause between two TCP
-    // retransmissions, which is 120 s.
+    // While a connection is closing, its conntrack entry must outlast the longest pause between two
+    // TCP retransmissions, which is 120 s.
     ("timeout_fin_wait", "180"),
     ("timeout_last_ack", "180"),
     ("timeout_time_wait", "180"),
@@ -56,8 +56,8 @@ const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
 pub(crate) enum TableState {
     Absent,
     Capturing,
-    /// The table captures no new connections. It only keeps the connections working that it
-    /// captured earlier.
+    /// The table no longer redirects new connections to the mesh proxy. It remains only so that the
+    /// connections which were redirected earlier keep working.
     Draining,
 }
 
@@ -72,8 +72,9 @@ pub(crate) async fn observe_table_state() -> io::Result<TableState> {
     })
 }
 
-/// Prepares the network namespace before the mesh's table is first loaded. Sets the conntrack
-/// sysctls, and prevents port collisions with older connections.
+/// Prepares a pod's network namespace before the mesh's nftables table is first loaded there. Sets
+/// the conntrack sysctls. Also makes sure that the mesh proxy's connections do not clash with the
+/// ports of connections that the pod had before.
 pub(crate) async fn prepare_pod_network_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
         // The conntrack sysctls exist only after an nftables rule has loaded the kernel module.
@@ -86,8 +87,11 @@ pub(crate) async fn prepare_pod_network_namespace(pod_addresses: Vec<IpAddr>) ->
     ports::reserve_client_source_ports()
 }
 
-/// Adds the routes for replies, and replaces all rules of the mesh's nftables table. If `capture`
-/// is `None`, the new rules capture no further connections.
+/// Replaces all rules of the mesh's nftables table in a pod, and adds the routes that send the
+/// application's replies to the mesh proxy.
+///
+/// `capture` says which connections are redirected to the proxy. If it is `None`, no new
+/// connections are redirected.
 pub(crate) async fn load_rules(
     pod_addresses: Vec<IpAddr>,
     capture: Option<ProxyRedirectSettings>,
@@ -114,8 +118,9 @@ async fn kernel_supports_nft_socket_match() -> io::Result<bool> {
         let Err(error) = nft::check_script(&rules::kernel_feature_test_script(true)).await else {
             return Ok(true);
         };
-        // The result is cached forever, and `false` makes the rules weaker. So first make sure that
-        // the same script works without `socket`, which excludes other causes of the error.
+        // The test with the nftables expression `socket` has failed, but the cause may be
+        // unrelated. So check that the same test passes without `socket`. A wrong `false` would be
+        // cached forever, and would make closed ports look open.
         nft::check_script(&rules::kernel_feature_test_script(false))
             .await
             .map_err(io::Error::other)?;

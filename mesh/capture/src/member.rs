@@ -1,12 +1,18 @@
-//! Takes one pod's sandbox into the mesh and out again, in such an order that no connection fails.
+//! Adds one pod to the service mesh and removes it again. The steps are ordered so that no
+//! connection fails.
 //!
-//! ```text
-//! join:   bind listeners ─▶ the proxy serves them ─▶ load rules ─▶ tell clients
-//! leave:  tell clients ─▶ stop capturing ─▶ close listeners ─▶ delete the table once no proxy runs
-//! ```
+//! To join the mesh:
+//! 1. Bind listening sockets in the pod, and wait until the mesh proxy serves them.
+//! 2. Load the nftables rules that redirect the pod's connections to these sockets.
+//! 3. Show the pod as a mesh member in the API, so that clients start to use mutual TLS.
 //!
-//! Each pass compares the desired state with the pod's nftables table, so the desired state may
-//! change at any step.
+//! To leave the mesh:
+//! 1. Stop showing the pod as a member, so that clients stop using mutual TLS.
+//! 2. Stop redirecting new connections, and close the listening sockets.
+//! 3. Delete the nftables table once no mesh proxy runs.
+//!
+//! The next step is always chosen by comparing the desired state with the pod's nftables table. So
+//! the desired state may change at any time.
 
 use std::io;
 use std::sync::Arc;
@@ -23,13 +29,18 @@ use crate::{Guarded, Hub, Namespace, Pod, PodInfo, Sockets};
 
 /// The time that all clients get to learn that the pod is no longer a mesh member.
 const LEAVE_NOTICE_PERIOD: Duration = Duration::from_secs(3);
-/// The time that the mesh proxy gets to accept the last captured connections of a leaving pod.
+/// When a pod leaves the mesh, its connections stop being redirected to the mesh proxy. The pod's
+/// listening sockets stay open for this long afterwards, so that the proxy can accept the last
+/// redirected connections.
 const LAST_ACCEPT_PERIOD: Duration = Duration::from_secs(1);
-/// The delay between the loss of the last mesh proxy and the removal of a former member's table. If
-/// the proxy has exited, the kernel can send its last bytes in this time. If the proxy still runs,
-/// it can reconnect to the agent.
+/// A pod that has left the mesh keeps the mesh's nftables table while any mesh proxy is connected
+/// to the agent. The table is removed this long after the last proxy has disconnected.
+///
+/// If the proxy has exited, the kernel can send its last bytes in this time. If the proxy still
+/// runs, it can reconnect.
 const TABLE_REMOVAL_DELAY: Duration = Duration::from_secs(10);
-/// The delay after a failed pass. It is also the minimum time between two reloads of removed rules.
+/// The delay before a failed update of a pod's mesh rules is tried again. It is also the minimum
+/// time between two reloads if another process keeps deleting the rules.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const NO_PROXY_MESSAGE: &str =
@@ -38,7 +49,8 @@ const NO_PROXY_MESSAGE: &str =
 /// The desired state of a pod's mesh membership, as the agent has decided it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Desired {
-    /// The description of the pod. The pod's addresses never change.
+    /// The pod's name, labels, ports and other data that the mesh proxy needs. The IP addresses in
+    /// it never change.
     pub info: PodInfo,
     /// Whether the pod should be a mesh member.
     pub is_wanted: bool,
@@ -50,40 +62,46 @@ pub struct Desired {
 /// The current phase of a pod's mesh membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Phase {
-    /// The pod is not in the mesh, so its new connections are not captured.
+    /// The pod is not in the mesh, so its new connections are not redirected to the mesh proxy.
     Outside,
-    /// The pod should be a member, but has to wait. The string gives the reason.
+    /// The pod should join the service mesh, but has to wait. The string gives the reason.
     Joining(String),
-    /// The pod is a member. Its new connections are captured, even while no mesh proxy runs.
+    /// The pod is in the service mesh. Its new connections are redirected to the mesh proxy's
+    /// listening sockets, even while no proxy runs.
     Member,
     /// The pod is leaving the mesh, but still accepts mutual TLS.
     Leaving,
 }
 
-/// Reconciles the mesh's listeners and nftables rules in one pod's sandbox.
+/// Manages one pod's membership in the service mesh. It adds and removes the listening sockets and
+/// nftables rules that send the pod's connections through the mesh proxy.
 pub struct Member {
     hub: Arc<Hub>,
     namespace: Namespace,
-    /// The state of the pod's nftables table, or `None` until a pass has determined it.
+    /// The state of the mesh's nftables table in the pod, or `None` if it has not been checked yet.
     table: Option<TableState>,
     loaded_capture: Option<ProxyRedirectSettings>,
-    /// Notifications about changes to the nftables table, subscribed to while the table captures.
-    /// They are needed because a pod with `NET_ADMIN` can flush its own ruleset.
+    /// Notifications about changes to the mesh's nftables table in the pod. They are received only
+    /// while the table redirects new connections to the proxy. They are needed because a pod with
+    /// `NET_ADMIN` can delete the rules itself.
     notices: Option<TableNotices>,
-    /// The timer that delays the next step out of the mesh, as the delay's length and its deadline.
+    /// A pod leaves the mesh in several steps, with a wait before each step. This is the length and
+    /// the deadline of the current wait, if there is one.
     timer: Option<(Duration, Instant)>,
 }
 
 impl Member {
-    /// Creates the reconciler for a sandbox. Nothing in the sandbox changes until [`Self::run`] is
-    /// called.
+    /// Creates the manager of the mesh membership for the pod with this network namespace. Nothing
+    /// in the pod changes until [`Self::run`] is called.
     pub fn new(hub: Arc<Hub>, namespace: Namespace) -> Self {
         Self { hub, namespace, table: None, loaded_capture: None, notices: None, timer: None }
     }
 
-    /// Reconciles the sandbox until the sender of `desired_rx` is dropped, and calls `on_phase`
-    /// after each pass. The nftables rules are left in place, so that the next agent can take them
-    /// over.
+    /// Adds the pod to the mesh or removes it, as `desired_rx` requests, and reports the progress
+    /// to `on_phase` after each update.
+    ///
+    /// Returns when the sender of `desired_rx` is dropped. The nftables rules are then left in
+    /// place, so that the next agent can take them over.
     pub async fn run(
         mut self,
         mut desired_rx: watch::Receiver<Desired>,
@@ -146,7 +164,8 @@ impl Member {
             ));
         }
         if table == TableState::Capturing {
-            // The notice period starts only when the API no longer shows the pod as a member.
+            // Clients need some time to learn that the pod is leaving the mesh. Start counting that
+            // time only when the API no longer shows the pod as part of the mesh.
             if desired.is_announced {
                 self.timer = None;
             }
@@ -159,14 +178,16 @@ impl Member {
         self.finish_leaving(&desired.info).await
     }
 
-    /// Offers the pod to the mesh proxies, and loads the pod's nftables rules once a proxy serves
-    /// the pod. Returns `Some` with the reason if a proxy reports that it cannot serve the pod.
+    /// Asks the mesh proxies to serve the pod. Once a proxy does, loads the nftables rules that
+    /// redirect the pod's connections to it. Returns `Some` with the reason if a proxy reports that
+    /// it cannot serve the pod.
     async fn ensure_connections_redirected(
         &mut self,
         desired: &Desired,
     ) -> io::Result<Option<String>> {
-        // Check for a proxy before looking for existing listeners. A proxy hands back its listeners
-        // before it counts as connected, so this order never binds a second set of listeners.
+        // Check for a connected proxy first, and look up the pod's listening sockets afterwards.
+        // After an agent restart, a proxy sends its existing sockets to the agent before it counts
+        // as connected. So this order never binds a second set of sockets for the pod.
         let has_proxy = self.hub.has_proxy();
         let info = Arc::new(PodInfo { is_leaving: !desired.is_wanted, ..desired.info.clone() });
         let sockets = match self.sockets_shared_with_proxies(&info) {
@@ -203,8 +224,8 @@ impl Member {
         Ok(None)
     }
 
-    /// Closes the pod's listeners, and removes the nftables table once no captured connection can
-    /// need it any more.
+    /// Closes the pod's listening sockets for the mesh. Removes the mesh's nftables table once no
+    /// open connection through the mesh proxy can need it any more.
     async fn finish_leaving(&mut self, info: &PodInfo) -> io::Result<Phase> {
         if self.table == Some(TableState::Draining) {
             if self.sockets_shared_with_proxies(info).is_some()
@@ -213,7 +234,8 @@ impl Member {
                 return Ok(Phase::Leaving);
             }
             self.hub.withdraw_pod_from_proxies(&info.uid);
-            // While a proxy runs, it may still forward captured connections, which need the table.
+            // A running proxy may still forward the pod's older connections, and they need the
+            // mesh's nftables table in the pod. So do not remove that table yet.
             let has_proxy = self.hub.has_proxy();
             if has_proxy {
                 self.timer = None;
@@ -262,15 +284,16 @@ impl Member {
         Ok(())
     }
 
-    /// Returns the listeners that the hub has for the pod. Returns `None` if there are none, or if
-    /// they belong to an earlier sandbox of the pod.
+    /// Returns the pod's listening sockets that the agent has already shared with the mesh proxies.
+    /// Returns `None` if there are none, or if they belong to an earlier sandbox of the pod.
     fn sockets_shared_with_proxies(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
         let sockets = self.hub.state_tx.borrow().pods.get(&info.uid)?.sockets.clone();
         sockets.namespace.is_same_as(&self.namespace).then_some(sockets)
     }
 
-    /// Returns the phase of a pod that should be a member: `Member` if its connections are
-    /// captured, and otherwise `Joining` with `waiting_reason`.
+    /// Returns the phase of a pod that should be in the service mesh. The phase is `Member` if the
+    /// pod's connections are already redirected to the mesh proxy. Otherwise it is `Joining`, with
+    /// `waiting_reason`.
     fn phase_of_pod_wanted_in_mesh(&self, waiting_reason: String) -> Phase {
         if self.table == Some(TableState::Capturing) {
             Phase::Member

@@ -30,29 +30,33 @@ pub struct PodInfo {
     pub is_leaving: bool,
 }
 
-/// A mesh proxy's report to the agent: which pods it serves, and which destinations to capture.
+/// A mesh proxy's report to the agent. It says which pods the proxy serves, and which of their
+/// outbound connections should be redirected to the proxy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The destinations to capture, in addition to the cluster's pod address ranges.
+    /// The destinations whose connections should be redirected to the mesh proxy. The agent adds
+    /// the cluster's pod address ranges to them.
     pub scope: Scope,
-    /// The pods that the proxy serves, each with its restricted ports. The key is
-    /// [`crate::Sockets::id`].
+    /// The pods that the proxy serves. The key is the pod's [`crate::Sockets::id`]. The value lists
+    /// the pod's ports on which access rules limit who may connect.
     pub served: BTreeMap<u64, Guarded>,
     /// For the pods that the proxy cannot serve, the reason why. The key is [`crate::Sockets::id`].
     pub failures: BTreeMap<u64, String>,
 }
 
-/// The destinations for which a member's outbound connections are captured, left alone or refused.
+/// Decides by destination what happens when a pod in the mesh opens a connection: it is redirected
+/// to the mesh proxy, left alone, or refused.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scope {
-    /// The address ranges to which connections are captured.
+    /// Connections to these address ranges are redirected to the mesh proxy.
     #[serde(with = "ranges")]
     pub ranges: Vec<IpNet>,
-    /// The addresses to which connections are never captured.
+    /// Connections to these addresses are never redirected to the mesh proxy.
     pub exempt: BTreeSet<IpAddr>,
-    /// Further addresses and ports, outside `ranges`, to which connections are captured.
+    /// Connections to these addresses and ports are redirected to the mesh proxy too, although they
+    /// are outside `ranges`.
     pub captured: BTreeSet<SocketAddr>,
     /// The Service ports that have no backend. The rules refuse connections to these ports, because
     /// the proxy's listener would accept them and make the ports look open.
@@ -64,9 +68,11 @@ pub struct Scope {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Guarded {
-    /// Whether a port is restricted if `except` does not list it.
+    /// Whether the mesh's access rules limit who may connect to the pod's ports. The value applies
+    /// to every port that `except` does not list.
     pub by_default: bool,
-    /// The ports that are exceptions to `by_default`.
+    /// The ports for which the opposite of `by_default` is true. If access rules restrict all other
+    /// ports, these ports are unrestricted, and the other way round.
     pub except: BTreeSet<u16>,
 }
 
@@ -76,13 +82,15 @@ impl Guarded {
     }
 }
 
-/// The role of a listener, which determines the captured connections that it receives.
+/// The mesh proxy has several listening sockets in each pod. The role of a socket says which of the
+/// pod's connections are redirected to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// The listener receives the connections that the pod opens.
+    /// A listening socket with this role receives the pod's outgoing connections.
     Outbound,
-    /// The listener receives inbound connections whose IP time to live (TTL) suggests that the
-    /// client is a mesh member. The TTL is only a hint, and proves no identity.
+    /// A listening socket with this role receives incoming connections that seem to come from
+    /// another pod in the mesh. Mesh proxies mark such connections with a special IP time to live
+    /// (TTL). The TTL is only a hint, and proves no identity.
     Mesh,
     /// The listener receives all inbound connections that the `Mesh` listener does not receive.
     Plain,

@@ -31,8 +31,9 @@ impl Namespace {
         Ok(Self(Arc::new(File::open(path)?)))
     }
 
-    /// Creates a socket with which the mesh proxy connects to `to` on behalf of the pod. The rules
-    /// do not capture this connection again.
+    /// Creates a socket with which the mesh proxy connects to `to` on behalf of the pod. The socket
+    /// has a packet mark, so that the pod's nftables rules do not redirect its connection back to
+    /// the proxy.
     ///
     /// If `is_mutual` is true, the socket gets a special IP time to live, which tells the
     /// destination to expect a TLS ClientHello.
@@ -52,13 +53,15 @@ impl Namespace {
     pub fn inbound(&self, client: IpAddr) -> io::Result<TcpSocket> {
         let from = SocketAddr::new(client.to_canonical(), 0);
         let socket = self.new_tcp_socket(from)?;
-        // Both options also apply to IPv6. The second option delays the choice of a port until
-        // `connect`. If `bind` chose the port, none of the pod's own connections could use that
-        // port.
+        // `IP_TRANSPARENT` lets the socket use the client's address as its source.
+        // `IP_BIND_ADDRESS_NO_PORT` delays the choice of a port until `connect`. If `bind` chose
+        // the port, none of the pod's own connections could use that port. These two options also
+        // work for IPv6.
         setsockopt(&socket, sockopt::IpTransparent, &true)?;
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-        // Conntrack forgets a connection after five days without traffic, and replies would then
-        // leave the pod unencrypted. TCP keep-alive prevents that.
+        // The application sends its replies to the client's address, and only the conntrack entry
+        // diverts them to the proxy for encryption. Conntrack deletes an entry after five days
+        // without traffic. Turn on TCP keep-alive to prevent that.
         socket.set_keepalive(true)?;
         socket.bind(&from.into())?;
         Ok(TcpSocket::from_std_stream(socket.into()))

@@ -10,8 +10,9 @@ use skiff_hostnet::flows;
 use skiff_ip::Family;
 
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
-/// The maximum number of reserved ports, out of about 28,000 ephemeral ports. The list of reserved
-/// ports must fit into one memory page.
+/// The maximum number of ports in the sysctl `ip_local_reserved_ports`, which the kernel never
+/// picks as source ports. The sysctl's text must fit into one memory page. For comparison, there
+/// are about 28,000 ephemeral ports.
 const MAX_RESERVED_PORTS: usize = 512;
 /// The prefix of the names of the abstract Unix sockets that [`crate::Namespace::hold`] creates.
 pub(crate) const HOLD_SOCKET_PREFIX: &str = "skiff-mesh-hold-";
@@ -23,11 +24,12 @@ pub(crate) fn listening_ports() -> io::Result<BTreeSet<u16>> {
     Ok(listeners.map(|(local, _)| local).collect())
 }
 
-/// Reserves the source ports of the clients that are already connected to the pod.
+/// Keeps the kernel from picking source ports that the pod's existing clients already use.
 ///
-/// The mesh proxy connects to the application from the client's address. Conntrack does not know
-/// the existing connections, so a new connection with the same addresses and ports would reset one
-/// of them.
+/// The mesh proxy connects to the pod's application with the client's IP address as its source. If
+/// the proxy also got the same source port as an existing connection of that client, that
+/// connection would be reset. Conntrack cannot prevent this, because it does not know connections
+/// from before the pod joined the mesh.
 pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
     let listening = listening_ports()?;
     let inbound = read_ports_of_open_sockets()?
@@ -41,7 +43,8 @@ pub(crate) fn reserve_client_source_ports() -> io::Result<()> {
     fs::write(RESERVED_PORTS_SYSCTL, ports.join(","))
 }
 
-/// Deletes the conntrack entries of connections that closed while the pod had no mesh table.
+/// Deletes the conntrack entries of connections that closed while the mesh's nftables rules were
+/// not loaded in the pod.
 ///
 /// Conntrack did not see these connections close. Such an entry lasts for days, and the next
 /// connection from the same port would be refused.
@@ -70,10 +73,11 @@ pub(crate) fn has_unsent_bytes() -> io::Result<bool> {
     }))
 }
 
-/// Whether bytes are waiting for a slow peer, either in the mesh proxy or in a socket.
+/// Whether the pod's data is still waiting to be sent to a slow receiver. The data may be in the
+/// mesh proxy's memory or in a socket.
 ///
-/// A peer that has ignored four retransmissions (about 3 s) does not count, because it has probably
-/// terminated too.
+/// A socket does not count if it has retransmitted its data four times (about 3 s) without a
+/// response, because the receiver probably no longer exists.
 pub(crate) fn has_slow_peer() -> io::Result<bool> {
     let is_waiting_for_peer = |line: &str| {
         let hex_field = |index| {
@@ -89,8 +93,8 @@ pub(crate) fn has_slow_peer() -> io::Result<bool> {
     Ok(proxy_has_bytes || read_tcp_socket_table()?.lines().any(is_waiting_for_peer))
 }
 
-/// Whether any connection is still open from the peer's point of view. That is the case for a
-/// socket in any state other than `FIN_WAIT2`, `TIME_WAIT` or `LISTEN`.
+/// Whether the pod has a TCP connection whose other side may not know yet that it has ended. That
+/// is the case for a socket in any state other than `FIN_WAIT2`, `TIME_WAIT` or `LISTEN`.
 pub(crate) fn has_open_connections() -> io::Result<bool> {
     let is_open = |state| matches!(state, "01" | "02" | "03" | "04" | "08" | "09" | "0B");
     Ok(read_tcp_socket_table()?

@@ -1,5 +1,5 @@
-//! The listeners in a pod's network namespace, to which the nftables rules redirect captured
-//! connections.
+//! The mesh proxy's listening sockets in a pod's network namespace. The pod's nftables rules
+//! redirect its connections to these sockets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -9,9 +9,10 @@ use skiff_ip::Family;
 
 use crate::{Namespace, PodInfo, Role};
 
-/// The ports that the mesh's listeners may use. They lie above the range from which the kernel
-/// would choose (32768 to 60999), because applications listen in that range too, such as gRPC on
-/// 50051.
+/// The ports that the mesh's listening sockets in a pod may use.
+///
+/// The kernel is not asked to pick a free port, because it would pick one from 32768 to 60999. An
+/// application may need such a port later, such as 50051 for gRPC.
 pub const LISTENER_PORTS: Range<u16> = 61_871..62_000;
 /// The maximum number of connections that can wait in a listener while no mesh proxy accepts them.
 /// Further clients have to retransmit their SYN.
@@ -20,8 +21,8 @@ const BACKLOG: i32 = 4096;
 /// The network namespace and the listeners of one mesh member.
 #[derive(Debug)]
 pub struct Sockets {
-    /// A number that identifies this set of listeners on the node. It is the inode of the first
-    /// listener.
+    /// A number that identifies the mesh's listening sockets of one pod, and is unique on the node.
+    /// It is the inode of the first socket.
     pub id: u64,
     /// The pod's network namespace.
     pub namespace: Namespace,
@@ -32,7 +33,8 @@ pub struct Sockets {
 /// A non-blocking TCP listener that the agent and the mesh proxies share.
 #[derive(Debug)]
 pub struct Listener {
-    /// The kind of connections that this listener receives.
+    /// Says whether this socket receives the pod's outgoing connections, incoming connections from
+    /// the mesh, or other incoming connections.
     pub role: Role,
     /// The listening socket.
     pub socket: TcpListener,
@@ -80,8 +82,8 @@ fn listen_on_free_port(
         let address = SocketAddr::new(ip, port);
         let socket = namespace.new_tcp_socket(address)?;
         socket.set_reuse_address(true)?;
-        // Conntrack forgets a redirection after five days without traffic. TCP keep-alive prevents
-        // that, and accepted sockets inherit the option.
+        // Turn on TCP keep-alive, which accepted sockets inherit. Without it, conntrack would
+        // forget after five idle days that a connection was redirected to this listener.
         socket.set_keepalive(true)?;
         match socket.bind(&address.into()).and_then(|()| socket.listen(BACKLOG)) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}

@@ -19,8 +19,9 @@ use tokio::sync::watch;
 
 use crate::ranges::ServiceRanges;
 
-/// The maximum number of Service ports that are listed in each member's nftables table. If the
-/// cluster has more, none are listed, and ports that a Service does not have then look open.
+/// Each pod in the mesh has an nftables rule that lists all Service ports, and refuses connections
+/// to other ports of a Service's address. The rule is left out if the cluster has more Service
+/// ports than this limit. The mesh proxy then accepts such connections at first.
 const MAX_LISTED_SERVICE_PORTS: usize = 1000;
 
 /// The mesh proxy's state that all pods on the node share.
@@ -54,9 +55,9 @@ impl Cluster {
         self.table_rx.borrow().clone().ok_or(PodNotServedError::PoliciesNotLoaded)
     }
 
-    /// Returns the destinations that the agent has to capture, and the address and port of each
-    /// Service port. Returns `None` until the routing table and the Service address ranges have
-    /// been loaded.
+    /// Returns two inputs for the agent's nftables rules: the destinations whose connections must
+    /// be redirected to the mesh proxy, and all addresses and ports of Services. Returns `None`
+    /// until the routing table and the Service address ranges have been loaded.
     pub(crate) fn destinations_to_redirect(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
         let table = self.routing_table().ok()?;
         let ranges = self.ranges_rx.borrow().clone()?;
@@ -74,11 +75,12 @@ impl Cluster {
         Some((scope, table.listed_addresses().take_while(|_| is_within_limit).collect()))
     }
 
-    /// Translates a Service's address or a member's host port into the address of a pod. Returns
-    /// any other address unchanged.
+    /// Translates a Service's address, or a host port of a pod in the mesh, into the address of a
+    /// pod. Returns any other address unchanged.
     ///
-    /// Manually created endpoints and the URLs in policies can refer to such addresses. If the node
-    /// translated them instead, the proxy would not know which pod it connects to.
+    /// Manually created endpoints and the URLs in policies can contain such addresses. The proxy
+    /// translates them itself, because it must know which pod it connects to. It would not know
+    /// that if the node's NAT rules translated them.
     pub(crate) fn translate_to_pod_address(&self, client: &Workload, to: SocketAddr) -> SocketAddr {
         let random_service_endpoint = || {
             let is_captured = |table: &Arc<Table>| {
@@ -97,11 +99,11 @@ impl Cluster {
         self.directory.behind_host_port(to).filter(is_member).unwrap_or(to)
     }
 
-    /// Returns the mesh member at an address, or `None` if the connection should use plaintext.
+    /// Returns the pod at `ip` if that pod is in the mesh. Returns `None` if the connection should
+    /// use plaintext.
     ///
-    /// Fails if the address could lead to a member without the proxy noticing. That is true for a
-    /// pod address that the directory does not know, and for a Service address, which the node
-    /// would translate.
+    /// Fails if `ip` is the address of an unknown pod, or a Service's address. A pod in the mesh
+    /// could be behind such an address, so plaintext would not be safe.
     pub(crate) fn mesh_member_at(&self, ip: IpAddr) -> io::Result<Option<Arc<Workload>>> {
         let reason = match self.directory.get(ip) {
             Some(pod) => return Ok(pod.is_member.then_some(pod)),
@@ -114,8 +116,8 @@ impl Cluster {
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
     }
 
-    /// If `ip` is in a pod address range, waits a short time until the directory knows the pod.
-    /// Fails if the pod does not appear.
+    /// If `ip` is in a pod address range, waits a short time until the API server has reported a
+    /// pod with that address. Fails if no such pod appears.
     pub(crate) async fn wait_for_pod(&self, ip: IpAddr) -> io::Result<()> {
         if self.directory.get(ip).is_none() && self.is_pod_address(ip) {
             self.directory.wait_for(ip).await?;

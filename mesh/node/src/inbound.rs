@@ -19,8 +19,8 @@ use tokio::net::TcpSocket;
 use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
-/// The server's side of the mesh proxy for one pod. It handles the connections from the pod's
-/// inbound listeners.
+/// Handles the incoming connections of one pod in the mesh proxy, and passes them on to the pod's
+/// application.
 pub(crate) struct InboundConnectionHandler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
@@ -66,8 +66,10 @@ impl Hop for InboundConnectionHandler {
     }
 }
 
-/// Connects to the pod's application on behalf of one client. If an access rule calls another
-/// server, that call leaves in the same way as the pod's own outbound connections.
+/// Connects to the pod's application on behalf of one client.
+///
+/// An access rule may also need a connection to another server. Such a connection is opened by
+/// `outbound_dialler`, like the pod's own outgoing connections.
 struct ApplicationDialler {
     namespace: Namespace,
     client: IpAddr,

@@ -30,11 +30,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct Members {
     cluster: Arc<Cluster>,
     proxy: Arc<Proxy>,
-    /// The members whose connections this proxy accepts or is about to accept, by `Sockets::id`.
+    /// The mesh's pods on this node whose connections this proxy accepts or is about to accept, by
+    /// `Sockets::id`.
     members: BTreeMap<u64, LocalMeshMember>,
-    /// The pods that are members or still have open connections, by UID. A connection can stay open
-    /// after its pod has left the mesh. If the pod joins again, its access rules must apply to that
-    /// connection too.
+    /// The pods on this node that are in the mesh or still have open connections through this
+    /// proxy, by UID. A connection can stay open after its pod has left the mesh. If the pod joins
+    /// again, its access rules must apply to that connection too.
     pods: BTreeMap<String, Weak<LocalPod>>,
     recheck_tx: watch::Sender<()>,
     is_accepting: bool,
@@ -44,12 +45,13 @@ struct LocalMeshMember {
     pod: Arc<LocalPod>,
     sockets: Arc<Sockets>,
     certificate: Held,
-    /// Whether the certificate had been issued at the last `update`. The value is recorded, so that
-    /// `wait_for_retry` cannot miss a certificate that has arrived since then.
+    /// Whether the pod's certificate had been issued when `Members::update` last ran. If the
+    /// certificate arrives later, this field stays `false`. That tells `wait_for_retry` that
+    /// another update is needed.
     is_issued: bool,
     serving: Vec<Serving>,
-    /// The dialler that opens the pod's pooled outbound connections, or `None` until the pod is
-    /// served.
+    /// Opens the pod's pooled connections to other servers. It is `None` until the proxy starts to
+    /// accept the pod's connections.
     dialler: Option<Dialler>,
 }
 
@@ -65,8 +67,8 @@ impl Members {
         }
     }
 
-    /// Updates the members to match the agent's list of pods. `ended` contains the `Sockets::id` of
-    /// each listed pod that has terminated.
+    /// Makes this proxy's list of mesh pods match the list `desired` from the agent. `ended`
+    /// contains the `Sockets::id` of each listed pod that has terminated.
     ///
     /// If a pod is no longer in the list, its open connections may still finish.
     pub(crate) fn update(&mut self, desired: Pods, ended: &[u64]) {
@@ -111,8 +113,9 @@ impl Members {
         self.pods.retain(|_, pod| pod.strong_count() > 0);
     }
 
-    /// Starts serving every pod that can be served. Returns a report of the served pods, and of the
-    /// reasons why other pods cannot be served.
+    /// Starts to accept and forward the connections of each pod whose certificate has been issued.
+    /// Returns a report for the agent. It lists the pods for which this works, and the reasons why
+    /// it fails for other pods.
     pub(crate) fn ensure_pods_served(&mut self) -> Report {
         let mut report = Report::default();
         let Ok(table) = self.cluster.routing_table() else { return report };
@@ -132,8 +135,8 @@ impl Members {
         report
     }
 
-    /// Waits until it is worth calling `ensure_pods_served` again: either a missing certificate has
-    /// arrived, or a pod is still not served after the retry delay.
+    /// Waits until the proxy should try again to accept connections for pods for which it does not
+    /// yet do so. That is when a missing certificate arrives, or when the retry delay has passed.
     pub(crate) async fn wait_for_retry(&self) {
         let waiting = self.members.values().filter(|member| !member.is_issued);
         let mut issued =
@@ -191,7 +194,8 @@ impl LocalMeshMember {
         Ok(())
     }
 
-    /// Creates the pod's two sides of the proxy, and returns them as (outbound, inbound).
+    /// Creates the two handlers for the pod's connections. The first handles outgoing connections,
+    /// and the second handles incoming connections.
     fn create_connection_handlers(
         &mut self,
         cluster: &Arc<Cluster>,

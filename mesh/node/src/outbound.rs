@@ -31,11 +31,12 @@ pub(crate) struct OutboundConnectionHandler {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) pod: Arc<LocalPod>,
     pub(crate) observer: Arc<dyn Observer>,
-    /// The dialler for connections that leave the pod. It wraps a [`PodDialler`].
+    /// Opens the connections from the pod to other servers. It wraps a [`PodDialler`].
     pub(crate) dialler: Dialler,
 }
 
 impl Hop for OutboundConnectionHandler {
+    /// Waits briefly until the proxy knows the Service that the connection is addressed to, if any.
     fn ready<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if let Some(to) = peer.destination {
@@ -44,9 +45,12 @@ impl Hop for OutboundConnectionHandler {
         })
     }
 
-    /// Returns the destination of a connection. An unknown address is no error here, and fails only
-    /// when the proxy connects to it. Open connections therefore survive the deletion of their
-    /// Service.
+    /// Returns the destination of a connection.
+    ///
+    /// This method is also called again for open connections, and an error would close them. So an
+    /// unknown address is not an error here, which lets open connections survive the deletion of
+    /// their Service. A new connection to such an address fails later, when the proxy connects to
+    /// it.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {
         let to = peer.destination.ok_or("the connection's original destination is unknown")?;
         let table = self.cluster.routing_table()?;
@@ -60,6 +64,7 @@ impl Hop for OutboundConnectionHandler {
         Ok(Arc::new(Destination { speaks, ..Destination::direct(to) }))
     }
 
+    /// Returns whether the connection's destination is a plain address, not a known Service.
     fn is_direct(&self, peer: &Peer) -> bool {
         let service =
             || self.cluster.routing_table().ok()?.outbound(&self.pod.workload(), peer.destination?);

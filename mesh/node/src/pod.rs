@@ -1,7 +1,7 @@
 //! The mesh proxy's record of a pod on its own node.
 //!
-//! The record is based on the agent's description, because the directory of all pods may not know
-//! the pod yet.
+//! The record is based on the description that the agent sends, because the proxy may not have
+//! received the pod from the API server yet.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ pub(crate) struct LocalPod(RwLock<LocalPodState>);
 
 #[derive(Default)]
 struct LocalPodState {
-    /// The agent's description of the pod, or `None` after the agent has withdrawn the pod.
+    /// The agent's description of the pod, or `None` after the agent has told the proxy to stop
+    /// serving the pod.
     info: Option<Arc<PodInfo>>,
     workload: Arc<Workload>,
     has_ended: bool,
@@ -38,9 +39,9 @@ impl LocalPod {
         has_changed
     }
 
-    /// Updates a pod that the agent no longer offers, because the pod has either left the mesh or
-    /// terminated. The directory tells which is the case. Returns whether the pod's state has
-    /// changed.
+    /// Records that the agent has told the proxy to stop serving this pod. The pod has either left
+    /// the mesh or terminated. To find out which, the pod is looked up in `directory`, the cache of
+    /// the cluster's pods. Returns whether the pod's state has changed.
     pub(crate) fn mark_no_longer_served(&self, directory: &Directory) -> bool {
         let state = &mut *self.0.write();
         let workload = &state.workload;
@@ -78,11 +79,13 @@ impl LocalPod {
         if pod.is_member { table.guards(&pod, port) } else { Vec::new() }
     }
 
-    /// Returns the pod's ports that access rules restrict. On these ports, connections that were
-    /// opened before the pod joined the mesh must be reset.
+    /// Returns the pod's ports on which access rules limit who may connect. The agent resets
+    /// connections to these ports that were opened before the pod joined the mesh, because those
+    /// connections bypass the rules.
     pub(crate) fn ports_with_access_rules(&self, table: &Table) -> Guarded {
         let restricts = |port| Guards(&self.policies_for_port(table, port)).restricts();
-        // No policy can refer to port 0, so this port represents all ports that no policy mentions.
+        // Find out whether access rules apply to the ports that no policy mentions. Use port 0 as
+        // an example of such a port, because no policy can mention it.
         let by_default = restricts(0);
         let mut except = table.guarded_ports(&self.workload());
         except.retain(|port| restricts(*port) != by_default);

@@ -1,7 +1,8 @@
 //! Watches the ServiceCIDRs, which define the address ranges of cluster IPs.
 //!
-//! The mesh captures whole ranges and not single addresses. So even the first connection to a new
-//! Service is captured, without waiting for an update of the nftables rules.
+//! The nftables rules in each pod redirect these whole ranges to the mesh proxy, not single
+//! addresses. So even the first connection to a new Service reaches the proxy, without waiting for
+//! an update of the rules.
 
 use std::net::IpAddr;
 

@@ -70,8 +70,8 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let serve_and_drain = async {
         tokio::select! {
             () = reconcile_until(&cluster, &mut members, &proxy, &config, retired.boxed()) => {}
-            // This future never completes. Dropping it frees the metrics port and the admin port
-            // for the next proxy.
+            // This future never completes. It is dropped when this proxy shuts down, which frees
+            // the metrics port and the admin port for the proxy that replaces it during a rollout.
             () = telemetry_server => {}
         }
         info!("waiting for open connections to finish before stopping");
@@ -165,11 +165,12 @@ async fn reconcile_until(
     let mut table_rx = cluster.table_rx.clone();
     let mut ranges_rx = cluster.ranges_rx.clone();
     loop {
-        // Update the members even before the watches have listed everything, so that the
-        // certificates are requested early.
+        // Update the list of this node's mesh pods even before the watches have listed everything,
+        // so that the pods' certificates are requested early.
         let (pods, ended) = {
-            // The link forgets that a pod has terminated once the pod is removed. So read the pods
-            // and their termination during the same borrow.
+            // Check which pods have terminated while `pods_rx` is still borrowed, which keeps the
+            // list of pods from changing. Otherwise a pod could be removed in between, and
+            // `has_ended` might no longer report it.
             let pods = pods_rx.borrow_and_update();
             let ended = pods.values().filter(|pod| cluster.link.has_ended(pod));
             (pods.clone(), Vec::from_iter(ended.map(|pod| pod.sockets.id)))
@@ -214,7 +215,9 @@ fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
     }
 }
 
-/// Opens connections to the other mesh proxies. All mesh proxies have the same identity.
+/// Opens mutual TLS connections to the other mesh proxies. The field is this proxy's own
+/// certificate. All mesh proxies run as the same ServiceAccount, so the other side must present the
+/// same identity.
 struct DiallerToOtherProxies(Held);
 
 impl Dial for DiallerToOtherProxies {

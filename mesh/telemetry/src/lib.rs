@@ -29,7 +29,8 @@ use std::sync::Arc;
 use skiff_mesh_identity::directory::Directory;
 pub use skiff_observability::mesh::Side;
 
-/// The metrics, taps and tracing spans of one mesh proxy.
+/// Collects the telemetry of one mesh proxy: metrics, tracing spans, and live streams of request
+/// events, which are called taps.
 #[derive(Default)]
 pub struct Telemetry {
     directory: Directory,

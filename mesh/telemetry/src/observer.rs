@@ -16,15 +16,16 @@ use crate::{Side, Telemetry, redact};
 struct PodObserver {
     telemetry: Arc<Telemetry>,
     side: Side,
-    /// The observed pod's record from the directory. It is cached here, because a connection can
-    /// stay open after the directory has removed the pod.
+    /// The record of the pod whose traffic is measured. It is kept here because a connection can
+    /// stay open after the pod has been removed from the proxy's cache of pods.
     cached_pod: OnceLock<Arc<Workload>>,
-    /// A record with only the pod's namespace and name. It is used until the directory knows the
-    /// pod.
+    /// A record with only the pod's namespace and name. It is used until the API server has
+    /// reported the pod to the proxy.
     placeholder_pod: Workload,
 }
 
-/// The details of a request that are kept until it finishes, because a tap or a span needs them.
+/// The details of a request that are kept until it finishes. They are needed for a tracing span, or
+/// for a user who is watching the requests live.
 struct RequestDetails {
     http: Http,
     span: Option<SpanIds>,
@@ -51,6 +52,7 @@ impl Telemetry {
 }
 
 impl Observer for PodObserver {
+    /// Called when a request starts. Returns the details that must be kept until it finishes.
     fn begin(&self, head: &mut Parts) -> Option<Memo> {
         let span = self.telemetry.spans.begin_span(&mut head.headers);
         let needs_details = span.is_some()
@@ -60,6 +62,7 @@ impl Observer for PodObserver {
         })
     }
 
+    /// Records a finished request in the metrics, the live request streams and the tracing spans.
     fn request(&self, flow: Flow<'_>, outcome: Outcome<'_>) {
         let Telemetry { series, taps, spans, .. } = &*self.telemetry;
         let remote_pod = self.remote_pod(flow);

@@ -1,8 +1,9 @@
 //! Serves the mesh proxy's metrics port, which is open to everyone, and its admin port, which
 //! requires mutual TLS.
 //!
-//! Only a master may read statistics and taps, and only the other mesh proxies may use the shared
-//! rate limits. Each port has its own limit on the number of connections.
+//! On the admin port, only a master may read traffic statistics and live streams of request events
+//! (taps). Only the other mesh proxies may use the shared rate limits. Each port has its own limit
+//! on the number of connections.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

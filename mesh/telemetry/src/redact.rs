@@ -1,4 +1,5 @@
-//! Redacts credentials from the descriptions of requests that taps and spans show.
+//! Removes credentials from the descriptions of HTTP requests, before these appear in distributed
+//! traces or in the live view of a pod's traffic.
 //!
 //! Any header or query parameter may contain a secret, so each value is hidden unless it is known
 //! to be harmless.
@@ -15,8 +16,8 @@ const HARMLESS_HEADERS: &str = "accept accept-encoding accept-language accept-ra
     if-modified-since last-modified range retry-after server te traceparent trailer \
     transfer-encoding upgrade user-agent vary via x-b3-parentspanid x-b3-sampled x-b3-spanid \
     x-b3-traceid x-forwarded-for x-forwarded-port x-forwarded-proto x-real-ip x-request-id";
-/// The limits on the length of each text and on the number of headers bound the memory that queued
-/// events use.
+/// The maximum length of a path, header line or other text in the description of a request. Longer
+/// texts are cut off. Together with `MAX_HEADERS`, this limits the memory that queued events use.
 const MAX_TEXT_BYTES: usize = 256;
 const MAX_HEADERS: usize = 40;
 

@@ -21,10 +21,11 @@ use crate::sighting::{SeriesKey, TrafficOutcome};
 /// The upper bounds of the buckets of the latency histogram, in seconds.
 pub(crate) const LATENCY_BUCKET_BOUNDS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
-/// The maximum number of series. One namespace may use at most half of this number.
+/// The maximum number of metric time series, that is, of label combinations that have their own
+/// traffic counters. One namespace may use at most half of this number.
 pub(crate) const MAX_SERIES: usize = 4000;
-/// The maximum number of different statuses in one series. Further statuses are counted as status
-/// 0.
+/// The maximum number of different HTTP and gRPC status codes that are counted separately for one
+/// combination of metric labels. Responses with further codes are counted under status 0.
 const MAX_STATUSES: usize = 24;
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
 const SLOT_DURATION: Duration = Duration::from_secs(5);
@@ -47,8 +48,8 @@ struct SeriesEntries {
 struct TrafficMetricSeries {
     labels: Arc<Labels>,
     counters: Counters,
-    /// The counts of the recent time slots, newest first. Each slot starts at the time of its first
-    /// traffic.
+    /// The numbers of requests, connections and errors in recent five-second intervals, newest
+    /// first. Each interval is stored with its start time, which is the time of its first traffic.
     slots: VecDeque<(Instant, Counts)>,
     last_used: Instant,
     /// The byte counters. Each open connection owns a clone of this `Arc`, so the reference count
@@ -99,8 +100,9 @@ impl SeriesTable {
         entry.bytes.clone()
     }
 
-    /// Returns the series whose source or destination is in `namespace`, with their counts for the
-    /// last `window`.
+    /// Returns the traffic statistics for each pair of client and server of which at least one is
+    /// in `namespace`. The statistics include the counts for the most recent period of length
+    /// `window`.
     pub(crate) fn recent_traffic_statistics(
         &self,
         namespace: &str,
@@ -125,8 +127,9 @@ impl SeriesTable {
             .collect()
     }
 
-    /// Locks the table and returns the series for `key`, which is created if necessary. If there
-    /// are too many series, returns the overflow series of the key's namespace instead.
+    /// Locks the traffic metrics, and returns the counters for the labels in `key`. The counters
+    /// are created if necessary. If there are already too many label combinations, returns the
+    /// namespace's shared counters for "other" traffic instead.
     fn lock_entry(
         &self,
         key: &SeriesKey<'_>,
@@ -155,7 +158,8 @@ impl SeriesTable {
 }
 
 impl SeriesEntries {
-    /// Counts a new series for `namespace`. Returns whether the series is within the limits.
+    /// Records that `namespace` wants traffic counters for a new combination of metric labels.
+    /// Returns `false` if this exceeds the namespace's limit or the overall limit.
     fn admit_new_label_combination(&mut self, namespace: &str, now: Instant) -> bool {
         self.remove_idle_series(now);
         let namespace_count = self.count_by_namespace.entry(namespace.to_owned()).or_default();
@@ -211,9 +215,10 @@ impl TrafficMetricSeries {
                 recent.add(counts);
                 covered_seconds = age.as_secs_f64();
             } else if age < window + SLOT_DURATION && covered_seconds > 0.0 {
-                // This slot lies only partly inside the window, so count a matching share of its
-                // requests. The slots of different series begin at different times, but their rates
-                // must cover the same period so that they can be added up.
+                // Requests are counted in five-second intervals, and this interval lies only partly
+                // inside the requested period. So count a matching share of its requests. The rates
+                // of all metrics then cover the same period and can be added up, although their
+                // intervals begin at different times.
                 let share = (window + SLOT_DURATION - age).div_duration_f64(SLOT_DURATION);
                 earlier_requests = share * counts.requests() as f64;
                 covered_seconds = window.as_secs_f64();

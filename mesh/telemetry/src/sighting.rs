@@ -33,7 +33,7 @@ pub(crate) struct ClientAndServer<'a> {
 #[derive(Clone, Copy, Hash)]
 pub(crate) struct SeriesKey<'a> {
     reporter: Side,
-    /// The source and the destination of the call, in this order.
+    /// The client and the server of the counted traffic, in this order.
     ends: [TrafficParticipant<'a>; 2],
     route: Option<[&'a str; 3]>,
     security: Security,
@@ -80,9 +80,11 @@ impl<'a> ClientAndServer<'a> {
         Self { key, pod_names, from: flow.peer.address, to: destination_address(flow) }
     }
 
-    /// Describes a call that `local_pod` receives. `client` is the pod at the source address. If
-    /// the client's certificate shows another identity, the certificate is trusted and `client` is
-    /// ignored.
+    /// Identifies the client and the server of a request or connection that `local_pod` receives.
+    ///
+    /// `client` is the pod that has the source IP address. It is ignored if the sender's TLS
+    /// certificate names a different ServiceAccount, because a certificate is more reliable than an
+    /// address.
     pub(crate) fn for_inbound_traffic(
         local_pod: &'a Workload,
         client: Option<&'a Workload>,
@@ -123,11 +125,11 @@ pub(crate) fn destination_address(flow: Flow<'_>) -> Option<SocketAddr> {
 }
 
 impl<'a> SeriesKey<'a> {
-    /// Creates a key. The ServiceAccounts are kept only for mutual TLS, because only certificates
-    /// prove them.
+    /// Creates the key under which traffic between two workloads is counted in the metrics.
     ///
-    /// Two keys must not differ in anything that their labels do not show, because the same series
-    /// would then appear twice.
+    /// The key includes the ServiceAccounts only for mutual TLS, because only certificates prove
+    /// them. The key must contain only data that also appears in the metric's labels. Otherwise two
+    /// keys could have the same labels, and the metric would be reported twice.
     fn new(
         reporter: Side,
         ends: [TrafficParticipant<'a>; 2],
@@ -160,13 +162,15 @@ impl<'a> SeriesKey<'a> {
         }
     }
 
-    /// Returns the namespace of the pod whose side of the proxy reports the call.
+    /// Traffic is measured once for the client pod and once for the server pod. Returns the
+    /// namespace of the pod for which this key measures it.
     pub(crate) fn measured_pod_namespace(&self) -> &'a str {
         self.ends[usize::from(self.reporter == Side::Destination)].name[0]
     }
 
-    /// Returns the key of the overflow series, which counts a namespace's further traffic when
-    /// there are too many series.
+    /// Returns a fallback key in which both the client and the server are named "other". When the
+    /// metrics have too many label combinations, a namespace's traffic with new labels is counted
+    /// under this key.
     pub(crate) fn overflow_key(&self) -> Self {
         let other =
             TrafficParticipant { name: [self.measured_pod_namespace(), "", "other"], account: "" };

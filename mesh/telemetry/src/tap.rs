@@ -9,15 +9,16 @@ use parking_lot::{Mutex, RwLock};
 use skiff_observability::mesh::tap::{Event, Filter, Line};
 use tokio::sync::Notify;
 
-/// The maximum number of events in one batch. A tap waits before it sends each batch, so this
-/// number limits the tap's rate.
+/// The maximum number of events in one batch of a live stream of requests. There is a delay before
+/// each batch, so this number limits the stream's rate.
 pub(crate) const MAX_BATCH_EVENTS: usize = 100;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(crate) struct TrafficSubscriptions(RwLock<Vec<Weak<TrafficSubscription>>>);
 
-/// One reader's subscription to events. Dropping the tap cancels the subscription.
+/// One user's subscription to a live stream of events about requests and connections in the mesh.
+/// Dropping this value cancels the subscription.
 pub(crate) struct TrafficSubscription {
     filter: Filter,
     /// The lines that wait to be sent, and the number of events that were dropped because the batch
@@ -39,7 +40,7 @@ impl TrafficSubscriptions {
         tap
     }
 
-    /// Whether any open tap wants the events of pods in `namespace`.
+    /// Whether any user is currently watching the live requests of pods in `namespace`.
     pub(crate) fn any_covers_namespace(&self, namespace: &str) -> bool {
         self.0.read().iter().filter_map(Weak::upgrade).any(|tap| tap.filter.covers(namespace))
     }

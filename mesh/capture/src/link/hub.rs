@@ -21,11 +21,12 @@ use tracing::{info, warn};
 use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Guarded, Pod, Pods, Scope, ports};
 
-/// The maximum number of nftables tables that are loaded at the same time. A change of the captured
-/// destinations affects all members, and `nft` spends most of its time waiting.
+/// The maximum number of pods whose mesh rules are loaded at the same time. Loading in parallel
+/// helps because one change can affect every pod in the mesh, and `nft` spends most of its time
+/// waiting.
 const MAX_CONCURRENT_LOADS: usize = 8;
-/// The interval for polling the sockets of a terminated pod. Polling is needed because the kernel
-/// sends no notification when they have been flushed.
+/// How often the agent checks whether a terminated pod's sockets have sent all their data. Polling
+/// is needed because the kernel sends no notification about this.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The agent's record of the node's mesh members, and of the mesh proxies that serve them.
@@ -47,9 +48,11 @@ pub(crate) struct MeshPodsAndProxies {
 }
 
 impl Hub {
-    /// Creates the hub. `pods_dir` contains one directory for each pod, named after the pod's UID.
-    /// `scope` contains the cluster's pod address ranges, and the addresses that the agent exempts
-    /// from capture.
+    /// Creates the agent's record of mesh pods and mesh proxies.
+    ///
+    /// `pods_dir` contains one directory for each pod, named after the pod's UID. `scope` contains
+    /// the cluster's pod address ranges, and the addresses whose connections are never redirected
+    /// to a mesh proxy.
     pub fn new(pods_dir: PathBuf, scope: Scope) -> Arc<Self> {
         let state_tx = watch::Sender::default();
         let load_permits = Semaphore::new(MAX_CONCURRENT_LOADS);
@@ -76,14 +79,15 @@ impl Hub {
 
     /// Forgets a pod whose mesh rules or whose sandbox no longer exist.
     pub fn forget(&self, uid: &str) {
-        // The error is ignored, because most pods have no marker file. A stale marker only causes
-        // one needless check of the pod's nftables table.
+        // Delete the file which records that the pod may contain mesh rules. Ignore errors, because
+        // most pods have no such file. A leftover file only causes one needless check of the pod's
+        // nftables table.
         let _ = fs::remove_file(self.mesh_setup_marker_path(uid));
         self.withdraw_pod_from_proxies(uid);
     }
 
-    /// Waits until the last bytes that a member's terminated containers wrote have left the pod.
-    /// This may never happen, so the caller needs a timeout.
+    /// After the containers of a pod in the mesh have terminated, waits until the pod has sent all
+    /// data that they wrote. This may never happen, so the caller needs a timeout.
     ///
     /// The wait is needed because an application can connect, write and exit before the mesh proxy
     /// has even connected to the destination.
@@ -91,8 +95,8 @@ impl Hub {
         self.wait_while_true_in_pod_namespace(uid, ports::has_unsent_bytes).await;
     }
 
-    /// Waits until slow peers have received the last bytes of a terminated member. Stops waiting as
-    /// soon as `has_time` returns false.
+    /// A terminated pod in the mesh may still have data to send to a receiver that reads slowly.
+    /// Waits until that data has been received, or until `has_time` returns false.
     pub async fn delivered(&self, uid: &str, has_time: impl Fn() -> bool) {
         let Some(pod) = self.state_tx.borrow().pods.get(uid).cloned() else { return };
         let has_slow_peer =
@@ -131,8 +135,8 @@ impl Hub {
         }
     }
 
-    /// Adds or updates a pod that the mesh proxies should serve. If the pod has terminated, it is
-    /// updated only when it has new listeners.
+    /// Adds or updates a pod that the mesh proxies should serve. An update of a terminated pod is
+    /// ignored, unless it comes with different listening sockets than before.
     pub(crate) fn offer_to_proxies(&self, pod: Pod) -> io::Result<()> {
         let uid = pod.info.uid.clone();
         let has_ended = self.state_tx.borrow().ended_uids.contains(&uid);
@@ -159,8 +163,9 @@ impl Hub {
         !self.state_tx.borrow().proxies.is_empty()
     }
 
-    /// Returns the capture settings for the pod whose listeners have this `id`: the scope, the
-    /// ports of Services, and the pod's restricted ports.
+    /// Returns the data for the mesh's nftables rules in the pod whose listening sockets have this
+    /// `id`. The three values are the destinations that are redirected to the proxy, the addresses
+    /// and ports of Services, and the pod's ports that access rules restrict.
     ///
     /// The settings come from the newest mesh proxy that serves the pod, preferably one that is not
     /// shutting down. If no proxy serves the pod, the error contains the reason that a proxy has
@@ -216,8 +221,9 @@ impl Hub {
         stream: &UnixStream,
         proxy_id: u64,
     ) -> io::Result<Infallible> {
-        // The proxy first hands back the pods that it already has. Their listeners may come from an
-        // earlier agent, and the pods' rules still redirect to these listeners.
+        // A proxy that connects first sends all pods that it already serves, with their listening
+        // sockets. After an agent restart, the agent must reuse these sockets, because the pods'
+        // nftables rules still redirect to them.
         let mut reader = MessageReader::default();
         let mut proxy_pods = Pods::new();
         let mut proxy_ended_uids = BTreeSet::new();

@@ -24,8 +24,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Default)]
 pub struct Link {
     pods_tx: watch::Sender<Pods>,
-    /// The `Sockets::id` of each pod that has terminated. This set is always updated before
-    /// `pods_tx`.
+    /// Identifies the pods that have terminated, by the ID of their listening sockets. This set is
+    /// updated before the list of pods, so it is already current when a subscriber of that list
+    /// wakes up.
     ended_tx: watch::Sender<BTreeSet<u64>>,
     pod_ranges_tx: watch::Sender<Vec<IpNet>>,
     state_tx: watch::Sender<ProcessState>,
@@ -33,11 +34,12 @@ pub struct Link {
 }
 
 impl Link {
-    /// Returns the link, and the task that keeps it connected to the agent.
+    /// Creates the mesh proxy's connection to the agent. Returns a handle to the connection, and a
+    /// task that connects and reconnects.
     ///
     /// The task must run as long as the proxy forwards any connection. If no proxy is connected,
-    /// the agent removes the nftables tables of former members, which their open connections still
-    /// need.
+    /// the agent removes the mesh's nftables tables from pods that have left the mesh. That would
+    /// break those pods' open connections through the proxy.
     pub fn open(directory: &Path) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let link = Self::default();
         (link.clone(), link.keep_connected(directory.to_owned()))
@@ -66,8 +68,9 @@ impl Link {
         self.report_with(report, BTreeSet::new());
     }
 
-    /// Like [`Self::report`], but also sends `listed`, which contains the address and port of each
-    /// Service port. Connections to any other port of these addresses are refused.
+    /// Sends a report to the agent, like [`Self::report`], together with all addresses and ports of
+    /// Services in `listed`. The agent's rules refuse a connection to a Service's address if
+    /// `listed` does not have its port.
     pub fn report_with(&self, report: Report, listed: BTreeSet<SocketAddr>) {
         self.state_tx.send_if_modified(|state| {
             let has_changed = *state.report != report || state.listed != listed;

@@ -27,24 +27,28 @@ use crate::{Listener, Namespace, Pod, PodInfo, Report, Role, Sockets};
 /// The size of the buffer for the file descriptors of one message: one network namespace, and three
 /// listeners for each of two IP families.
 const CONTROL_BUFFER_BYTES: usize = rustix::cmsg_space!(ScmRights(7));
-/// The maximum size of a message. A report needs about 25 bytes for each port in its scope.
+/// The maximum size of a message between the agent and a mesh proxy. A proxy's status report can be
+/// large, because it needs about 25 bytes for each address and port that it lists.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
-    /// A new or changed pod. The agent sends this message, and so does a proxy that hands back its
-    /// pods before `Hello`.
+    /// Describes a pod and carries its listening sockets. The agent sends this message for each new
+    /// or changed pod. A proxy sends it right after connecting, once for each pod that it already
+    /// serves.
     Put(Parcel),
-    /// The agent tells a proxy that the connections of the pod with this UID are no longer
-    /// captured.
+    /// The agent tells a mesh proxy to stop serving the pod with this UID, because the pod's
+    /// connections are no longer redirected to the proxy.
     Remove(String),
     /// The agent tells a proxy the cluster's pod address ranges.
     PodRanges(#[serde(with = "crate::model::ranges")] Vec<IpNet>),
     /// The agent tells a proxy that is shutting down that it may stop accepting connections.
     Relieved,
-    /// A proxy tells the agent that it has handed back all of its pods.
+    /// Ends the start of a connection to the agent. A mesh proxy first sends a `Put` for each pod
+    /// that it already serves, and then this message.
     Hello,
-    /// A proxy sends its current state to the agent.
+    /// A mesh proxy tells the agent of its node which pods it serves, and whether it is shutting
+    /// down.
     State(ProcessState),
 }
 
@@ -52,13 +56,14 @@ pub(super) enum Message {
 pub(super) struct ProcessState {
     pub(super) report: Arc<Report>,
     pub(super) is_retiring: bool,
-    /// The address and port of each Service port. Connections to any other port of these addresses
-    /// are refused.
+    /// All addresses and ports of Services. A connection to a Service's IP address is refused if
+    /// its port is not in this set.
     #[serde(default)]
     pub(super) listed: BTreeSet<SocketAddr>,
 }
 
-/// The JSON part of a message about a pod. The pod's file descriptors are attached separately.
+/// The description of a pod that the agent and a mesh proxy send to each other as JSON. The file
+/// descriptors of the pod's network namespace and listening sockets are attached separately.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Parcel {
     info: Arc<PodInfo>,
@@ -109,7 +114,8 @@ async fn send_with_descriptors(
         };
         let written = stream.async_io(Interest::WRITABLE, write).await?;
         unsent = &unsent[written..];
-        // Only the first write carries the descriptors.
+        // The file descriptors were attached to the first write. Do not send them again with the
+        // rest of the line.
         descriptors = &[];
     }
     Ok(())
@@ -138,7 +144,8 @@ impl MessageReader {
         Err(io::Error::other("a message between the agent and the mesh proxy is too long"))
     }
 
-    /// Builds a pod from its message and from the file descriptors that arrived with that message.
+    /// Builds a [`Pod`] from the JSON description that was received over the Unix socket, and from
+    /// the file descriptors that arrived with it.
     pub(super) fn assemble_pod(
         &mut self,
         Parcel { info, id, roles, .. }: Parcel,

@@ -43,23 +43,26 @@ impl NftScript {
         let port = format!("{ip} daddr . tcp dport");
         let flow = format!("{ip} daddr . tcp dport . tcp sport");
         let key = format!("{}_addr . inet_service", family.pick("ipv4", "ipv6"));
-        // This set remembers the ports that have just accepted a knock, so that a burst of
-        // connections needs only one knock.
+        // A connection's first SYN is let through to test whether the destination port is open.
+        // This set remembers for one second the ports that were open, so that a burst of
+        // connections needs only one test.
         self.add_dynamic_set(&format!("open-{ip}"), &key, "1s");
-        // This set remembers the connections whose knock was accepted, so that their next SYN is
-        // redirected. That SYN may come up to two minutes later.
+        // This set remembers the connections whose first SYN has shown that the destination port is
+        // open. Their second SYN is redirected to the mesh proxy. That SYN may come up to two
+        // minutes later.
         self.add_dynamic_set(&format!("answered-{ip}"), &format!("{key} . inet_service"), "3m");
 
-        // Only a SYN with the usual TCP options and no data may be a knock. With TCP Fast Open, a
-        // SYN can carry data.
+        // The SYN that tests whether a port is open leaves the pod unencrypted. So use only a SYN
+        // with the usual TCP options and no data. With TCP Fast Open, a SYN can carry data.
         let is_syn_without_data = format!("{SYN} tcp doff 10 {ip} length {}", family.pick(60, 40));
         let is_unknown = format!("{port} != @open-{ip} {flow} != @answered-{ip}");
         for range in pod_ranges.iter().filter(|range| Family::of(**range) == family) {
             let knock = format!("{ip} daddr {} {is_syn_without_data} {is_unknown}", range.trunc());
             self.add_rule("outbound", format!("{knock} ct mark set {KNOCK_MARK} accept"));
         }
-        // Let the set element expire instead of deleting it. Before Linux 6.5, `delete` never frees
-        // the element's space in the set.
+        // When a connection's second SYN is sent, remove the connection from the nftables set
+        // `answered-*`. Do this by making the entry expire after 1 ms, because before Linux 6.5,
+        // `delete` never frees the entry's space in the set.
         let forget = format!("update @answered-{ip} {{ {flow} timeout 1ms }}");
         self.add_rule("outbound", format!("{SYN} {flow} @answered-{ip} {forget}"));
         self.add_rule(
@@ -79,11 +82,14 @@ impl NftScript {
             format!("{is_knock_reply} {remember_reply} {corrupt_ack} accept"),
         );
         self.add_rule("handshakes", format!("{is_knock_reply} {RESET}"));
-        // Drop a late SYN-ACK for a knock that conntrack has already forgotten. Responding with a
-        // reset would close the redirected connection.
+        // The SYN that tested whether a port is open may get a late SYN-ACK, after conntrack has
+        // forgotten the test. Drop that SYN-ACK. Responding with a reset would close the real
+        // connection to the mesh proxy.
         self.add_rule("handshakes", format!("iif != lo ct state invalid {SYN_ACK} drop"));
-        // Correct the sequence number of the reset. The chain `deliver` runs before conntrack,
-        // which must see a valid reset in order to close the knock's entry.
+        // The rules above falsify the acknowledgement number of the SYN-ACK, so that the client
+        // resets its test connection. That reset has a wrong sequence number, so correct it. Do so
+        // in the chain `deliver`, which runs before conntrack, because conntrack closes its entry
+        // only for a valid reset.
         let correct_sequence = format!("tcp sequence set tcp sequence ^ {secret}");
         self.add_rule(
             "deliver",

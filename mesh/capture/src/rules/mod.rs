@@ -26,12 +26,14 @@ use skiff_ip::Family;
 use crate::{Guarded, Role, Scope};
 
 pub(crate) const TABLE: &str = "skiff-mesh";
-/// The packet mark of the mesh proxy's outbound sockets, whose connections are not captured. If an
-/// application sets this mark, it bypasses the proxy and so has no mesh identity.
+/// The packet mark of the mesh proxy's outbound sockets. Connections with this mark are not
+/// redirected to the proxy. If an application sets the mark, it bypasses the proxy and so has no
+/// mesh identity.
 pub(crate) const PROXY_MARK: u32 = 0x751;
 /// The packet mark that routes an application's replies to the mesh proxy.
 pub(crate) const REPLY_MARK: u32 = 0x752;
-/// The IP time to live (TTL) of connections that begin with the mesh's TLS ClientHello.
+/// The IP time to live (TTL) with which the mesh proxy opens mutual TLS connections. From this
+/// unusual value, the receiving pod can tell at the first packet that it should expect TLS.
 pub(crate) const MESH_TTL: u32 = 192;
 
 /// The TTLs with which mutual TLS connections arrive. Members send with [`MESH_TTL`] and the
@@ -44,9 +46,11 @@ const SYN: &str = "tcp flags & (syn | ack) == syn";
 const RESET: &str = "reject with tcp reset";
 /// The nftables condition that matches if any local socket would receive the packet.
 const HAS_SOCKET: &str = "socket transparent <= 1";
-/// The nftables condition that matches the first packet of a conntrack entry. It detects a SYN that
-/// passed the NAT chains just before they changed. Such a SYN is dropped, so that the client sends
-/// it again.
+/// The nftables condition that matches the first packet of a new conntrack entry.
+///
+/// While the rules are being replaced, a SYN can pass the old NAT rules, and so miss its
+/// redirection to the mesh proxy. This condition is used to drop such a SYN. The client then sends
+/// it again, and the new rules apply.
 const IS_FIRST_PACKET: &str = "ct status & confirmed == 0";
 
 /// The name and the hook of each nftables chain. The NAT chains run before any NAT chains that the
@@ -62,7 +66,7 @@ const CHAINS: [(&str, &str); 8] = [
     ("deliver-replies", "type route hook output priority -150;"),
 ];
 
-/// The settings from which the rules that capture connections are built.
+/// The settings for the nftables rules that redirect a pod's connections to the mesh proxy.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ProxyRedirectSettings {
     pub(crate) listeners: Vec<(Role, SocketAddr)>,
@@ -74,13 +78,16 @@ pub(crate) struct ProxyRedirectSettings {
     pub(crate) restricted_ports: Guarded,
 }
 
-/// Further inputs of the rules, which are gathered again each time that the table is loaded.
+/// Values for the mesh's nftables rules that are determined each time the rules are loaded: the
+/// pod's listening ports, a kernel feature and a random number.
 pub(crate) struct NftRuleRuntimeValues {
     /// The ports on which the pod listens.
     pub(crate) listening_ports: BTreeSet<u16>,
     /// Whether the kernel supports the nftables expression `socket`.
     pub(crate) supports_socket_expression: bool,
-    /// A random number other than zero, with which the knock rules change TCP sequence numbers.
+    /// A random number other than zero. Some rules let a connection's first SYN reach the
+    /// destination, to test whether its port is open. These rules change the TCP sequence number
+    /// with this value.
     pub(crate) secret: u32,
 }
 
@@ -92,17 +99,18 @@ pub(crate) fn kernel_feature_test_script(has_socket: bool) -> String {
     format!("table inet skiff-trial {{ {chain}; }}\n")
 }
 
-/// Returns an nftables script that replaces all rules of the table in one transaction.
+/// Returns an nftables script that replaces all rules of a pod's table `skiff-mesh` in one
+/// transaction.
 ///
-/// If `capture` is `None`, the table captures no new connections, and only keeps the open
-/// connections working.
+/// `capture` says which connections are redirected to the mesh proxy. If it is `None`, no new
+/// connections are redirected, and the rules only keep the open connections working.
 pub(crate) fn plan_mesh_nftables_script(
     pod_addresses: &[IpAddr],
     capture: Option<&ProxyRedirectSettings>,
     inputs: &NftRuleRuntimeValues,
 ) -> String {
-    // Keep all chains even when nothing is captured. Without a NAT chain, the kernel would stop
-    // translating the addresses of open connections.
+    // Always add all chains, even if no new connections are redirected to the proxy. Without a NAT
+    // chain, the kernel would stop translating the addresses of open connections.
     let mut script = NftScript(format!("add table inet {TABLE}\nflush table inet {TABLE}\n"));
     for (chain, hook) in CHAINS {
         script.0 += &format!("add chain inet {TABLE} {chain} {{ {hook} }}\n");
@@ -164,13 +172,14 @@ impl NftScript {
         ProxyRedirectSettings { listeners, restricted_ports, .. }: &ProxyRedirectSettings,
         inputs: &NftRuleRuntimeValues,
     ) {
-        // Do not redirect connections to a closed port, so that the client is refused. If the
-        // kernel cannot check whether the port is open, the proxy accepts the connection and then
-        // resets it.
+        // Redirect an incoming connection to the proxy only if the application listens on its port.
+        // For a closed port, the client then gets "connection refused", as without the mesh. Some
+        // kernels cannot check for a listener. There, all connections go to the proxy, which
+        // accepts them and resets those for closed ports.
         let is_open = if inputs.supports_socket_expression { HAS_SOCKET } else { "" };
         self.add_rule("inbound", format!("{SYN} {is_open} goto listeners"));
-        // Refuse direct connections to the mesh's listeners. The proxy would forward such a
-        // connection to the same listener again, in an endless loop.
+        // Refuse connections that are addressed directly to one of the mesh proxy's own listening
+        // ports. The proxy would forward such a connection to that same port, in an endless loop.
         for (_, listener) in listeners {
             let address = listener.ip();
             let port = listener.port();
@@ -197,9 +206,9 @@ impl NftScript {
         // without the SYN flag.
         self.add_rule("inbound-guard", "tcp flags & syn == syn jump handshakes".into());
         self.add_rule("inbound-guard", "iif lo accept".into());
-        // Reset inbound connections to restricted ports if they are older than the table. Conntrack
-        // cannot tell which side opened such a connection, so a connection counts as inbound if the
-        // pod listens on its local port.
+        // Incoming connections from before the pod joined the mesh bypass the proxy and its access
+        // rules. Reset them if access rules restrict their port. Conntrack cannot tell which side
+        // opened such a connection, so it counts as incoming if the pod listens on its local port.
         let is_mesh_listener = |port| listeners.iter().any(|(_, listener)| listener.port() == port);
         let ports = inputs
             .listening_ports
@@ -229,10 +238,12 @@ impl NftScript {
         }
         let reply = format!("ct direction reply ct original zone {DELIVERY_ZONE}");
         self.add_rule("deliver-replies", format!("{reply} meta mark set {REPLY_MARK}"));
-        // Reset a reply that arrives after the proxy's socket has closed. With IPv4, the kernel
-        // sends no reset from a non-local address, so the application would retransmit the reply
-        // for minutes. Each retransmission renews the conntrack entry that keeps the reply inside
-        // the pod.
+        // The application may send a reply after the proxy has closed its socket. Add a rule that
+        // answers such a reply with a TCP reset.
+        //
+        // For IPv4, the kernel sends no reset itself, because the proxy used the client's address,
+        // which is not local. The application would then retransmit the reply for minutes. Each
+        // retransmission would renew the conntrack entry that keeps the reply inside the pod.
         if inputs.supports_socket_expression {
             let reply = format!("iif lo meta mark {REPLY_MARK}");
             self.add_rule("inbound-guard", format!("{reply} {HAS_SOCKET} accept"));
@@ -256,9 +267,11 @@ fn destinations_condition(family: Family, destinations: &BTreeSet<SocketAddr>) -
     ))
 }
 
-/// Returns the nftables condition that matches the unlisted ports of the listed addresses, or
-/// `None` if no address has this IP family. For example: `ip daddr { 10.96.0.7, … } ip daddr . tcp
-/// dport != { 10.96.0.7 . 80, … }`
+/// Returns an nftables condition that matches a packet if its destination IP address is in
+/// `listed`, but not together with the packet's port. Returns `None` if `listed` has no address of
+/// this IP family.
+///
+/// For example: `ip daddr { 10.96.0.7, … } ip daddr . tcp dport != { 10.96.0.7 . 80, … }`
 fn unlisted_ports_condition(family: Family, listed: &BTreeSet<SocketAddr>) -> Option<String> {
     let mut addresses = Vec::from_iter(listed.iter().map(SocketAddr::ip));
     addresses.retain(|address| Family::of(*address) == family);

@@ -119,8 +119,8 @@ impl Certificates {
 }
 
 impl Held {
-    /// The TLS settings of this identity. The returned object stays the same when the certificate
-    /// is renewed.
+    /// Returns the [`MeshIdentity`], which provides the TLS settings for authenticating as this
+    /// ServiceAccount. The returned object stays the same when the certificate is renewed.
     pub fn identity(&self) -> &Arc<MeshIdentity> {
         &self.0.identity
     }
@@ -178,7 +178,8 @@ impl RenewalTask {
         let mut retry_delay = MIN_RETRY_DELAY;
         loop {
             let permit = request_permits.acquire().await;
-            // The request's future is boxed, so that a renewal uses little memory while it waits.
+            // Box the future of the certificate request, so that this task uses little memory
+            // during the long waits between requests.
             let error =
                 match timeout(REQUEST_TIMEOUT, Box::pin(self.request_certificate(client))).await {
                     Ok(Ok(next_renewal)) => return next_renewal,

@@ -24,7 +24,8 @@ use tokio::sync::watch;
 use workload::string_or_empty;
 pub use workload::{Labels, Process, Workload};
 
-/// The maximum time that a connection waits until a watch reports the connection's destination.
+/// A client may connect to a new pod or Service before the mesh proxy has learned about it from the
+/// API server. The proxy delays such a connection for at most this long.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 /// The number of pods in each page of a list request. A whole page is in memory at once.
 const LIST_PAGE_SIZE: u32 = 50;
@@ -57,7 +58,8 @@ struct PodIndex {
 }
 
 impl Directory {
-    /// Watches the cluster's pods and keeps the directory up to date. Never returns.
+    /// Watches the cluster's pods through the API server, and keeps this cache of pods up to date.
+    /// Never returns.
     pub async fn run(self, client: kube::Client) {
         let api = Api::of_resource(client, "network.skiff.dev", "v1", "podidentities", "");
         let events =
@@ -68,24 +70,25 @@ impl Directory {
         }
     }
 
-    /// Updates the directory with a change to a Pod or a PodIdentity.
+    /// Updates this cache of the cluster's pods with a change to a Pod or a PodIdentity.
     pub fn apply(&self, change: Change<Value>) {
         if self.state.send_if_modified(|state| state.apply(change)) {
             self.changes.send_replace(());
         }
     }
 
-    /// Whether the directory has received a complete list of pods at least once.
+    /// Whether this cache has received a complete list of the cluster's pods at least once.
     pub fn is_synced(&self) -> bool {
         self.state.borrow().pods.is_some()
     }
 
-    /// Returns a receiver that is notified of each future change to the directory.
+    /// Returns a receiver that is notified of each future change to this cache of the cluster's
+    /// pods.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// Returns the pod that has this IP address, if the directory knows one.
+    /// Returns the pod that has this IP address, or `None` if no such pod is cached.
     pub fn get(&self, ip: IpAddr) -> Option<Arc<Workload>> {
         self.read_index(|pods| pods.pod_at(SocketAddr::new(ip.to_canonical(), 0)).cloned())
     }
@@ -118,7 +121,7 @@ impl Directory {
         })
     }
 
-    /// Returns the pod that has this namespace and name, if the directory knows one.
+    /// Returns the pod that has this namespace and name, or `None` if no such pod is cached.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<Arc<Workload>> {
         self.read_index(|pods| pods.by_name.get(&Key::new(namespace, name)).cloned())
     }
@@ -164,7 +167,8 @@ impl DirectoryState {
         let Some(pods) = self.listing.as_mut().or(self.pods.as_mut()) else { return false };
         let proxy_changed = pods.update_proxy(&key, process);
         let workload_changed = pods.update_pod(key, workload);
-        // Readers see the changes of a running list request only when the list is complete.
+        // While all pods are being listed again, updates go into a separate index that is not in
+        // use yet. So report no change during that time.
         (proxy_changed || workload_changed) && self.listing.is_none()
     }
 }
@@ -176,7 +180,8 @@ impl PodIndex {
         self.by_address.get(&address)?.iter().max_by_key(|pod| pod.is_member)
     }
 
-    /// Replaces a pod, or removes it if `new` is `None`. Returns whether anything has changed.
+    /// Stores the `Workload` record that describes one pod, or removes the record if `new` is
+    /// `None`. Returns whether anything has changed.
     fn update_pod(&mut self, key: Key, new: Option<Workload>) -> bool {
         if self.by_name.get(&key).map(Arc::as_ref) == new.as_ref() {
             return false;

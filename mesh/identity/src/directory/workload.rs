@@ -1,4 +1,5 @@
-//! Extracts the fields of a pod that the directory stores. This module does no I/O.
+//! Extracts from a Pod object the fields that the mesh keeps in its cache of the cluster's pods.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +11,8 @@ use skiff_api::{mesh, untyped};
 /// The labels of a pod.
 pub type Labels = Arc<BTreeMap<String, String>>;
 
-/// The directory's record of a pod that has its own network namespace, and so does not use the
-/// host's network.
+/// What the mesh knows about one pod of the cluster. Pods that use the host's network have no such
+/// record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workload {
     /// The pod's UID.
@@ -45,8 +46,8 @@ pub struct Workload {
     pub is_member: bool,
 }
 
-/// A mesh proxy, which is a ready pod of the mesh's DaemonSet. Older proxies sort before newer
-/// ones.
+/// Describes one running mesh proxy process. Each such process runs in its own pod of the mesh's
+/// DaemonSet, and only ready pods count. Older proxies sort before newer ones.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process {
     created: String,
@@ -59,8 +60,8 @@ pub struct Process {
 }
 
 impl Workload {
-    /// Builds the record from a Pod or a PodIdentity. Returns `None` if the pod has finished or
-    /// uses the host's network.
+    /// Builds a `Workload` from the JSON of a Pod or a PodIdentity. Returns `None` if the pod has
+    /// finished or uses the host's network.
     pub fn of(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];

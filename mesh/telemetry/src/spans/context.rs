@@ -47,7 +47,8 @@ pub(super) fn random_span_id() -> u64 {
 ///
 /// Returns the IDs from the first header that was changed, or `None` if no header was changed.
 pub(super) fn join_trace(headers: &mut HeaderMap, span: u64) -> Option<SpanIds> {
-    // Update all three formats, because the next server may read any of them.
+    // Update the trace headers of all three formats: W3C's `traceparent`, Zipkin's single `b3`
+    // header and Zipkin's `x-b3-*` headers. The next server may read any of them.
     let from_w3c = add_span_to_traceparent_header(headers, span);
     let from_b3_single = add_span_to_b3_header(headers, span);
     let from_b3_multiple = add_span_to_x_b3_headers(headers, span);

@@ -139,7 +139,8 @@ impl SpanExporter {
     }
 }
 
-/// An error that tells which tracing setting in the mesh's ConfigMap has an invalid value.
+/// The error for an invalid value of a distributed tracing setting in the mesh's ConfigMap. Each
+/// variant stands for one setting.
 #[derive(Debug, thiserror::Error)]
 enum InvalidSetting {
     #[error("otlp-endpoint must be a URL such as http://collector.tracing:4318")]

@@ -51,8 +51,9 @@ pub(super) async fn post_spans(
         .header(HOST, authority.as_str())
         .header(CONTENT_TYPE, "application/json")
         .body(Body::from(format!("{{\"resourceSpans\":[{spans}]}}")))?;
-    // Mark the export request as not sampled. The collector may be a mesh member, and tracing one
-    // export would then cause the next export.
+    // This HTTP request sends spans to the tracing collector. Add a header that says not to trace
+    // the request itself. If the collector is in the mesh, each such request would otherwise create
+    // a new span to send, endlessly.
     context::start_trace(request.headers_mut(), false);
     let status = skiff_http::send_once(stream, request).await?.status();
     if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
