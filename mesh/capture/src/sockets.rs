@@ -92,6 +92,6 @@ fn listen_on_free_port(
     }
     Err(io::Error::other(format!(
         "cannot bind a listener for the mesh, because the pod uses or declares all of the ports \
-         {LISTENER_PORTS:?}"
+         {LISTENER_PORTS:?}; the mesh needs some unused ports in this range"
     )))
 }

@@ -22,6 +22,6 @@ pub fn warn_seldom(kind: &str, error: String) {
         debug!(kind, error, "watch interrupted again");
     } else {
         last_warnings.insert(kind.to_owned(), Instant::now());
-        warn!(kind, error, "watch interrupted, will resume");
+        warn!(kind, error, "watch interrupted, will resume watching the API server for changes");
     }
 }

@@ -84,8 +84,12 @@ impl SpanExporter {
             let count = spans.len() as u64;
             let sent =
                 tokio::time::timeout(EXPORT_TIMEOUT, otlp::post_spans(&collector, spans)).await;
-            let error =
-                sent.unwrap_or_else(|_| Err("the collector did not respond in time".into())).err();
+            let error = sent
+                .unwrap_or_else(|_| {
+                    Err("the collector did not respond in time when tracing spans were sent to it"
+                        .into())
+                })
+                .err();
             if let Some(error) = &error {
                 self.dropped.fetch_add(count, Relaxed);
                 if !is_failing {
