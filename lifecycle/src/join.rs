@@ -145,7 +145,7 @@ pub(crate) fn save_join_answer(
         || data_dir.join(RESTORING).exists()
         || disk::has_store(data_dir) && !disk::is_joining(data_dir)
     {
-        former = former::set_aside(data_dir, replaces_keys)?;
+        former = former::move_store_to_former_dir(data_dir, replaces_keys)?;
     }
     skiff_store::renumber(&store, id)?;
     keys::install_keys(&dir, &files)?;

@@ -103,7 +103,7 @@ pub(crate) async fn query_masters(
         let clients = users.flat_map(|user| client(&url, ca.certificate_pem(), &user, "skiff"));
         let first_response = async {
             for client in clients {
-                if let Some(response) = PeerResponse::query(&url, client).await {
+                if let Some(response) = PeerResponse::query_cluster_identity(&url, client).await {
                     return Some(response);
                 }
             }
@@ -128,7 +128,9 @@ pub(crate) async fn query_master_with_token(
     is_thorough: bool,
 ) -> anyhow::Result<PeerResponse> {
     let query = async {
-        let response = PeerResponse::query(url, skiff_agent::token_client(url, token).await?).await;
+        let response =
+            PeerResponse::query_cluster_identity(url, skiff_agent::token_client(url, token).await?)
+                .await;
         let expired = "the token is not accepted; create a new token on that master with \
              `skiff token create --master`";
         Ok(PeerResponse { is_given_by_user: true, ..response.context(expired)? })
@@ -142,7 +144,7 @@ pub(crate) async fn query_master_with_token(
 impl PeerResponse {
     /// Reads a master's cluster stamp from the headers of its `/livez` response. Returns `None` if
     /// the request fails, or if the master rejects the credentials.
-    async fn query(url: &str, client: Client) -> Option<Self> {
+    async fn query_cluster_identity(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
         let url = url.to_owned();
@@ -170,8 +172,8 @@ impl PeerResponse {
 
     /// Whether the responding master is in the Raft group of `own_record`. A master without a stamp
     /// counts as being in that group.
-    pub(crate) fn is_in_group_of(&self, own_record: &Record) -> bool {
-        self.stamp.as_ref().is_none_or(|stamp| own_record.matches_group(stamp))
+    pub(crate) fn is_in_same_raft_group(&self, own_record: &Record) -> bool {
+        self.stamp.as_ref().is_none_or(|stamp| own_record.matches_raft_group(stamp))
     }
 
     /// Whether the responding master has a quorum. If the master does not report that, it counts as
@@ -217,19 +219,21 @@ impl PeerResponse {
 
     /// Decides what this response means for the local master. `own_record` describes the local
     /// master, and its Raft log ends at `position`.
-    pub(crate) fn to_peers_state(
+    pub(crate) fn classify_other_masters(
         &self,
         responses: &[PeerResponse],
         own_record: &Record,
         position: (Option<u64>, u64),
     ) -> Peers {
-        let missing = self
-            .missing_votes(responses, self.is_in_group_of(own_record).then_some(own_record.member));
+        let missing = self.missing_votes(
+            responses,
+            self.is_in_same_raft_group(own_record).then_some(own_record.member),
+        );
         match &self.stamp {
             // The responding master is in another Raft group. That group continues this cluster if
             // it has a higher revision, because a restore and a recovery both move the revision far
             // ahead.
-            Some(stamp) if !own_record.matches_group(stamp) => {
+            Some(stamp) if !own_record.matches_raft_group(stamp) => {
                 let is_same_cluster = own_record.matches_cluster(stamp);
                 let is_later = own_record.cluster.is_some()
                     && stamp.group() != 0

@@ -22,7 +22,7 @@ use crate::{caller, join};
 
 /// The facts about a master that the decision needs, together with the details that messages and
 /// actions need.
-pub(crate) struct MasterSurvey<'a> {
+pub(crate) struct ObservedMasterState<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) facts: Facts,
     pub(crate) keys: Option<ClusterKeys>,
@@ -44,7 +44,7 @@ pub(crate) struct MasterSurvey<'a> {
     detail: String,
 }
 
-impl<'a> MasterSurvey<'a> {
+impl<'a> ObservedMasterState<'a> {
     /// Gathers the facts from the files in the data directory, without changing them. `uses_etcd`
     /// says whether the master is configured to use etcd instead of the built-in store.
     pub(crate) fn from_files(data_dir: &'a Path, uses_etcd: bool) -> Self {
@@ -95,7 +95,7 @@ impl<'a> MasterSurvey<'a> {
             (true, true) => Peers::Unknown,
         };
         let has_joined = disk::has_joined(data_dir);
-        let is_copy = own_record.is_copy(data_dir);
+        let is_copy = own_record.is_copy_of_other_data_dir(data_dir);
         let facts =
             Facts { recorded, store, has_joined, has_keys, has_pods: false, is_copy, peers };
         Self {
@@ -116,7 +116,10 @@ impl<'a> MasterSurvey<'a> {
 
     /// Gathers the facts about this machine's master for a repair, without querying the other
     /// masters. Returns `None` if the master is running but does not respond.
-    pub(crate) async fn for_repair(data_dir: &'a Path, is_running: bool) -> Option<Self> {
+    pub(crate) async fn inspect_local_master_for_repair(
+        data_dir: &'a Path,
+        is_running: bool,
+    ) -> Option<Self> {
         let mut survey = Self::from_files(data_dir, false);
         // Without the CA, the other masters cannot be queried, and running masters would look dead.
         // So a missing CA counts as missing keys.
@@ -222,7 +225,8 @@ impl<'a> MasterSurvey<'a> {
             .filter(|old| *old != address && self.own_record.members.len() > 1);
         let Some((old, keys)) = old.zip(self.keys.as_ref()) else { return false };
         let response = peers::query_masters(keys, &[old.to_string()].into(), false).await.pop();
-        let Some(response) = response.filter(|response| response.is_in_group_of(&self.own_record))
+        let Some(response) =
+            response.filter(|response| response.is_in_same_raft_group(&self.own_record))
         else {
             return false;
         };
@@ -242,11 +246,15 @@ impl<'a> MasterSurvey<'a> {
     /// and whether that group has a quorum.
     pub(crate) async fn query_peers(&mut self, is_thorough: bool) {
         if let Some(keys) = self.keys.clone() {
-            self.query_peers_with_keys(&keys, is_thorough).await;
+            self.query_peers_using_cluster_keys(&keys, is_thorough).await;
         }
     }
 
-    pub(crate) async fn query_peers_with_keys(&mut self, keys: &ClusterKeys, is_thorough: bool) {
+    pub(crate) async fn query_peers_using_cluster_keys(
+        &mut self,
+        keys: &ClusterKeys,
+        is_thorough: bool,
+    ) {
         let mut queried = self.peer_addresses.clone();
         // Also query this master's own address. If the data directory is a copy, the original
         // master responds there.
@@ -296,7 +304,7 @@ impl<'a> MasterSurvey<'a> {
     /// responses. If two Raft groups respond, the newer group counts.
     pub(crate) fn add_responses(&mut self, mut responses: Vec<PeerResponse>) {
         let has_own_id = |response: &PeerResponse| {
-            response.is_in_group_of(&self.own_record)
+            response.is_in_same_raft_group(&self.own_record)
                 && response.member_id() == Some(self.own_record.member)
         };
         if self.own_response.is_some() {
@@ -307,7 +315,7 @@ impl<'a> MasterSurvey<'a> {
         // old disk image, it runs alone, and no leader contacts it to report its removal.
         let has_removed_this_master = |response: &PeerResponse| {
             response.stamp.is_some()
-                && response.is_in_group_of(&self.own_record)
+                && response.is_in_same_raft_group(&self.own_record)
                 && response.is_serving()
                 && !response.lists_member(self.own_record.member)
         };
@@ -318,7 +326,7 @@ impl<'a> MasterSurvey<'a> {
         }
         self.responses.append(&mut responses);
         let peers_state = |response: &PeerResponse| {
-            response.to_peers_state(&self.responses, &self.own_record, self.log_position)
+            response.classify_other_masters(&self.responses, &self.own_record, self.log_position)
         };
         let rank = |response: &&PeerResponse| {
             (
@@ -333,13 +341,13 @@ impl<'a> MasterSurvey<'a> {
         }
     }
 
-    pub(crate) fn decide(&self, intent: Intent) -> Result<Plan, Refused> {
-        self.decide_with_backup_arguments(intent, "BACKUP")
+    pub(crate) fn decide_start_or_repair(&self, intent: Intent) -> Result<Plan, Refused> {
+        self.decide_start_or_repair_with_backup_hint(intent, "BACKUP")
     }
 
     /// Chooses the plan for `intent`, or returns a refusal with its message. `backup` contains the
     /// arguments of `skiff restore` that the advice in the message shows.
-    pub(crate) fn decide_with_backup_arguments(
+    pub(crate) fn decide_start_or_repair_with_backup_hint(
         &self,
         intent: Intent,
         backup: &str,
@@ -364,7 +372,7 @@ impl<'a> MasterSurvey<'a> {
     /// The service manager keeps restarting this master, also while the newer group is down.
     /// Without this record, two outdated masters out of three would form a quorum, and accept
     /// writes beside the newer group.
-    pub(crate) fn record_successor(&mut self, address: &str) {
+    pub(crate) fn mark_as_replaced_by_newer_group(&mut self, address: &str) {
         if let Err(error) =
             disk::write_atomically(&self.data_dir.join(REPLACED), address.as_bytes())
         {

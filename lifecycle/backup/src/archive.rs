@@ -182,7 +182,7 @@ impl TarMember {
 
     /// Whether a volume's archive contains nothing except the root directory of the volume. This is
     /// also true for an archive of zero bytes.
-    pub(crate) fn has_nothing_below_root(&self) -> io::Result<bool> {
+    pub(crate) fn is_archive_of_empty_volume(&self) -> io::Result<bool> {
         let mut tar = tar::Archive::new(GzDecoder::new(self.open()?));
         if self.length == 0 {
             return Ok(true);

@@ -25,7 +25,7 @@ use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, has_volumes};
 use crate::catalog::Catalog;
-use crate::writer::{BackupTarWriter, RotationBudget};
+use crate::writer::{BackupTarWriter, SpaceForFutureBackups};
 use crate::{Messages, volumes};
 
 /// The timeout for listing the nodes, and for requesting the eviction thresholds of a node on this
@@ -80,7 +80,7 @@ impl Backup {
 
     /// Turns this backup into a scheduled backup. No user is there to react to a full disk, so a
     /// scheduled backup skips the volumes that do not fit, and saves the other volumes.
-    pub(crate) fn into_scheduled(self, missing_generations: u64) -> Self {
+    pub(crate) fn into_scheduled_backup(self, missing_generations: u64) -> Self {
         Self { missing_generations: Some(missing_generations), ..self }
     }
 
@@ -137,9 +137,10 @@ impl Backup {
         };
         let room = thresholds.room(tar.path())?;
         let rotation = match self.missing_generations {
-            Some(missing_generations) => {
-                Some(RotationBudget { room: thresholds.room(tar.path())?, missing_generations })
-            }
+            Some(missing_generations) => Some(SpaceForFutureBackups {
+                room: thresholds.room(tar.path())?,
+                missing_generations,
+            }),
             None => None,
         };
         let part = tar.as_file();
@@ -160,7 +161,7 @@ impl Backup {
         let written = loop {
             match self.download_objects(thresholds).await {
                 Ok(written) => break written,
-                Err(error) => writer.remove_last_volume_if_full(error)?,
+                Err(error) => writer.remove_last_volume_if_disk_is_full(error)?,
             }
         };
         // The saved objects may include new volumes, so add those now. The volumes that failed
@@ -256,7 +257,7 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// A volume counts only if the volume or its claim still exists in the new backup's catalog. If
 /// `file` is the backup of another cluster, all such volumes count, and they are listed as
 /// `pv/NAME`.
-fn volumes_saved_only_in(
+fn list_volumes_only_in_old_backup(
     file: &Path,
     new: &Archive,
     new_catalog: &Catalog,
@@ -311,13 +312,13 @@ fn keep_old_backup_if_needed(
     new_catalog: &Catalog,
     messages: Messages,
 ) -> anyhow::Result<()> {
-    let lost = volumes_saved_only_in(file, new, new_catalog)?;
+    let lost = list_volumes_only_in_old_backup(file, new, new_catalog)?;
     if lost.is_empty() {
         return Ok(());
     }
     let mut kept_for_same_claims = list_kept_backups(file).unwrap_or_default();
     kept_for_same_claims.retain(|older| {
-        volumes_saved_only_in(older, new, new_catalog).is_ok_and(|volumes| {
+        list_volumes_only_in_old_backup(older, new, new_catalog).is_ok_and(|volumes| {
             !volumes.is_empty() && volumes.iter().all(|volume| lost.contains(volume))
         })
     });

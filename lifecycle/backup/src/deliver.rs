@@ -103,7 +103,8 @@ struct ArchiveSender {
 
 impl ArchiveSender {
     async fn restore_all_volumes(self, names: Vec<String>) {
-        join_all(Vec::from_iter(names.iter().map(|name| self.restore_with_retries(name)))).await;
+        join_all(Vec::from_iter(names.iter().map(|name| self.restore_volume_with_retries(name))))
+            .await;
         if let Err(error) = skiff_files::remove_tree(&self.dir) {
             warn!(
                 %error,
@@ -113,7 +114,7 @@ impl ArchiveSender {
         }
     }
 
-    async fn restore_with_retries(&self, name: &str) {
+    async fn restore_volume_with_retries(&self, name: &str) {
         for pause in Delays::new(Duration::from_millis(500), Duration::from_secs(15)) {
             sleep(pause).await;
             let Err(error) = self.restore_volume(name).await else { return };
@@ -132,7 +133,7 @@ impl ArchiveSender {
         if let Some(volume) =
             volume.filter(|volume| Transfer::of(volume) == Some(Transfer::Restore))
         {
-            let sent = self.send_archive_and_release(&volume).await;
+            let sent = self.restore_files_and_unblock_volume(&volume).await;
             let (severity, reason, message) = match &sent {
                 Ok(facts) => describe_restore_result(*facts, &volume),
                 Err(error) => (
@@ -153,7 +154,10 @@ impl ArchiveSender {
 
     /// Sends the archive if [`plan_replacement`] allows that, and then lets pods use the volume
     /// again. Returns the facts on which the decision was based.
-    async fn send_archive_and_release(&self, volume: &PersistentVolume) -> anyhow::Result<Facts> {
+    async fn restore_files_and_unblock_volume(
+        &self,
+        volume: &PersistentVolume,
+    ) -> anyhow::Result<Facts> {
         sleep_until(self.start + REGISTRATION_DELAY).await;
         let query_permit = self.node_query_permits.acquire().await?;
         let nodes = volumes::nodes(&self.objects).await?;
@@ -227,7 +231,9 @@ impl ArchiveSender {
         // If the archive and the volume are both empty, skip the import, because an import would
         // wait until the volume's pods have stopped. A volume that was lost or moved reports no
         // usage, so it is still imported.
-        if archive.has_nothing_below_root()? && agent.usage().await.is_ok_and(|bytes| bytes == 0) {
+        if archive.is_archive_of_empty_volume()?
+            && agent.usage().await.is_ok_and(|bytes| bytes == 0)
+        {
             return Ok(true);
         }
         drop(query_permit);

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::backup::{Backup, io_error_kind, thresholds};
-use crate::prune::PruningRound;
+use crate::prune::OldBackupPruner;
 use crate::{Messages, deliver, stage, volumes};
 
 /// For this long after the master's start, a backup waits for nodes that do not respond, because
@@ -54,12 +54,18 @@ impl Generations {
         Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
     }
 
-    async fn write_generation(&self, file: PathBuf, mut older: Vec<PathBuf>) -> anyhow::Result<()> {
+    async fn write_scheduled_backup(
+        &self,
+        file: PathBuf,
+        mut older: Vec<PathBuf>,
+    ) -> anyhow::Result<()> {
         let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(5));
         while deliver::is_due(&self.data_dir) && self.start.elapsed() < DELIVERY_TIMEOUT {
             sleep(pauses.next().unwrap_or(NODE_START_TIMEOUT)).await;
         }
-        let _ = timeout_at(self.start + NODE_START_TIMEOUT, self.wait_for_nodes()).await;
+        let _ =
+            timeout_at(self.start + NODE_START_TIMEOUT, self.wait_for_volume_nodes_to_respond())
+                .await;
         let [_, staged] = stage::staging_dirs(&self.data_dir);
         let job = GenerationJob {
             client: self.client.clone(),
@@ -71,7 +77,7 @@ impl Generations {
             // Do not prune an older generation from which a restore still reads volumes.
             let source = backup_used_by_restore(&staged);
             older.retain(|file| file.canonicalize().ok() != source);
-            job.write_and_prune(&file, older).await
+            job.write_backup_and_prune_old_backups(&file, older).await
         };
         // Run the backup on a blocking thread, so that compression and a slow disk cannot occupy a
         // thread of the API server.
@@ -81,7 +87,7 @@ impl Generations {
         tokio::task::spawn_blocking(work).await?.unwrap_or(Ok(()))
     }
 
-    async fn wait_for_nodes(&self) -> anyhow::Result<()> {
+    async fn wait_for_volume_nodes_to_respond(&self) -> anyhow::Result<()> {
         let mut pauses = Delays::new(Duration::from_millis(500), Duration::from_secs(5));
         for volume in volumes::list(&self.client).await? {
             while let Ok(home) = volumes::home_among(&volume, &volumes::nodes(&self.client).await?)
@@ -104,7 +110,9 @@ impl Nodes for Generations {
     }
 
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async move { self.write_generation(file, older).await.map_err(explain_failure) })
+        Box::pin(
+            async move { self.write_scheduled_backup(file, older).await.map_err(explain_failure) },
+        )
     }
 
     fn last_copies(&self) -> Vec<String> {
@@ -124,16 +132,18 @@ struct GenerationJob {
 impl GenerationJob {
     /// Writes a new backup to `file`, and prunes the old backups. `generations` lists the older
     /// backup files, newest first.
-    async fn write_and_prune(
+    async fn write_backup_and_prune_old_backups(
         &self,
         file: &Path,
         mut generations: Vec<PathBuf>,
     ) -> anyhow::Result<()> {
-        let backup =
-            self.prune_and_open_backup(file, &mut generations).await.context(BackupNotStarted)?;
+        let backup = self
+            .prune_old_backups_and_open_new(file, &mut generations)
+            .await
+            .context(BackupNotStarted)?;
         let written = backup.write(&self.thresholds).await?;
         generations.splice(..0, written.file.clone());
-        self.prune_generations(&mut generations, written.file.as_deref()).await?;
+        self.prune_old_backups(&mut generations, written.file.as_deref()).await?;
 
         let failures: Vec<String> =
             written.failures.iter().map(|error| format!("{error:#}")).collect();
@@ -146,19 +156,19 @@ impl GenerationJob {
     }
 
     /// Prunes the old backups to free disk space, and then opens the file for the new backup.
-    async fn prune_and_open_backup(
+    async fn prune_old_backups_and_open_new(
         &self,
         file: &Path,
         older: &mut Vec<PathBuf>,
     ) -> anyhow::Result<Backup> {
-        self.prune_generations(older, None).await?;
+        self.prune_old_backups(older, None).await?;
         let missing_generations = u64::from(self.keep).saturating_sub(older.len() as u64);
         let backup =
             Backup::open(self.client.clone(), file, LOG_MESSAGES)?.with_volumes(Vec::new())?;
-        Ok(backup.into_scheduled(missing_generations))
+        Ok(backup.into_scheduled_backup(missing_generations))
     }
 
-    async fn prune_generations(
+    async fn prune_old_backups(
         &self,
         generations: &mut Vec<PathBuf>,
         verified: Option<&Path>,
@@ -168,7 +178,7 @@ impl GenerationJob {
             existing.insert(volume.name_any());
             existing.insert(volumes::argument(&volume));
         }
-        let pruning = PruningRound {
+        let pruning = OldBackupPruner {
             keep: self.keep,
             existing: &existing,
             verified,

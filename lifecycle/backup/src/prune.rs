@@ -20,7 +20,7 @@ use crate::trim::trim_backup;
 use crate::volumes;
 
 /// The settings for one round of deleting old backups.
-pub(crate) struct PruningRound<'a> {
+pub(crate) struct OldBackupPruner<'a> {
     /// The number of recent backups that are kept unchanged.
     pub(crate) keep: u16,
     /// The names of the cluster's volumes, and of their claims as `NAMESPACE/CLAIM`.
@@ -30,7 +30,7 @@ pub(crate) struct PruningRound<'a> {
     pub(crate) thresholds: &'a Thresholds,
 }
 
-impl PruningRound<'_> {
+impl OldBackupPruner<'_> {
     /// Deletes or trims the old backups in `files`, which is sorted newest first. Afterwards,
     /// `files` lists the backups that remain.
     ///
@@ -45,7 +45,7 @@ impl PruningRound<'_> {
 
         // The volumes and claims for which none of the newer generations has a copy.
         let mut unsaved = self.existing.clone();
-        let mut restores = RestoreFinder::new(self.verified.is_some());
+        let mut restores = ClusterRestoreDetector::new(self.verified.is_some());
         let mut notes = Vec::new();
         for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
             let catalog = Catalog::open(&path).ok();
@@ -58,24 +58,26 @@ impl PruningRound<'_> {
             // volume, so that the user has time to notice a mistake. If a restore has dropped the
             // volume from the cluster, its last copy is kept forever. The objects of this backup
             // are then kept too, because they are the only record that the volume was dropped.
-            let precedes_restore = restores.is_followed_by_restore(&path, catalog.as_ref());
+            let precedes_restore =
+                restores.was_cluster_restored_after_backup(&path, catalog.as_ref());
             let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
             if position < keep || precedes_restore {
                 unsaved.extend(vanished_volumes);
             }
 
-            let last_copies = match self.find_last_copies(&path, catalog.as_ref(), &mut unsaved) {
-                Ok(last_copies) => last_copies,
-                Err(error) => {
-                    warn!(
-                        %error,
-                        file = %path.display(),
-                        "cannot read an old backup, so it is not deleted"
-                    );
-                    files.push(path);
-                    continue;
-                }
-            };
+            let last_copies =
+                match self.find_last_copies_of_volumes(&path, catalog.as_ref(), &mut unsaved) {
+                    Ok(last_copies) => last_copies,
+                    Err(error) => {
+                        warn!(
+                            %error,
+                            file = %path.display(),
+                            "cannot read an old backup, so it is not deleted"
+                        );
+                        files.push(path);
+                        continue;
+                    }
+                };
             if position < keep {
                 files.push(path);
             } else if last_copies.is_empty() && !records_dropped_volumes {
@@ -97,7 +99,7 @@ impl PruningRound<'_> {
 
     /// Returns the volumes in `unsaved` of which the backup at `path` has an intact copy that is
     /// not empty. Also removes these volumes from `unsaved`.
-    fn find_last_copies(
+    fn find_last_copies_of_volumes(
         &self,
         path: &Path,
         catalog: Option<&Catalog>,
@@ -108,7 +110,7 @@ impl PruningRound<'_> {
         for volume in archive.volumes.keys() {
             // A claim gets a new volume when it is restored. So a copy counts both for the name of
             // its volume and for the name of its claim.
-            let claim = restore_argument_for(volume, catalog);
+            let claim = volume_name_for_restore_command(volume, catalog);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;
             }
@@ -131,12 +133,12 @@ impl PruningRound<'_> {
 
 /// Detects whether the cluster was restored between two consecutive backups. The backups must be
 /// visited from the newest to the oldest. A restore shows as a large jump of the store's revision.
-struct RestoreFinder {
+struct ClusterRestoreDetector {
     later_revision: u64,
     later_time: SystemTime,
 }
 
-impl RestoreFinder {
+impl ClusterRestoreDetector {
     fn new(is_newest_just_written: bool) -> Self {
         // If no backup was written just now, a restore may have happened after the newest backup.
         // The maximum revision makes the finder assume such a restore.
@@ -146,7 +148,11 @@ impl RestoreFinder {
 
     /// Whether the cluster was restored between the backup at `path` and the newer backup that was
     /// visited before it.
-    fn is_followed_by_restore(&mut self, path: &Path, catalog: Option<&Catalog>) -> bool {
+    fn was_cluster_restored_after_backup(
+        &mut self,
+        path: &Path,
+        catalog: Option<&Catalog>,
+    ) -> bool {
         let objects = catalog.map(|catalog| proc_fd_path(&catalog.objects));
         let contents = objects.and_then(|objects| skiff_store::inspect(&objects).ok());
         let revision = contents.map_or(self.later_revision, |contents| contents.revision.0);
@@ -162,7 +168,7 @@ impl RestoreFinder {
 
 /// Returns the name that `skiff restore --volume` takes for a volume in this backup:
 /// `NAMESPACE/CLAIM` or `pv/NAME`.
-fn restore_argument_for(volume: &str, catalog: Option<&Catalog>) -> String {
+fn volume_name_for_restore_command(volume: &str, catalog: Option<&Catalog>) -> String {
     let object = catalog.and_then(|catalog| catalog.volume_named(volume));
     object.map_or_else(|| format!("pv/{volume}"), volumes::argument)
 }
@@ -178,7 +184,7 @@ fn explain_kept_backup(
         return format!("{file} records the volumes that a restore has dropped");
     }
     let claims: Vec<String> =
-        last_copies.iter().map(|volume| restore_argument_for(volume, catalog)).collect();
+        last_copies.iter().map(|volume| volume_name_for_restore_command(volume, catalog)).collect();
     format!("{file} has the last copy of {}", claims.join(", "))
 }
 
@@ -195,7 +201,7 @@ mod tests {
         let existing = existing.iter().map(|name| (*name).to_owned()).collect();
         let thresholds = Thresholds::default();
         let verified = files[0].clone();
-        PruningRound {
+        OldBackupPruner {
             keep,
             existing: &existing,
             verified: Some(&verified),

@@ -20,7 +20,9 @@ const MEASURING_TIME: Duration = Duration::from_secs(30);
 const MEASURED_AT_ONCE: usize = 8;
 
 /// Returns the claims that an annotation excludes from backups, each as `NAMESPACE/CLAIM`.
-pub(crate) async fn excluded_claims(client: &Client) -> anyhow::Result<HashSet<String>> {
+pub(crate) async fn list_claims_excluded_from_backups(
+    client: &Client,
+) -> anyhow::Result<HashSet<String>> {
     let api = Api::<PersistentVolumeClaim>::all(client.clone());
     let claims = api.list(&ListParams::default()).await?;
     let excluded = claims.iter().filter(|claim| is_excluded_from_backups(&claim.metadata));
@@ -28,7 +30,7 @@ pub(crate) async fn excluded_claims(client: &Client) -> anyhow::Result<HashSet<S
 }
 
 /// The command that excludes a volume from all later backups.
-pub(crate) fn exclusion_command(volume: &PersistentVolume) -> String {
+pub(crate) fn command_to_exclude_from_backups(volume: &PersistentVolume) -> String {
     let object = match volumes::claim(volume) {
         Some((namespace, name)) => format!("pvc {name} -n {namespace}"),
         None => format!("pv {}", volume.name_any()),

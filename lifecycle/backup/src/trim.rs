@@ -46,17 +46,19 @@ pub(crate) fn trim_backup(
     }
 
     let archive = Archive::open(path)?;
-    match replace_with_trimmed_copy(path, &archive, kept, thresholds) {
+    match replace_backup_with_smaller_copy(path, &archive, kept, thresholds) {
         // A copy may not fit, because a kept volume is often one that has grown too large for the
         // backup disk. In that case, free the space inside the existing file.
-        Err(error) if is_out_of_room(&error) => free_other_volumes_in_place(path, &archive, kept),
+        Err(error) if is_out_of_room(&error) => {
+            erase_unneeded_volumes_without_copying(path, &archive, kept)
+        }
         result => result,
     }
 }
 
 /// Copies the kept volumes and the API objects into a new file, and replaces the old backup with
 /// that file.
-fn replace_with_trimmed_copy(
+fn replace_backup_with_smaller_copy(
     path: &Path,
     archive: &Archive,
     kept: &BTreeSet<String>,
@@ -97,7 +99,7 @@ fn replace_with_trimmed_copy(
 /// Frees the disk space of all volumes that are not in `kept`, without copying the backup. The file
 /// keeps its length, but becomes a sparse file. Some file systems, such as FAT, do not support
 /// sparse files.
-fn free_other_volumes_in_place(
+fn erase_unneeded_volumes_without_copying(
     path: &Path,
     archive: &Archive,
     kept: &BTreeSet<String>,
@@ -116,7 +118,7 @@ fn free_other_volumes_in_place(
         punch_hole(&file, original.len(), BLOCK_SIZE)?;
         for (volume, member) in &archive.volumes {
             if !kept.contains(volume) {
-                mark_member_as_removed(&file, volume, member)?;
+                mark_tar_entry_as_removed(&file, volume, member)?;
             }
         }
         // Make the new names durable first. A member may lose its content only after it has a name
@@ -131,7 +133,7 @@ fn free_other_volumes_in_place(
 }
 
 /// Renames the tar member of a volume to [`REMOVED_MEMBER`], so that no restore reads the member.
-fn mark_member_as_removed(file: &File, volume: &str, member: &TarMember) -> io::Result<()> {
+fn mark_tar_entry_as_removed(file: &File, volume: &str, member: &TarMember) -> io::Result<()> {
     let header_start = member.start - BLOCK_SIZE;
     let mut header = tar::Header::new_gnu();
     file.read_exact_at(header.as_mut_bytes(), header_start)?;

@@ -25,7 +25,9 @@ use skiff_files::room::{Guarded, Room};
 
 use crate::Messages;
 use crate::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
-use crate::selection::{excluded_claims, exclusion_command, sort_smallest_first};
+use crate::selection::{
+    command_to_exclude_from_backups, list_claims_excluded_from_backups, sort_smallest_first,
+};
 use crate::volumes::{self, Agent, argument, home_among, shown};
 
 /// The maximum number of attempts to save a volume whose PersistentVolume changes during each
@@ -45,7 +47,7 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
 
 /// The information that a scheduled backup needs in order to leave disk space for the later
 /// backups.
-pub(crate) struct RotationBudget {
+pub(crate) struct SpaceForFutureBackups {
     /// The free space that backups may use on their disk.
     pub(crate) room: Room,
     /// The number of backups that will still be written before pruning frees any disk space.
@@ -71,7 +73,7 @@ pub(crate) struct BackupTarWriter<'a> {
     too_large: Vec<anyhow::Error>,
     /// Only a scheduled backup has this value. Any other backup fails completely if a volume does
     /// not fit.
-    rotation: Option<RotationBudget>,
+    rotation: Option<SpaceForFutureBackups>,
     nodes: Vec<Node>,
     messages: Messages,
 }
@@ -83,7 +85,7 @@ impl<'a> BackupTarWriter<'a> {
         room: Room,
         output: &'a Output,
         skipped: &'a [String],
-        rotation: Option<RotationBudget>,
+        rotation: Option<SpaceForFutureBackups>,
         messages: Messages,
     ) -> Self {
         Self {
@@ -112,7 +114,7 @@ impl<'a> BackupTarWriter<'a> {
         }
         let mut failures = Vec::new();
         for volume in pending {
-            failures.extend(self.add_if_it_fits(volume).await?);
+            failures.extend(self.add_volume_to_backup_if_it_fits(volume).await?);
             self.flush_volume_to_stream()?;
         }
         Ok(failures)
@@ -120,7 +122,7 @@ impl<'a> BackupTarWriter<'a> {
 
     /// Lists the volumes that still have to be saved, and tells the user which volumes are skipped.
     async fn pending_volumes(&mut self) -> anyhow::Result<Vec<PersistentVolume>> {
-        let excluded_claims = excluded_claims(self.client).await?;
+        let excluded_claims = list_claims_excluded_from_backups(self.client).await?;
         let api = Api::<PersistentVolume>::all(self.client.clone());
         let all_volumes = api.list(&ListParams::default()).await?;
         let names =
@@ -163,7 +165,7 @@ impl<'a> BackupTarWriter<'a> {
 
     /// Adds one volume to the tar file. Returns `Some(error)` if the volume cannot be read, so that
     /// the backup can continue without it.
-    async fn add_if_it_fits(
+    async fn add_volume_to_backup_if_it_fits(
         &mut self,
         volume: PersistentVolume,
     ) -> anyhow::Result<Option<anyhow::Error>> {
@@ -174,17 +176,17 @@ impl<'a> BackupTarWriter<'a> {
             return result;
         }
         if result.is_ok()
-            && let Err(error) = self.check_room_for_later_generations(start)
+            && let Err(error) = self.check_room_for_future_backups(start)
         {
             result = Err(error.into());
         }
         self.saved.push((volume, start));
-        result.or_else(|error| self.remove_last_volume_if_full(error).map(|()| None))
+        result.or_else(|error| self.remove_last_volume_if_disk_is_full(error).map(|()| None))
     }
 
     /// Fails if the volume whose tar member begins at `start` has used disk space that the smaller
     /// volumes will need in the next backups.
-    fn check_room_for_later_generations(&mut self, start: u64) -> io::Result<()> {
+    fn check_room_for_future_backups(&mut self, start: u64) -> io::Result<()> {
         let Some(rotation) = &self.rotation else { return Ok(()) };
         // Sync first, because a network file system may report an exceeded quota only during a
         // sync.
@@ -199,7 +201,7 @@ impl<'a> BackupTarWriter<'a> {
     /// Handles a failed write. If a scheduled backup has run out of disk space, this removes the
     /// volume that was added last, which is normally the largest volume. In any other case, this
     /// returns `error`.
-    pub(crate) fn remove_last_volume_if_full(
+    pub(crate) fn remove_last_volume_if_disk_is_full(
         &mut self,
         error: anyhow::Error,
     ) -> anyhow::Result<()> {
@@ -215,7 +217,7 @@ impl<'a> BackupTarWriter<'a> {
              with {}",
             shown(&volume),
             error.root_cause(),
-            exclusion_command(&volume)
+            command_to_exclude_from_backups(&volume)
         ));
         Ok(())
     }
@@ -244,7 +246,7 @@ impl<'a> BackupTarWriter<'a> {
     /// that were already sent to the output stream, and the errors of the volumes that did not fit.
     pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
         while let Err(error) = self.tar.append_file(OBJECTS_MEMBER, &mut objects) {
-            self.remove_last_volume_if_full(error.into())?;
+            self.remove_last_volume_if_disk_is_full(error.into())?;
             objects.rewind()?;
         }
         self.tar.finish()?;

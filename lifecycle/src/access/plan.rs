@@ -34,7 +34,7 @@ impl Later {
 
     /// Creates the value from a complete snapshot of the cluster's later state.
     pub(crate) fn from_state(state: Snapshot) -> Self {
-        let secret = read_object(&state, &record_secret_key());
+        let secret = read_object(&state, &store_key_of_revocation_list());
         Self {
             record: secret.as_ref().map(Record::from_secret).unwrap_or_default(),
             state: Some(state),
@@ -128,7 +128,7 @@ impl Plan {
     /// Plans the changes to the `earlier` state, by comparing it with what is known about the
     /// `later` time.
     pub fn new(earlier: &Snapshot, later: &Later) -> Self {
-        let earlier_secret = read_object(earlier, &record_secret_key());
+        let earlier_secret = read_object(earlier, &store_key_of_revocation_list());
         let earlier_record = earlier_secret.as_ref().map(Record::from_secret).unwrap_or_default();
         let mut record = earlier_record.clone();
         record.add(&later.record.entries);
@@ -138,14 +138,18 @@ impl Plan {
         // from that state.
         let mut plan = Self::default();
         if record != earlier_record {
-            let secret = earlier_secret.or_else(|| later.get_object(&record_secret_key()));
-            let secret = record.write_into_secret(secret.unwrap_or_else(new_record_secret));
-            plan.changes.insert(record_secret_key(), Some(secret));
+            let secret =
+                earlier_secret.or_else(|| later.get_object(&store_key_of_revocation_list()));
+            let secret =
+                record.write_into_secret(secret.unwrap_or_else(new_revocation_list_secret));
+            plan.changes.insert(store_key_of_revocation_list(), Some(secret));
         }
 
         let mut removed_users = Vec::new();
-        for (access, action) in applicable_revocations(earlier, &earlier_record, &record) {
-            let successor = find_successor(&access, earlier, later, &record);
+        for (access, action) in
+            find_revoked_credentials_in_backup(earlier, &earlier_record, &record)
+        {
+            let successor = find_recreated_credential(&access, earlier, later, &record);
             if let Credential::User(name) = &access
                 && action >= Action::RemoveUser
             {
@@ -162,7 +166,7 @@ impl Plan {
             plan.revoke(access, earlier, successor);
         }
         plan.remove_users_from_bindings(earlier, later, &removed_users);
-        plan.collect_valid_credentials(earlier, later);
+        plan.note_credentials_valid_after_restore(earlier, later);
         plan
     }
 
@@ -229,7 +233,7 @@ impl Plan {
                     self.unbound.push(RemovedSubject {
                         subject: binding.describe_subject(subject),
                         binding: binding.describe(),
-                        edit_command: binding.edit_command(),
+                        edit_command: binding.skiffctl_edit_command(),
                     });
                 }
                 if !kept.is_empty() {
@@ -243,7 +247,7 @@ impl Plan {
     }
 
     /// Collects the accounts and the unexpired join tokens that this plan does not revoke.
-    fn collect_valid_credentials(&mut self, earlier: &Snapshot, later: &Later) {
+    fn note_credentials_valid_after_restore(&mut self, earlier: &Snapshot, later: &Later) {
         let mut credentials = Vec::new();
         for (_, account) in
             list_objects(earlier, &object_keys::prefix("", "serviceaccounts", ACCOUNTS))
@@ -299,7 +303,7 @@ fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
 
 /// Returns the accounts and tokens of the earlier state that `record` revokes. If there are several
 /// revocations for one name, the result has the strongest action.
-fn applicable_revocations(
+fn find_revoked_credentials_in_backup(
     earlier: &Snapshot,
     earlier_record: &Record,
     record: &Record,
@@ -332,7 +336,7 @@ fn applicable_revocations(
 
 /// Returns the account or token that was deliberately created later to replace a revoked one, if
 /// there is such an object.
-fn find_successor(
+fn find_recreated_credential(
     access: &Credential,
     earlier: &Snapshot,
     later: &Later,
@@ -356,7 +360,7 @@ fn find_successor(
 
 /// Returns a new Secret for the list of revocations, with the metadata that the API server would
 /// give it.
-fn new_record_secret() -> Value {
+fn new_revocation_list_secret() -> Value {
     let mut secret = record::empty_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
     secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
@@ -372,7 +376,7 @@ fn has_same_uid(object: &Value, other: &Value) -> bool {
     meta::uid(object) == meta::uid(other)
 }
 
-fn record_secret_key() -> String {
+fn store_key_of_revocation_list() -> String {
     secret_key(record::NAME)
 }
 

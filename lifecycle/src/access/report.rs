@@ -29,21 +29,25 @@ impl Plan {
 
     /// Returns lines that list the accounts and tokens that are valid after the restore, but no
     /// longer existed in the replaced state.
-    pub(crate) fn report_valid_again(&self, dir: &Path) -> Vec<String> {
+    pub(crate) fn report_credentials_valid_again(&self, dir: &Path) -> Vec<String> {
         let returned = self.valid.iter().filter(|valid| !valid.exists_later);
         let heading = "the following access is valid again, because no revocation is recorded for \
                        it; you can revoke it once the master runs";
-        list_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
+        list_credentials_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
     }
 
     /// Returns lines that list all valid accounts and tokens. `reason` explains why Skiff cannot
     /// know which of them were revoked.
-    pub(crate) fn report_all_valid(&self, dir: &Path, reason: &str) -> Vec<String> {
+    pub(crate) fn report_all_valid_credentials(&self, dir: &Path, reason: &str) -> Vec<String> {
         let heading = format!(
             "Skiff cannot know what was revoked since the backup, because {reason}. The following \
              access is valid; if you had revoked it, revoke it again once the master runs"
         );
-        list_with_revoke_commands(&heading, self.valid.iter().map(|valid| &valid.access), dir)
+        list_credentials_with_revoke_commands(
+            &heading,
+            self.valid.iter().map(|valid| &valid.access),
+            dir,
+        )
     }
 }
 
@@ -74,7 +78,7 @@ fn revoked_line(revoked: &RevokedCredential, flag: &str) -> String {
 
 /// Returns the heading, followed by one line for each account or token with the command that
 /// revokes it. Returns no lines if there are no accounts or tokens.
-fn list_with_revoke_commands<'a>(
+fn list_credentials_with_revoke_commands<'a>(
     heading: &str,
     valid: impl Iterator<Item = &'a Credential>,
     dir: &Path,

@@ -95,7 +95,7 @@ impl Binding {
 
     /// Returns the command that opens the binding in an editor. A binding's name may be any text,
     /// so the result is `None` if the name would need quotes in a shell.
-    pub(super) fn edit_command(&self) -> Option<String> {
+    pub(super) fn skiffctl_edit_command(&self) -> Option<String> {
         let name = &self.name;
         let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "-.:_".contains(symbol);
         if name.starts_with('-') || !name.chars().all(is_plain) {

@@ -124,7 +124,7 @@ async fn each_revocation_outlasts_several_restores() {
             assert_eq!(remaining, [key != ACCOUNT, key != TOKEN], "{action:?}");
             assert_eq!(cluster.subject_counts(), subjects, "{action:?}");
             assert!(plan.report_revoked(Path::new("/d"))[0].contains("stays revoked"));
-            assert_eq!(plan.report_valid_again(Path::new("/d")), [""; 0]);
+            assert_eq!(plan.report_credentials_valid_again(Path::new("/d")), [""; 0]);
         }
     }
 }
@@ -136,7 +136,7 @@ async fn deleted_objects_come_back_and_are_listed() {
     cluster.commit([ACCOUNT, NAMESPACE].map(|key| Write::Delete(key.into())).into()).await;
     let plan = cluster.restore(&backup).await;
     assert_eq!(plan.writes().unwrap(), []);
-    let report = plan.report_valid_again(Path::new("/d")).join("\n");
+    let report = plan.report_credentials_valid_again(Path::new("/d")).join("\n");
     assert!(report.contains("`skiff user remove ann --data-dir /d`") && !report.contains("abcdef"));
 }
 
@@ -172,7 +172,8 @@ async fn access_that_was_granted_again_is_kept() {
         (&new_backup, &new_state, [1, 1, 6]),
     ] {
         let plan = cluster.restore_knowing(backup, later).await;
-        let valid = plan.report_all_valid(Path::new("/d"), "the store may be old").join("\n");
+        let valid =
+            plan.report_all_valid_credentials(Path::new("/d"), "the store may be old").join("\n");
         assert!(valid.contains("user ann") && valid.contains("token abcdef"), "{valid}");
         assert_eq!([ACCOUNT, TOKEN].map(|key| cluster.uid(key).unwrap()), ["2", "t2"]);
         assert_eq!(cluster.subject_counts(), subjects);
@@ -212,7 +213,7 @@ async fn without_a_later_state_all_valid_access_is_listed() {
     cluster.create("/core/secrets/kube-system/bootstrap-token-gone00", "t0", expired).await;
     cluster.create("/core/serviceaccounts/skiff-users/default", "0", json!({})).await;
     let plan = cluster.restore_knowing(&cluster.backup(), &Later::default()).await;
-    let lines = plan.report_all_valid(Path::new("/my dir"), "it is new");
+    let lines = plan.report_all_valid_credentials(Path::new("/my dir"), "it is new");
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert!(lines[1].contains("`skiff user remove ann --data-dir '/my dir'`"));
     assert!(lines[2].contains("`skiff token delete abcdef --data-dir '/my dir'`"));

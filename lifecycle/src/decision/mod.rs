@@ -38,11 +38,14 @@ pub enum Plan {
 pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
         Intent::Start(flags) => plan_start(flags, facts),
-        Intent::Rejoin => plan_rejoin(facts),
-        Intent::Recover => plan_recover(facts),
+        Intent::Rejoin => plan_member_rejoin_command(facts),
+        Intent::Recover => plan_member_recover_command(facts),
         Intent::Restore { replaces } => plan_restore(replaces, facts),
     };
-    plan.map_err(|problem| Refusal { problem, advice: choose_advice(problem, intent, facts) })
+    plan.map_err(|problem| Refusal {
+        problem,
+        advice: choose_advice_for_refusal(problem, intent, facts),
+    })
 }
 
 fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
@@ -85,7 +88,7 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     }
 }
 
-fn plan_rejoin(facts: Facts) -> Result<Plan, Problem> {
+fn plan_member_rejoin_command(facts: Facts) -> Result<Plan, Problem> {
     match (facts.store, facts.peers) {
         _ if facts.recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
         _ if facts.is_copy => Err(Problem::Copy),
@@ -97,7 +100,7 @@ fn plan_rejoin(facts: Facts) -> Result<Plan, Problem> {
     }
 }
 
-fn plan_recover(facts: Facts) -> Result<Plan, Problem> {
+fn plan_member_recover_command(facts: Facts) -> Result<Plan, Problem> {
     if facts.recorded == Recorded::Etcd {
         return Err(Problem::JoinOnEtcd);
     }
@@ -130,11 +133,11 @@ fn plan_new_group(peers: Peers) -> Result<Plan, Problem> {
 }
 
 /// Fails unless the store can be opened and contains a state of this master's cluster.
-fn require_usable_store(facts: Facts) -> Result<(), Problem> {
-    match facts.store {
+fn require_usable_store(master_state: Facts) -> Result<(), Problem> {
+    match master_state.store {
         Store::Unfinished => Err(Problem::Unfinished),
         Store::Absent | Store::Joining => Err(Problem::Missing),
-        _ if !facts.has_keys => Err(Problem::NoKeys),
+        _ if !master_state.has_keys => Err(Problem::NoKeys),
         Store::Unreadable => Err(Problem::Unreadable),
         Store::Damaged => Err(Problem::Damaged),
         Store::Removed => Err(Problem::Removed),
@@ -143,14 +146,14 @@ fn require_usable_store(facts: Facts) -> Result<(), Problem> {
     }
 }
 
-fn choose_advice(problem: Problem, intent: Intent, facts: Facts) -> Advice {
-    let has_state = require_usable_store(facts).is_ok();
-    let is_healthy_member = matches!(facts.store, Store::Member | Store::Serving);
+fn choose_advice_for_refusal(problem: Problem, intent: Intent, master_state: Facts) -> Advice {
+    let has_state = require_usable_store(master_state).is_ok();
+    let is_healthy_member = matches!(master_state.store, Store::Member | Store::Serving);
     // If the store must be replaced, prefer a rejoin to a restore, because other masters have newer
     // data than any backup.
-    let replace_store = match facts.peers {
-        _ if facts.recorded == Recorded::Etcd => Advice::RepairEtcd,
-        _ if !facts.has_keys => Advice::GetKeys,
+    let replace_store = match master_state.peers {
+        _ if master_state.recorded == Recorded::Etcd => Advice::RepairEtcd,
+        _ if !master_state.has_keys => Advice::GetKeys,
         Peers::None => Advice::Restore,
         Peers::Unknown => Advice::RejoinOrRestore,
         _ => Advice::Rejoin,
@@ -162,17 +165,19 @@ fn choose_advice(problem: Problem, intent: Intent, facts: Facts) -> Advice {
         | Problem::Unreadable
         | Problem::Damaged
         | Problem::Foreign => replace_store,
-        Problem::Older if facts.peers < Peers::Silent => Advice::Recover,
+        Problem::Older if master_state.peers < Peers::Silent => Advice::Recover,
         Problem::Older | Problem::Removed | Problem::Outdated => Advice::Rejoin,
         Problem::OwnCluster | Problem::OtherGroup => Advice::RejoinWithToken,
         Problem::LivingQuorum if matches!(intent, Intent::Restore { .. }) => Advice::StopOthers,
         Problem::LivingQuorum if is_healthy_member => Advice::Start,
         Problem::LivingQuorum => Advice::Rejoin,
-        Problem::NoQuorum if is_healthy_member && facts.peers == Peers::Waiting => Advice::Start,
-        Problem::NoQuorum if has_state && facts.peers != Peers::Ahead => Advice::Recover,
+        Problem::NoQuorum if is_healthy_member && master_state.peers == Peers::Waiting => {
+            Advice::Start
+        }
+        Problem::NoQuorum if has_state && master_state.peers != Peers::Ahead => Advice::Recover,
         Problem::NoQuorum | Problem::PeerAhead => Advice::RecoverThere,
         Problem::NoAnswer if has_state => Advice::RejoinOrRecover,
-        Problem::NoAnswer if facts.has_keys => Advice::RejoinOrRestore,
+        Problem::NoAnswer if master_state.has_keys => Advice::RejoinOrRestore,
         Problem::NoAnswer => Advice::GetKeys,
         Problem::Occupied => Advice::Restore,
         Problem::InEtcd

@@ -37,7 +37,9 @@ pub fn list(data_dir: &Path) -> Vec<PathBuf> {
 pub fn describe(dir: &Path) -> String {
     match record::Record::read(dir).filter(|_| super::has_store(dir)) {
         None => "keys only".into(),
-        Some(record) if record.is_unstarted_restore() => "a restore that was never started".into(),
+        Some(record) if record.is_restored_but_never_started() => {
+            "a restore that was never started".into()
+        }
         Some(record) => format!("master {}, revision {} or later", record.member, record.revision),
     }
 }
@@ -46,7 +48,10 @@ pub fn describe(dir: &Path) -> String {
 ///
 /// Returns the directory that contains the former state. Returns `None` if there was no store and
 /// `replaces_keys` is false, because nothing had to be kept.
-pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<Option<PathBuf>> {
+pub(crate) fn move_store_to_former_dir(
+    data_dir: &Path,
+    replaces_keys: bool,
+) -> anyhow::Result<Option<PathBuf>> {
     let store = store_dir(data_dir);
     let marker = data_dir.join(RESTORING);
     if let Some(former) = finish_store_move(data_dir)? {
@@ -56,8 +61,9 @@ pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<
     // need not be kept.
     let has_store =
         !marker.exists() && ESSENTIAL_FILES.iter().any(|name| super::may_exist(&store.join(name)));
-    let former =
-        (has_store || replaces_keys).then(|| create_former_state(data_dir, false)).transpose()?;
+    let former = (has_store || replaces_keys)
+        .then(|| save_copy_of_master_files(data_dir, false))
+        .transpose()?;
     create_private_dir(&store).with_context(|| format!("cannot create {}", store.display()))?;
     let name = former.as_ref().filter(|_| has_store).and_then(|dir| dir.file_name());
     super::write_atomically(&marker, name.unwrap_or_default().as_encoded_bytes())?;
@@ -69,12 +75,12 @@ pub(crate) fn set_aside(data_dir: &Path, replaces_keys: bool) -> anyhow::Result<
 /// Saves a copy of the keys and records before they are changed. Returns the directory that
 /// contains the copy.
 pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
-    create_former_state(data_dir, false)
+    save_copy_of_master_files(data_dir, false)
 }
 
 /// Saves a copy of the keys and records, and also of the closed store if the disk has room for it.
 /// Returns the directory that contains the copy.
-pub(crate) fn keep_keys_and_store(data_dir: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn save_copy_of_keys_and_database(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let files = ESSENTIAL_FILES
         .iter()
         .flat_map(|name| fs::read_dir(store_dir(data_dir).join(name)))
@@ -82,7 +88,7 @@ pub(crate) fn keep_keys_and_store(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let bytes = files.flat_map(|file| file?.metadata()).map(|file| file.len()).sum();
     let room = Thresholds::around(data_dir).room_for_objects(data_dir)?;
     let has_room_for_store = room.check(bytes).is_ok();
-    create_former_state(data_dir, has_room_for_store)
+    save_copy_of_master_files(data_dir, has_room_for_store)
 }
 
 /// Finishes moving a store into `former`, if such a move has begun. Returns the directory of the
@@ -107,11 +113,11 @@ pub(crate) fn scratch_dir(data_dir: &Path) -> PathBuf {
 }
 
 /// Copies the files that are needed to open a store. The store must be closed.
-pub(crate) fn copy_store(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy_essential_store_files(from: &Path, to: &Path) -> io::Result<()> {
     copy_files(from, to, &ESSENTIAL_FILES)
 }
 
-fn create_former_state(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
+fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Result<PathBuf> {
     let parent_dir = data_dir.join(FORMER_DIR);
     let now = skiff_clock::now().strftime("%Y%m%dT%H%M%SZ");
     let names = std::iter::once(now.to_string()).chain((2..).map(|count| format!("{now}-{count}")));
@@ -124,7 +130,7 @@ fn create_former_state(data_dir: &Path, with_store: bool) -> anyhow::Result<Path
         let files = ["pki", record::FILE, membership::FILE, PRIMARY_IPV6, recovery::KEY_FILE];
         copy_files(data_dir, &part, &files)?;
         if with_store {
-            copy_store(&store_dir(data_dir), &store_dir(&part))?;
+            copy_essential_store_files(&store_dir(data_dir), &store_dir(&part))?;
         }
         skiff_files::rename(&part, &former)
     };

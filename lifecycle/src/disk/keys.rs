@@ -31,7 +31,7 @@ impl ClusterKeys {
     }
 
     /// Returns all keys that Secrets may be encrypted with. The current key is first.
-    pub(crate) fn all_sealing_keys(&self) -> Vec<[u8; 32]> {
+    pub(crate) fn all_encryption_keys(&self) -> Vec<[u8; 32]> {
         [&[self.current], &self.others[..]].concat()
     }
 

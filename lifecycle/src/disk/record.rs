@@ -79,12 +79,12 @@ impl Record {
         Self { member: FIRST_MEMBER_ID, backend, revision, address, members, ..Self::default() }
     }
 
-    pub(crate) fn is_unstarted_restore(&self) -> bool {
+    pub(crate) fn is_restored_but_never_started(&self) -> bool {
         self.member == FIRST_MEMBER_ID && self.group.is_empty()
     }
 
     /// Whether this master is the only member of its Raft group.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_only_raft_member(&self) -> bool {
         self.members.keys().eq([&self.member])
     }
 
@@ -134,7 +134,7 @@ impl Record {
     }
 
     /// Whether the master that has sent `stamp` is in the recorded Raft group.
-    pub(crate) fn matches_group(&self, stamp: &Stamp) -> bool {
+    pub(crate) fn matches_raft_group(&self, stamp: &Stamp) -> bool {
         self.group == format!("{:016x}", stamp.group()) && self.matches_cluster(stamp)
     }
 
@@ -157,7 +157,7 @@ impl Record {
 
     /// Whether `data_dir` is a copy of another data directory. That is the case if the record has
     /// the path of a different directory, and that directory still has a cluster.
-    pub(crate) fn is_copy(&self, data_dir: &Path) -> bool {
+    pub(crate) fn is_copy_of_other_data_dir(&self, data_dir: &Path) -> bool {
         let original = self.path.as_ref().map(PathBuf::from);
         original.is_some_and(|original| {
             has_cluster(&original) && !skiff_files::is_same_place(&original, data_dir)

@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 
 use super::{Master, Outcome, is_local_address};
 use crate::disk::record::Record;
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 use crate::{join, peers};
 
 /// Returns the member id of the master in `data_dir`, or `None` if that master has never had a
@@ -29,8 +29,8 @@ pub async fn set_addresses(
     given: &[(u64, IpAddr, Option<u16>)],
 ) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    let Some(MasterSurvey { own_record, keys, .. }) =
-        MasterSurvey::for_repair(data_dir, is_running).await
+    let Some(ObservedMasterState { own_record, keys, .. }) =
+        ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running).await
     else {
         return Ok(Outcome::NeedsStop);
     };
@@ -63,7 +63,7 @@ pub async fn set_addresses(
             continue;
         };
         ensure!(
-            response.is_in_group_of(&own_record),
+            response.is_in_same_raft_group(&own_record),
             "the master at {new} belongs to another cluster or group"
         );
         let actual_id = response.member_id().unwrap_or(*id);

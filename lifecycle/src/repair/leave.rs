@@ -16,7 +16,7 @@ use crate::disk::membership::{self, Membership};
 use crate::disk::{self, RESTORING, former, record};
 use crate::peers::{self, PeerResponse};
 use crate::start::{self, Settings};
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 
 /// The timeout for removing a member. A removal may have to wait for an election, or for another
 /// master that is leaving.
@@ -31,13 +31,13 @@ const NOTHING_TO_DO: Outcome = Outcome::Done(Vec::new());
 /// If the removal fails, the error contains the command to run on one of the remaining masters.
 pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let Master { data_dir, is_running } = master;
-    let facts = MasterSurvey::from_files(data_dir, false).facts;
+    let facts = ObservedMasterState::from_files(data_dir, false).facts;
     let is_master =
         facts.has_joined || matches!(facts.recorded, Recorded::BuiltIn | Recorded::Unknown);
     if !is_master || facts.is_copy || facts.peers == Peers::None && !is_running {
         return Ok(NOTHING_TO_DO);
     }
-    let survey = MasterSurvey::for_repair(data_dir, is_running).await;
+    let survey = ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running).await;
     let Some(mut survey) = survey else { return Ok(Outcome::NeedsStop) };
     let is_joining = survey.own_record.cluster.is_none() && survey.own_record.members.is_empty();
     if let Some(saved) = Membership::read(data_dir).ok().flatten().filter(|_| is_joining) {
@@ -47,8 +47,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     // An outdated store normally belongs to a replaced Raft group, which it need not leave. The
     // exception is an old disk image of the first master. Its store lists no other member and
     // counts as outdated, but the master still has a vote in the present group.
-    let is_replaced = survey.facts.store == Store::Outdated && !survey.own_record.is_alone();
-    let is_alone = survey.facts.store != Store::Outdated && survey.own_record.is_alone();
+    let is_replaced =
+        survey.facts.store == Store::Outdated && !survey.own_record.is_only_raft_member();
+    let is_alone = survey.facts.store != Store::Outdated && survey.own_record.is_only_raft_member();
     if is_replaced || is_alone {
         return Ok(NOTHING_TO_DO);
     }
@@ -81,7 +82,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
         if is_joining {
             !response.has_voter(id)
         } else {
-            response.is_in_group_of(&survey.own_record)
+            response.is_in_same_raft_group(&survey.own_record)
         }
     };
     let others = Vec::from_iter(survey.responses.iter().filter(is_in_own_group).cloned());
@@ -91,7 +92,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     if !is_known_original && survey.facts.peers == Peers::Quorum {
         return Err(possible_copy_error("the master's record contains no directory path"));
     }
-    remove_from_group(&survey, id, &others)
+    remove_master_from_raft_group(&survey, id, &others)
         .await
         .map_err(|error| not_left_error(format!("{error:#}")))?;
     Ok(Outcome::Done(vec![format!("master {id} has left its group")]))
@@ -101,14 +102,14 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
 /// node in the same data directory are not changed. The caller must have locked the directory.
 pub async fn undo_join(data_dir: &Path) -> anyhow::Result<()> {
     leave(Master { data_dir, is_running: false }).await?;
-    former::set_aside(data_dir, true)?;
+    former::move_store_to_former_dir(data_dir, true)?;
     let files = ["pki", pki::URL_FILE, membership::FILE, record::FILE, RESTORING];
     files.iter().try_for_each(|name| disk::remove_durably(&data_dir.join(name)))?;
     Ok(())
 }
 
-async fn remove_from_group(
-    survey: &MasterSurvey<'_>,
+async fn remove_master_from_raft_group(
+    survey: &ObservedMasterState<'_>,
     id: u64,
     others: &[PeerResponse],
 ) -> anyhow::Result<()> {

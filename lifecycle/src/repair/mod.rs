@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use crate::decision::Recorded;
-use crate::survey::{MasterSurvey, is_local_address};
+use crate::survey::{ObservedMasterState, is_local_address};
 pub use addresses::{own_id, set_addresses};
 pub use leave::{leave, undo_join};
 pub use recover::recover;
@@ -49,7 +49,7 @@ const REJOIN_OTHERS_ADVICE: &str = "if the cluster has other masters, run `skiff
 
 /// Fails if no master has ever used this data directory.
 pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
-    let facts = MasterSurvey::from_files(data_dir, false).facts;
+    let facts = ObservedMasterState::from_files(data_dir, false).facts;
     ensure!(
         facts.recorded != Recorded::Nothing || facts.has_keys,
         "{} holds no master; run this command on a master, or give its --data-dir. A new \
@@ -60,7 +60,7 @@ pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the line that tells the user where the former state or the former keys were set aside.
-fn set_aside_message(former: Option<PathBuf>) -> Option<String> {
+fn old_data_location_message(former: Option<PathBuf>) -> Option<String> {
     former.map(|dir| {
         let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };
         format!("the former {kept} set aside in {}", dir.display())

@@ -3,25 +3,27 @@
 
 use anyhow::Context;
 
-use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, set_aside_message};
+use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, old_data_location_message};
 use crate::decision::{Intent, Plan};
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, REPLACED, former, store_dir};
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 
 /// Makes this master the only member of a new Raft group.
 pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Result<Outcome> {
-    let Some(mut survey) = MasterSurvey::for_repair(data_dir, is_running).await else {
+    let Some(mut survey) =
+        ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running).await
+    else {
         return Ok(Outcome::NeedsStop);
     };
     survey.query_peers(true).await;
-    if survey.decide(Intent::Recover)? == Plan::Resume {
+    if survey.decide_start_or_repair(Intent::Recover)? == Plan::Resume {
         return Ok(Outcome::Done(vec!["this master has a quorum; nothing to recover".into()]));
     }
     if is_running {
         return Ok(Outcome::NeedsStop);
     }
-    let former = former::keep_keys_and_store(data_dir)?;
+    let former = former::save_copy_of_keys_and_database(data_dir)?;
     disk::remove_durably(&data_dir.join(FORCED))?;
     let keys = survey.keys.context("this master's keys are missing")?;
     let store = keys.open_store(&store_dir(data_dir), true).await?;
@@ -35,7 +37,7 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
          are lost";
     let lines = [
         Some(done.to_owned()),
-        set_aside_message(Some(former)),
+        old_data_location_message(Some(former)),
         Some(REJOIN_OTHERS_ADVICE.to_owned()),
     ];
     Ok(Outcome::Done(lines.into_iter().flatten().collect()))

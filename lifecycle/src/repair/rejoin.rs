@@ -12,11 +12,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::Context;
 
-use super::{Master, Outcome, is_local_address, leave, set_aside_message};
+use super::{Master, Outcome, is_local_address, leave, old_data_location_message};
 use crate::decision::{Intent, Plan, Store};
 use crate::disk::membership::Membership;
 use crate::peers::{self, PeerResponse};
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 use crate::{disk, join};
 
 /// The arguments of `skiff member rejoin`, together with the settings of the installed master.
@@ -42,7 +42,9 @@ impl Rejoin {
     /// rejoin.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let Master { data_dir, is_running } = master;
-        let Some(mut survey) = MasterSurvey::for_repair(data_dir, is_running).await else {
+        let Some(mut survey) =
+            ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running).await
+        else {
             return Ok(Outcome::NeedsStop);
         };
         match &self.urls {
@@ -57,7 +59,7 @@ impl Rejoin {
             None => survey.add_former_peer_addresses(),
         }
         survey.query_peers(true).await;
-        if survey.decide(Intent::Rejoin)? == Plan::Resume {
+        if survey.decide_start_or_repair(Intent::Rejoin)? == Plan::Resume {
             let done = "this master serves with a quorum; nothing to repair. To join another cluster, \
                  give that cluster's URL and --token";
             return Ok(Outcome::Done(vec![done.into()]));
@@ -73,7 +75,7 @@ impl Rejoin {
         // Remove the old member id only within the same Raft group. After a restore, the same id
         // may belong to a different master.
         let old_id = survey.own_record.member;
-        let is_same_group = target.is_in_group_of(&survey.own_record);
+        let is_same_group = target.is_in_same_raft_group(&survey.own_record);
         if is_same_group && target.lists_member(old_id) {
             peers::members(&target.client, "DELETE", &format!("/{old_id}"))
                 .await
@@ -102,7 +104,7 @@ impl Rejoin {
         if changes_cluster && survey.facts.store != Store::Unfinished {
             lines.extend(leave(master).await.err().map(|error| format!("{error:#}")));
         }
-        lines.extend(set_aside_message(join::save_join_answer(
+        lines.extend(old_data_location_message(join::save_join_answer(
             data_dir,
             &target.url,
             self.token.as_deref(),
@@ -115,7 +117,7 @@ impl Rejoin {
     /// because they give access to more information than a token. Otherwise it uses the token.
     async fn query_given_master(
         &self,
-        survey: &MasterSurvey<'_>,
+        survey: &ObservedMasterState<'_>,
         url: &str,
     ) -> anyhow::Result<PeerResponse> {
         if let Some(keys) = &survey.keys
@@ -135,7 +137,7 @@ impl Rejoin {
     /// address is free. So a member that the Raft group lists at this address cannot be running.
     fn choose_free_address(
         &self,
-        survey: &MasterSurvey,
+        survey: &ObservedMasterState,
         target: &PeerResponse,
     ) -> anyhow::Result<SocketAddr> {
         let last = survey.listening_address();
@@ -147,7 +149,7 @@ impl Rejoin {
         let listed = members
             .find(|member| member.id == id)
             .and_then(|member| member.address.parse::<SocketAddr>().ok())
-            .filter(|_| target.is_in_group_of(&survey.own_record));
+            .filter(|_| target.is_in_same_raft_group(&survey.own_record));
 
         // Prefer the configured IP address, and then an earlier address that this machine still has.
         let mut known = [last].into_iter().chain(listed).map(|address| address.ip());

@@ -20,7 +20,7 @@ use crate::decision::{Flags, Intent, Join, Peers, Plan, Recorded};
 use crate::disk::membership::{Membership, hash_token};
 use crate::disk::record::Record;
 use crate::disk::{self, FORCED, store_dir};
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 use crate::{join, peers};
 pub use settings::{Opened, Settings};
 
@@ -28,11 +28,11 @@ pub use settings::{Opened, Settings};
 /// start is refused, no new keys are created in the data directory.
 pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     let data_dir = &settings.api.data_dir;
-    let flags = flags_for_decision(settings);
+    let flags = start_flags_from_settings(settings);
 
     // Examine the store before the API server starts. The store cannot reach a quorum yet, because
     // other masters reach it only through the API server.
-    let mut survey = MasterSurvey::from_files(data_dir, flags.uses_etcd);
+    let mut survey = ObservedMasterState::from_files(data_dir, flags.uses_etcd);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
         // An early release did not write the record, so write it now. If that fails, the next start
         // tries again.
@@ -55,7 +55,7 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
         }
     }
 
-    let plan = survey.decide(Intent::Start(flags));
+    let plan = survey.decide_start_or_repair(Intent::Start(flags));
     if let Some((_, store)) = examined.take_if(|_| !matches!(plan, Ok(Plan::Resume))) {
         // Ignore an error on closing. After a refusal, the refusal is the more useful error, and
         // any other plan opens the store again.
@@ -97,7 +97,7 @@ pub async fn watch(
     members_rx.mark_changed();
     successor_rx.mark_changed();
     let record = Record::read(&data_dir).unwrap_or_default();
-    let mut publishing = std::pin::pin!(publish_moved_addresses(&record, &store).fuse());
+    let mut publishing = std::pin::pin!(publish_new_master_addresses(&record, &store).fuse());
     loop {
         tokio::select! {
             () = &mut publishing => {}
@@ -108,9 +108,9 @@ pub async fn watch(
             }
             Ok(()) = successor_rx.changed() => {
                 let Some(successor) = *successor_rx.borrow() else { continue };
-                let mut survey = MasterSurvey::from_files(&data_dir, false);
-                survey.record_successor(&successor.to_string());
-                if let Err(refused) = survey.decide(Intent::Start(Flags::default())) {
+                let mut survey = ObservedMasterState::from_files(&data_dir, false);
+                survey.mark_as_replaced_by_newer_group(&successor.to_string());
+                if let Err(refused) = survey.decide_start_or_repair(Intent::Start(Flags::default())) {
                     return refused.into();
                 }
             }
@@ -121,7 +121,7 @@ pub async fn watch(
 /// Passes the addresses from `skiff member set-address` on to the Raft group, as soon as the group
 /// has a quorum. This is needed because the leader may be a master that does not know the new
 /// addresses. If an address is wrong, the affected member corrects it itself.
-async fn publish_moved_addresses(record: &Record, store: &Store) {
+async fn publish_new_master_addresses(record: &Record, store: &Store) {
     for (&id, address) in
         record.moved.iter().filter(|(id, new)| record.members.get(id) != Some(new))
     {
@@ -144,7 +144,7 @@ async fn publish_moved_addresses(record: &Record, store: &Store) {
     }
 }
 
-fn flags_for_decision(settings: &Settings) -> Flags {
+fn start_flags_from_settings(settings: &Settings) -> Flags {
     let data_dir = &settings.api.data_dir;
     let saved = Membership::read(data_dir).ok().flatten();
     let join = match (&settings.join, &settings.token, saved) {
@@ -165,7 +165,11 @@ fn flags_for_decision(settings: &Settings) -> Flags {
 }
 
 /// Queries the other members of the store's Raft group, and the masters that `--join` specifies.
-async fn query_peers_at_start(survey: &mut MasterSurvey<'_>, settings: &Settings, flags: Flags) {
+async fn query_peers_at_start(
+    survey: &mut ObservedMasterState<'_>,
+    settings: &Settings,
+    flags: Flags,
+) {
     if flags.uses_etcd {
         return;
     }
@@ -188,10 +192,12 @@ async fn query_peers_at_start(survey: &mut MasterSurvey<'_>, settings: &Settings
     if let Some(successor) =
         survey.decisive_response.clone().filter(|_| survey.facts.peers == Peers::Successor)
     {
-        return survey.record_successor(successor.address());
+        return survey.mark_as_replaced_by_newer_group(successor.address());
     }
-    for other in
-        survey.responses.iter().filter(|response| !response.is_in_group_of(&survey.own_record))
+    for other in survey
+        .responses
+        .iter()
+        .filter(|response| !response.is_in_same_raft_group(&survey.own_record))
     {
         warn!("the master at {} serves another cluster or group than this master", other.address());
     }
@@ -227,13 +233,13 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
 
 /// Adds advice about the right repair to an error of the store.
 fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
-    let mut survey = MasterSurvey::from_files(data_dir, false);
+    let mut survey = ObservedMasterState::from_files(data_dir, false);
     let store_error = match to_repairable_error(error, data_dir) {
         Ok(store_error) => store_error,
         Err(other_error) => return other_error,
     };
     survey.examine_store(Err(&store_error));
-    match survey.decide(Intent::Start(Flags::default())) {
+    match survey.decide_start_or_repair(Intent::Start(Flags::default())) {
         Err(refused) if disk::has_store(data_dir) => refused.into(),
         _ => store_error.into(),
     }

@@ -51,7 +51,7 @@ pub async fn restore(
     // First rescue the files of a claim that is being deleted. The rescue must not wait for the
     // verification of a large archive, and it must also work if the archive is damaged. Besides,
     // the advice of later checks may make the user stop a pod, which erases the files.
-    let endangered = match find_present_volume(client, name).await? {
+    let endangered = match find_volume_in_cluster(client, name).await? {
         Some(volume) => Endangered::find(client, &volume).await?,
         None => Endangered::default(),
     };
@@ -68,7 +68,7 @@ pub async fn restore(
     }
 
     // Check the backup, the objects, the nodes and the pods.
-    let (saved_volume, archive) = find_in_backup(backup, name)?;
+    let (saved_volume, archive) = find_volume_in_backup(backup, name)?;
     let progress = Progress::on_terminal(archive.length);
     let bytes = archive.verify_checksum(&move |bytes| progress.show(bytes));
     let bytes = bytes.map_err(|error| {
@@ -91,11 +91,12 @@ pub async fn restore(
         "the files in the backup need {}; expand the claim first",
         size(needed)
     );
-    let place = VolumePlacement::choose_and_check(client, &objects, node, facts, bytes).await?;
+    let place =
+        VolumePlacement::choose_and_check_target_node(client, &objects, node, facts, bytes).await?;
     crate::volumes::wait_for_removed_pods(client, &objects.volume).await?;
-    pods::find_blocking_pods(client, &objects.volume, &place).await?;
+    pods::find_pods_blocking_restore(client, &objects.volume, &place).await?;
     if place.former.is_some() && !is_shared(&objects.volume) {
-        place.warn_if_pods_cannot_follow(client, &objects.volume, messages).await?;
+        place.warn_if_pods_cannot_run_on_new_node(client, &objects.volume, messages).await?;
     }
     place.plan.warn_if_empty(name, messages).await;
 
@@ -103,14 +104,14 @@ pub async fn restore(
     // system of that size. The prefix `backup-` lets the agent enlarge the file system.
     let prefix = if size_limit(saved_volume).is_some() { "backup-" } else { "" };
     let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
-    objects.ensure_marked_and_bound(client, &place.node, &transfer, messages).await?;
+    objects.ensure_volume_blocked_and_claim_bound(client, &place.node, &transfer, messages).await?;
     let volume = objects.volume.name_any();
     let target_name = place.node.name_any();
     let is_filled = async {
         if place.keeps_files {
             return Ok(false);
         }
-        pods::replace_blocking_pods(client, &objects.volume, &place, messages).await?;
+        pods::replace_pods_blocking_restore(client, &objects.volume, &place, messages).await?;
         let switch_to_target_node = |current: &mut PersistentVolume| {
             unmark(&mut current.clone(), &transfer)?;
             // Record that the volume had a directory. Then no pod can treat it as a new, empty
@@ -181,7 +182,7 @@ pub async fn restore(
 }
 
 /// The volume that `NAMESPACE/CLAIM` or `pv/NAME` refers to in the running cluster.
-async fn find_present_volume(
+async fn find_volume_in_cluster(
     client: &Client,
     name: &str,
 ) -> anyhow::Result<Option<PersistentVolume>> {
@@ -203,7 +204,7 @@ fn node_has_files_message(node: &str, facts: Facts) -> String {
 }
 
 /// Finds the PersistentVolume and the archive of `NAMESPACE/CLAIM` or `pv/NAME` in a backup.
-fn find_in_backup<'a>(
+fn find_volume_in_backup<'a>(
     backup: &'a Catalog,
     name: &str,
 ) -> anyhow::Result<(&'a PersistentVolume, &'a TarMember)> {
@@ -249,8 +250,8 @@ async fn import_with_retries(
     root.set_size(0);
     empty.append_data(&mut root, "./", std::io::empty())?;
     let empty = empty.into_inner()?;
-    let was_unused =
-        archive.has_nothing_below_root()? && archive.verify_checksum(&|_| {})? < empty.len() as u64;
+    let was_unused = archive.is_archive_of_empty_volume()?
+        && archive.verify_checksum(&|_| {})? < empty.len() as u64;
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
     let may_enlarge = transfer.to_string().contains("backup-");

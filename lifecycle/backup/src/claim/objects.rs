@@ -23,7 +23,7 @@ use super::{REACTION_TIMEOUT, wait_until_done_or_deleted};
 use crate::Messages;
 use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 use crate::volumes::replacement::Facts;
-use crate::volumes::{is_rescued, reclaim_policy, relocate, update};
+use crate::volumes::{reclaim_policy, relocate, update, was_kept_after_claim_deletion};
 
 /// The error message for a claim whose volume Skiff does not store on a node, such as a CSI volume.
 const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot restore files into \
@@ -99,7 +99,7 @@ impl ClaimObjects {
                 });
             }
             if !is_named {
-                rescued = find_rescued_volume(saved_claim, &all_volumes, backup);
+                rescued = find_kept_volume_of_deleted_claim(saved_claim, &all_volumes, backup);
             }
             let claim = claim.insert(present.unwrap_or_else(|| claim_for_recreation(saved_claim)));
             name = match (claim.uid(), volume_name_of_claim(claim)) {
@@ -165,7 +165,8 @@ impl ClaimObjects {
         messages: Messages,
     ) -> anyhow::Result<()> {
         let Some(claim) = &self.claim else { return Ok(()) };
-        let gets_rescued_volume = claim.uid().is_none() && is_rescued(&self.volume);
+        let gets_rescued_volume =
+            claim.uid().is_none() && was_kept_after_claim_deletion(&self.volume);
         if gets_rescued_volume && facts.overwrite {
             (messages.warn)(
                 "--overwrite replaces the files that were rescued from the deleted claim",
@@ -192,7 +193,7 @@ impl ClaimObjects {
 
     /// Whether the API objects need no repair: the volume and its claim exist, and no transfer
     /// blocks the volume.
-    pub(super) fn need_no_repair(&self) -> bool {
+    pub(super) fn are_volume_and_claim_usable(&self) -> bool {
         self.existed
             && blocked(&self.volume).is_none()
             && self.claim.as_ref().is_none_or(|claim| claim.uid().is_some())
@@ -200,7 +201,7 @@ impl ClaimObjects {
 
     /// Marks the volume with the annotation of `transfer`, creates the missing objects, and waits
     /// until the claim is bound. If the volume has to be created, it is placed on `node`.
-    pub(super) async fn ensure_marked_and_bound(
+    pub(super) async fn ensure_volume_blocked_and_claim_bound(
         &mut self,
         client: &Client,
         node: &Node,
@@ -274,7 +275,7 @@ impl ClaimObjects {
 /// Returns the name of the volume that was rescued when the backup's `claim`, or a later claim of
 /// the same name, was deleted. The volume of an even earlier claim does not count, because the
 /// backup has newer files than that volume.
-fn find_rescued_volume(
+fn find_kept_volume_of_deleted_claim(
     claim: &PersistentVolumeClaim,
     all: &[PersistentVolume],
     backup: &Catalog,
@@ -286,8 +287,11 @@ fn find_rescued_volume(
         });
         let name = volume.name_any();
         let is_of_earlier_claim = volume_name_of_claim(claim) != Some(&name)
-            && backup.volume_named(&name).is_some_and(is_rescued);
-        is_rescued(volume) && was_of_this_claim && !is_of_earlier_claim && home(volume).is_some()
+            && backup.volume_named(&name).is_some_and(was_kept_after_claim_deletion);
+        was_kept_after_claim_deletion(volume)
+            && was_of_this_claim
+            && !is_of_earlier_claim
+            && home(volume).is_some()
     };
     let candidates = all.iter().filter(is_candidate);
     // Take the oldest volume. It belongs to the claim that was deleted first, so its files are the

@@ -35,7 +35,7 @@ pub(super) struct VolumePlacement {
 impl VolumePlacement {
     /// Chooses the node for the restore. Fails if the restore could lose files, or if the node has
     /// no room for `bytes`.
-    pub(super) async fn choose_and_check(
+    pub(super) async fn choose_and_check_target_node(
         client: &Client,
         objects: &ClaimObjects,
         requested_name: Option<&str>,
@@ -115,7 +115,7 @@ impl VolumePlacement {
             plan_replacement(Facts { volume_has_files: !is_empty || home_has_files, ..facts });
         let keeps_files = plan == Plan::Keep && !is_empty && (stays_on_home || !objects.existed);
         ensure!(
-            !(keeps_files && objects.need_no_repair()),
+            !(keeps_files && objects.are_volume_and_claim_usable()),
             node_has_files_message(&target_name, facts)
         );
         // If the PersistentVolume was deleted, nothing records which of two nodes has the newer
@@ -153,7 +153,7 @@ impl VolumePlacement {
     }
 
     /// Warns the user if the pods of a local volume may be unable to run on the volume's new node.
-    pub(super) async fn warn_if_pods_cannot_follow(
+    pub(super) async fn warn_if_pods_cannot_run_on_new_node(
         &self,
         client: &Client,
         volume: &PersistentVolume,

@@ -20,7 +20,7 @@ use crate::volumes::{self, is_running, pods_of};
 /// pod has started on a ready node, so that its containers need their grace period.
 ///
 /// Fails if such a started pod has no controller that would create it again.
-pub(super) async fn find_blocking_pods(
+pub(super) async fn find_pods_blocking_restore(
     client: &Client,
     volume: &PersistentVolume,
     place: &VolumePlacement,
@@ -54,7 +54,7 @@ pub(super) async fn find_blocking_pods(
 
 /// Deletes the pods that block the restore, and waits until they no longer exist. The volume's
 /// transfer annotation keeps the replacement pods from starting.
-pub(super) async fn replace_blocking_pods(
+pub(super) async fn replace_pods_blocking_restore(
     client: &Client,
     volume: &PersistentVolume,
     place: &VolumePlacement,
@@ -97,7 +97,7 @@ pub(super) async fn replace_blocking_pods(
         }
         Ok(())
     };
-    let pods = find_blocking_pods(client, volume, place).await?;
+    let pods = find_pods_blocking_restore(client, volume, place).await?;
     futures::future::join_all(pods.into_iter().map(replace_pod)).await.into_iter().collect()
 }
 

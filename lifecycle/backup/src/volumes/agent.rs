@@ -53,14 +53,21 @@ impl Agent {
     /// Returns the approximate size of the volume's files in bytes. The result is zero only if the
     /// volume has no files.
     pub async fn usage(&self) -> anyhow::Result<u64> {
-        self.request_and_await_report(Request::get(self.action_url("/usage", None)), &|_| {}).await
+        self.send_request_and_await_final_status(
+            Request::get(self.action_url("/usage", None)),
+            &|_| {},
+        )
+        .await
     }
 
     /// Whether the volume has any file on this node. Unlike [`Self::usage`], this does not visit
     /// all files.
     pub async fn has_files(&self) -> anyhow::Result<bool> {
         Ok(self
-            .request_and_await_report(Request::get(self.action_url("/hasFiles", None)), &|_| {})
+            .send_request_and_await_final_status(
+                Request::get(self.action_url("/hasFiles", None)),
+                &|_| {},
+            )
             .await?
             > 0)
     }
@@ -72,7 +79,7 @@ impl Agent {
         transfer: &Transfer,
         progress: ProgressCallback<'_>,
     ) -> anyhow::Result<u64> {
-        self.request_and_await_report(
+        self.send_request_and_await_final_status(
             Request::put(self.action_url("/fetch", Some(transfer))),
             progress,
         )
@@ -81,9 +88,12 @@ impl Agent {
 
     /// Deletes the copy of the volume that a move has left on this node.
     pub async fn remove_copy(&self) -> anyhow::Result<()> {
-        self.request_and_await_report(Request::delete(self.action_url("/copy", None)), &|_| {})
-            .await
-            .map(drop)
+        self.send_request_and_await_final_status(
+            Request::delete(self.action_url("/copy", None)),
+            &|_| {},
+        )
+        .await
+        .map(drop)
     }
 
     /// Writes the volume's files to `out` as a tar file. The error is an [`std::io::Error`] only if
@@ -158,7 +168,7 @@ impl Agent {
 
     /// Sends a request to the agent, and waits for the final report. Returns the number of bytes in
     /// that report.
-    async fn request_and_await_report(
+    async fn send_request_and_await_final_status(
         &self,
         request: request::Builder,
         progress: ProgressCallback<'_>,

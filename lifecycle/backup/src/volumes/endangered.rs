@@ -33,7 +33,7 @@ impl Endangered {
     /// Finds the volumes whose files would be erased if a restore or an import into `volume`
     /// continued.
     pub async fn find(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Self> {
-        Self::find_volumes_in_danger(client, volume, false).await
+        Self::find_volumes_erased_when_pods_stop(client, volume, false).await
     }
 
     /// Finds the volumes whose files would be erased if the user scaled the workload of `volume` to
@@ -42,10 +42,10 @@ impl Endangered {
         client: &Client,
         volume: &PersistentVolume,
     ) -> anyhow::Result<Self> {
-        Self::find_volumes_in_danger(client, volume, true).await
+        Self::find_volumes_erased_when_pods_stop(client, volume, true).await
     }
 
-    async fn find_volumes_in_danger(
+    async fn find_volumes_erased_when_pods_stop(
         client: &Client,
         volume: &PersistentVolume,
         scales_down: bool,
@@ -149,7 +149,7 @@ impl Endangered {
 
 /// Whether [`Endangered::rescue`] has kept this volume for a deleted claim that has not been
 /// created again yet.
-pub(crate) fn is_rescued(volume: &PersistentVolume) -> bool {
+pub(crate) fn was_kept_after_claim_deletion(volume: &PersistentVolume) -> bool {
     volume.annotations().contains_key(RESCUED)
 }
 

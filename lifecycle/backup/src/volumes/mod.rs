@@ -21,7 +21,7 @@ use skiff_client::Api;
 
 pub use agent::{Agent, Exported};
 pub use endangered::Endangered;
-pub(crate) use endangered::{is_rescued, reclaim_policy};
+pub(crate) use endangered::{reclaim_policy, was_kept_after_claim_deletion};
 pub use holds::wait_for_removed_pods;
 pub(crate) use nodes::query_other_nodes_for_files;
 pub use nodes::{names, node_named};

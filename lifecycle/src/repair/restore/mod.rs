@@ -17,13 +17,13 @@ use skiff_files::room::Thresholds;
 use skiff_ip::Family;
 use skiff_store::{Contents, Revision, StoreConfig};
 
-use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, set_aside_message};
+use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, old_data_location_message};
 use crate::access::Plan;
 use crate::decision::{Intent, Recorded, Store};
 use crate::disk::membership::{self, FIRST_MEMBER_ID, Membership};
 use crate::disk::record::Record;
 use crate::disk::{self, former, keys, store_dir};
-use crate::survey::MasterSurvey;
+use crate::survey::ObservedMasterState;
 use replaced::ReplacedState;
 pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
@@ -66,8 +66,8 @@ impl Restore {
         let replaces_keys = keys::would_replace_secrets(&own_keys, &keys.files);
         let before = Record::read(data_dir).unwrap_or_default();
         let changes_cluster = before.cluster.is_some() && before.cluster != *cluster_id;
-        let survey = self.gather_facts(master, changes_cluster).await;
-        survey.decide_with_backup_arguments(
+        let survey = self.inspect_masters_before_restore(master, changes_cluster).await;
+        survey.decide_start_or_repair_with_backup_hint(
             Intent::Restore { replaces: self.replaces },
             &self.arguments,
         )?;
@@ -93,8 +93,10 @@ impl Restore {
 
         // From here on, a marker file prevents any start of the master until the new store is
         // complete.
-        let former =
-            former::set_aside(data_dir, replaces_keys || survey.facts.recorded == Recorded::Etcd)?;
+        let former = former::move_store_to_former_dir(
+            data_dir,
+            replaces_keys || survey.facts.recorded == Recorded::Etcd,
+        )?;
         notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
         let highest_used_revision = before.revision.max(survey.own_record.revision);
         Record::for_restored_store(highest_used_revision, survey.own_record.address())
@@ -104,9 +106,13 @@ impl Restore {
         }
         notes.extend(self.restore_identity_files(data_dir)?);
         notes.extend(backup.stage(data_dir, &thresholds)?);
-        let replaced =
-            ReplacedState::find_newest(data_dir, &self.source, former.as_ref(), survey.facts.store)
-                .await;
+        let replaced = ReplacedState::find_newest_old_store(
+            data_dir,
+            &self.source,
+            former.as_ref(),
+            survey.facts.store,
+        )
+        .await;
         let mut access_plan = Plan::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
         let Contents { keys: count, revision } = skiff_store::restore_with_writes(
@@ -145,29 +151,31 @@ impl Restore {
         let done =
             format!("restored {count} objects of revision {revision} into {}", data_dir.display());
         let mut lines = vec![done];
-        lines.extend(set_aside_message(former).map(|line| line + undo));
-        lines.extend(replaced.access_report(&access_plan, data_dir));
+        lines.extend(old_data_location_message(former).map(|line| line + undo));
+        lines.extend(replaced.report_who_can_access_cluster(&access_plan, data_dir));
         lines.extend(notes);
         Ok(Outcome::Done(lines))
     }
 
-    async fn gather_facts<'a>(
+    async fn inspect_masters_before_restore<'a>(
         &self,
         master: Master<'a>,
         changes_cluster: bool,
-    ) -> MasterSurvey<'a> {
+    ) -> ObservedMasterState<'a> {
         let Master { data_dir, is_running } = master;
-        let mut survey = MasterSurvey::from_files(data_dir, false);
+        let mut survey = ObservedMasterState::from_files(data_dir, false);
         if !self.starts {
             return survey;
         }
         if survey.facts.recorded == Recorded::Etcd {
             survey.facts.store = Store::Member;
-        } else if survey.own_record.is_unstarted_restore() && !is_running {
+        } else if survey.own_record.is_restored_but_never_started() && !is_running {
             // An earlier restore was interrupted before the master started.
             survey.facts.store = Store::Unfinished;
         } else {
-            survey = MasterSurvey::for_repair(data_dir, is_running).await.unwrap_or(survey);
+            survey = ObservedMasterState::inspect_local_master_for_repair(data_dir, is_running)
+                .await
+                .unwrap_or(survey);
         }
         // Do not query the other masters if this running master does not respond. Without its id,
         // its own response could not be distinguished from another master's.
@@ -187,7 +195,7 @@ impl Restore {
         {
             survey.query_peers(true).await;
         }
-        survey.query_peers_with_keys(&self.source.keys, true).await;
+        survey.query_peers_using_cluster_keys(&self.source.keys, true).await;
         survey
     }
 
@@ -240,7 +248,7 @@ impl Restore {
         else {
             return Ok(None);
         };
-        let Some(present_name) = self.node_name_to_keep(data_dir)? else {
+        let Some(present_name) = self.existing_node_name_still_in_use(data_dir)? else {
             skiff_agent::name::keep(data_dir, saved_name).context("cannot keep the node's name")?;
             return Ok(Some(format!("this machine takes the place of the node {saved_name}")));
         };
@@ -255,7 +263,7 @@ impl Restore {
 
     /// Returns the name that this machine's node must keep. Returns `None` if the node can take the
     /// node name that is saved in the backup.
-    fn node_name_to_keep(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
+    fn existing_node_name_still_in_use(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         if let Some(name) = disk::node_name(data_dir)? {
             return Ok(Some(name));
         }

@@ -35,7 +35,7 @@ impl ReplacedState {
     /// `aside` is the directory into which this restore has moved the present state, and
     /// `condition` is the state that its store was in. This function never fails, because a broken
     /// store is the usual reason for a restore.
-    pub(super) async fn find_newest(
+    pub(super) async fn find_newest_old_store(
         data_dir: &Path,
         source: &RestoreSource,
         aside: Option<&PathBuf>,
@@ -51,7 +51,8 @@ impl ReplacedState {
                         matches!(condition, Store::Older | Store::Outdated | Store::Removed);
                     // Do not count an earlier restore that was never started as the newest state.
                     // It may have been interrupted before it printed its list of valid access.
-                    let is_newest = is_present && !is_behind && !record.is_unstarted_restore();
+                    let is_newest =
+                        is_present && !is_behind && !record.is_restored_but_never_started();
                     let uncertainty =
                         format!("the state in {} may not be the newest", dir.display());
                     return Self {
@@ -70,13 +71,17 @@ impl ReplacedState {
     }
 
     /// Returns the lines that tell the user who has access to the restored cluster.
-    pub(super) fn access_report(&self, plan: &Plan, data_dir: &Path) -> Vec<String> {
+    pub(super) fn report_who_can_access_cluster(
+        &self,
+        plan: &Plan,
+        data_dir: &Path,
+    ) -> Vec<String> {
         let mut lines = plan.report_revoked(data_dir);
         if let Some(uncertainty) = &self.uncertainty {
-            lines.extend(plan.report_all_valid(data_dir, uncertainty));
+            lines.extend(plan.report_all_valid_credentials(data_dir, uncertainty));
             return lines;
         }
-        lines.extend(plan.report_valid_again(data_dir));
+        lines.extend(plan.report_credentials_valid_again(data_dir));
         if self.has_other_masters {
             lines.push(
                 "if users or join tokens were revoked while this master was down, revoke them again"
@@ -98,12 +103,12 @@ async fn read_former_state(
     // after its keys were lost.
     let mut keys = source.keys.clone();
     let former_keys = ClusterKeys::read(&pki::dir(aside)).ok().flatten();
-    keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_sealing_keys));
+    keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_encryption_keys));
 
     // Opening a store changes its files, so this opens a copy.
     let scratch = former::scratch_dir(data_dir);
     disk::remove_durably(&scratch)?;
-    let state = match former::copy_store(&store_dir(aside), &scratch) {
+    let state = match former::copy_essential_store_files(&store_dir(aside), &scratch) {
         Ok(()) => read_store_copy(&scratch, &keys).await,
         Err(_) => read_copy_in_tmpdir(aside, &keys).await,
     };
@@ -120,7 +125,8 @@ async fn read_copy_in_tmpdir(
 ) -> anyhow::Result<(Option<String>, Snapshot)> {
     let scratch = tempfile::tempdir()?;
     let copy = store_dir(scratch.path());
-    former::copy_store(&store_dir(aside), &copy).context("cannot copy the store to $TMPDIR")?;
+    former::copy_essential_store_files(&store_dir(aside), &copy)
+        .context("cannot copy the store to $TMPDIR")?;
     read_store_copy(&copy, keys).await
 }
 

@@ -61,7 +61,7 @@ impl RestoreSource {
             _ => pki::dir(data_dir),
         };
         let scratch = if file.is_dir() {
-            Some(back_up_former_state(file, &dir, data_dir).await?)
+            Some(make_backup_from_old_store(file, &dir, data_dir).await?)
         } else {
             None
         };
@@ -101,7 +101,7 @@ impl RestoreSource {
             )
         })?;
         let keys = merge_keys(keys, ClusterKeys::read(&pki::dir(data_dir)).ok().flatten());
-        match skiff_store::verify(objects, &keys.all_sealing_keys()) {
+        match skiff_store::verify(objects, &keys.all_encryption_keys()) {
             Err(BackupError::Key) => {
                 bail!(
                     "the backup was made with another sealing key than {dir}/sealing.key; \
@@ -133,9 +133,9 @@ fn merge_keys(given: ClusterKeys, local: Option<ClusterKeys>) -> ClusterKeys {
     let is_same_cluster =
         |local: &ClusterKeys| local.files.get("ca.key") == given.files.get("ca.key");
     let Some(local) = local.filter(is_same_cluster) else { return given };
-    let others = [local.all_sealing_keys(), given.all_sealing_keys()].concat();
-    let is_local_older =
-        !local.all_sealing_keys().contains(&given.current) && given.others.contains(&local.current);
+    let others = [local.all_encryption_keys(), given.all_encryption_keys()].concat();
+    let is_local_older = !local.all_encryption_keys().contains(&given.current)
+        && given.others.contains(&local.current);
     let (mut later, mut earlier) = if is_local_older { (given, local) } else { (local, given) };
     for name in ["ca.crt", "sa.key"] {
         if !later.files.get(name).is_some_and(|pem| pem.trim_ascii_end().ends_with(b"-----")) {
@@ -168,7 +168,7 @@ fn read_cluster_id_and_settings(
 
 /// Makes a backup of a former state that was set aside. This works on a copy of the store, and
 /// returns the temporary directory that contains the backup.
-async fn back_up_former_state(
+async fn make_backup_from_old_store(
     aside: &Path,
     keys: &Path,
     data_dir: &Path,
@@ -183,7 +183,7 @@ async fn back_up_former_state(
         .context("the keys of this former state are missing; give their directory with --pki")?;
     let scratch = tempfile::tempdir()?;
     let dir = store_dir(scratch.path());
-    former::copy_store(&store_dir(aside), &dir)
+    former::copy_essential_store_files(&store_dir(aside), &dir)
         .context("cannot copy the former store to $TMPDIR")?;
     let store = keys.open_store(&dir, true).await?;
     let mut file = std::fs::File::create(scratch.path().join(TEMPORARY_BACKUP_PATH))?;

@@ -114,7 +114,7 @@ async fn a_replaced_state_comes_back_after_any_interruption_of_its_move() {
     for moved in 0..=files.len() {
         let data = data_dir_with_backup("own").await;
         let dir = data.path();
-        let aside = former::set_aside(dir, false).unwrap().unwrap();
+        let aside = former::move_store_to_former_dir(dir, false).unwrap().unwrap();
         for name in &files[moved..] {
             fs::rename(store_dir(&aside).join(name), store_dir(dir).join(name)).unwrap();
         }
@@ -160,7 +160,7 @@ async fn restore_and_check_token(dir: &Path) -> (String, bool) {
 #[tokio::test]
 async fn a_revocation_outlasts_an_interrupted_restore_and_a_second_one() {
     let dir = cluster_with_revoked_token().await;
-    former::set_aside(dir.path(), false).unwrap();
+    former::move_store_to_former_dir(dir.path(), false).unwrap();
     for _ in 0..2 {
         let (output, is_back) = restore_and_check_token(dir.path()).await;
         assert!(!is_back && output.contains("abcdef stays revoked"), "{output}");
@@ -192,7 +192,7 @@ async fn a_node_that_was_taken_down_keeps_its_name_if_the_backup_has_that_node()
     fs::create_dir(dir.join("agent")).unwrap();
     for (last, expected) in [("worker", Some("worker")), ("trial", None)] {
         fs::write(dir.join("agent/last-node-name"), last).unwrap();
-        assert_eq!(restore.node_name_to_keep(dir).unwrap().as_deref(), expected);
+        assert_eq!(restore.existing_node_name_still_in_use(dir).unwrap().as_deref(), expected);
     }
 }
 
@@ -202,7 +202,7 @@ async fn a_store_on_another_disk_is_set_aside_there() {
     let disk = TempDir::new_in("/dev/shm").unwrap();
     let dir = data.path();
     let [backup, _] = backup_and_keys(&data);
-    former::copy_store(&store_dir(dir), disk.path()).unwrap();
+    former::copy_essential_store_files(&store_dir(dir), disk.path()).unwrap();
     disk::remove_durably(&store_dir(dir)).unwrap();
     symlink(&disk, store_dir(dir)).unwrap();
     restore(&backup, dir, None, true).await.unwrap();
