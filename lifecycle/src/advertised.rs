@@ -13,8 +13,10 @@ use skiff_ip::Family;
 /// The timeout for the request that reads a master's advertised address.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Requests the advertised address from a master. If the master is on no network, this returns the
-/// loopback address, which also works after the machine has joined a network.
+/// Asks a master for the address that it advertises to other machines.
+///
+/// A master without a network connection advertises a placeholder address. In that case, this
+/// function returns the loopback address, which keeps working if the machine is connected later.
 pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     let versions = tokio::time::timeout(TIMEOUT, client.list_core_api_versions()).await??;
     let first = versions.server_address_by_client_cidrs.first();
@@ -53,9 +55,9 @@ pub fn warn_if_useless(ip: IpAddr) {
     }
 }
 
-/// Whether other machines cannot use this address to reach this machine, because they may have the
-/// same address themselves. This applies to the address of an offline machine, and to the address
-/// that a hypervisor's NAT gives to every virtual machine.
+/// Whether `ip` is useless as an address at which other machines reach this machine. That is the
+/// case if other machines may have the same address: the placeholder address of an offline machine,
+/// or the address that a hypervisor's NAT gives to every virtual machine.
 pub fn is_useless(ip: IpAddr) -> bool {
     skiff_ip::is_offline(ip) || address::is_shared(ip)
 }

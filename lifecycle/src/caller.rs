@@ -1,8 +1,9 @@
-//! Finds the Raft group of a master that no longer knows the other members, for example because an
-//! old disk image was restored.
+//! Lets a stopped master learn the address of another master, by waiting for that master to
+//! connect.
 //!
-//! A Raft group keeps connecting to a member that is missing. So a stopped master only has to
-//! listen on its own port and wait for such a connection.
+//! A master may no longer know the other members of its Raft group, for example because an old disk
+//! image was restored. But the other members keep trying to connect to it. So it only has to listen
+//! on its own port for a short time.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -15,12 +16,13 @@ use skiff_apiserver::pki::{CertificateAuthority, Leaf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// The time to wait for another master to connect. A leader connects several times a second, and a
-/// candidate connects within two election timeouts.
+/// The time for which a master that does not know the other masters listens on its own port, to
+/// learn their address when they connect. This is enough, because a Raft leader connects several
+/// times a second, and a candidate connects within two election timeouts.
 const LISTEN_TIME: Duration = Duration::from_millis(2500);
 
-/// The number of incoming connections that are examined at the same time. Nodes connect to the same
-/// port, so many connections may not come from a master.
+/// The maximum number of incoming connections that are checked at the same time, to see whether
+/// they come from another master. Many of them may come from nodes, which connect to the same port.
 const MAX_CONNECTIONS: usize = 64;
 
 /// Listens on `own_address` for a short time. If a master with a certificate from `ca` connects,

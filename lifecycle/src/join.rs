@@ -37,8 +37,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(70);
 #[error("{}", .0.join("; "))]
 pub struct NotJoined(Vec<String>);
 
-/// Whether the master in `data_dir` has already completed a join with this token. A join is
-/// complete when the store has received data from the leader.
+/// Whether this join token has already been used for a completed join of the master in `data_dir`.
+/// A join is complete when the store has received data from the leader.
 pub fn is_spent(data_dir: &Path, token: &str) -> bool {
     let used = Membership::read(data_dir).ok().flatten().and_then(|saved| saved.token_hash);
     used == Some(hash_token(token))
@@ -124,7 +124,8 @@ pub(crate) async fn send_join_request(
 /// Saves the member id, the keys and the address ranges that the master at `url` has sent. At the
 /// next start, the store then receives the cluster's state.
 ///
-/// If a former store or former keys had to be set aside, returns the directory that contains them.
+/// If the data directory already contains a store or different keys, they are moved to a separate
+/// directory instead of being overwritten. The function then returns that directory.
 pub(crate) fn save_join_answer(
     data_dir: &Path,
     url: &str,
@@ -139,8 +140,9 @@ pub(crate) fn save_join_answer(
     let store = store_dir(data_dir);
     let replaces_keys = keys::would_replace_secrets(&dir, &files);
     let mut former = None;
-    // Set the former state aside if it would be overwritten. A store that has received no data from
-    // a Raft group is kept, because it only needs the new member id.
+    // Move the existing store and keys to a separate directory if the join would overwrite them. A
+    // store from an unfinished join has no data yet. It stays in place, and only gets the new
+    // member id.
     if replaces_keys
         || data_dir.join(RESTORING).exists()
         || disk::has_store(data_dir) && !disk::is_joining(data_dir)

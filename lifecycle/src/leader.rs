@@ -122,8 +122,9 @@ impl Leader {
         options.issue =
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
-        // Count only the time since this master became ready. The node of a `skiff up` cannot send
-        // heartbeats before its master is ready, and that time must not count against the node.
+        // The controllers measure how long ago a node's last heartbeat was written. Limit that age
+        // to the time since this master became ready, because the node of a `skiff up` cannot send
+        // heartbeats before then.
         let ages = self.store.ages();
         let longest = self.ready_at.elapsed();
         options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));

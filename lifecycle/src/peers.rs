@@ -36,11 +36,11 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct PeerResponse {
     pub(crate) url: String,
     pub(crate) client: Client,
-    /// Identifies the master's cluster, Raft group and revision. `None` if the master runs an early
-    /// release or has no cluster yet.
+    /// Identifies the master's cluster, Raft group and revision. `None` if the master has no
+    /// cluster yet, or runs a version of Skiff that is too old to report these values.
     pub(crate) stamp: Option<Stamp>,
-    /// The state of the master's Raft group. `None` after a quick query, and after a query with a
-    /// join token.
+    /// The members and the quorum of the master's Raft group. `None` if the query did not ask for
+    /// them, which is the case if `is_thorough` was false or if a join token was used.
     pub(crate) status: Option<GroupStatus>,
     /// Whether the user has given this master's URL on the command line.
     pub(crate) is_given_by_user: bool,
@@ -81,9 +81,12 @@ pub async fn members(
     }
 }
 
-/// Queries the masters at `addresses`, which may also be URLs, with the administrator's
-/// certificate. Masters that do not respond are left out of the result. A thorough query waits
-/// longer, and also reads the state of each master's Raft group.
+/// Asks the masters at `addresses`, which may also be URLs, which cluster they belong to. The
+/// requests use the administrator's certificate. Masters that do not respond are left out of the
+/// result.
+///
+/// If `is_thorough` is true, the function waits longer for each master, and also reads the state of
+/// the master's Raft group.
 pub(crate) async fn query_masters(
     keys: &ClusterKeys,
     addresses: &BTreeSet<String>,
@@ -93,8 +96,9 @@ pub(crate) async fn query_masters(
         let url =
             if address.contains("://") { address.clone() } else { format!("https://{address}") };
         let ca = keys.certificate_authority()?;
-        // Try a new certificate first, and then the stored certificate. The other masters accept
-        // the stored certificate even if this machine's clock is wrong.
+        // Try a newly issued certificate first, and then the certificate from the data directory.
+        // If this machine's clock is wrong, the new certificate gets a wrong validity period and is
+        // rejected, but the older certificate still works.
         let text = |name: &str| String::from_utf8(keys.files.get(name)?.clone()).ok();
         let stored = text("admin.crt").zip(text("admin.key"));
         let stored = stored.map(|(certificate_pem, key_pem)| Issued { certificate_pem, key_pem });
@@ -142,8 +146,9 @@ pub(crate) async fn query_master_with_token(
 }
 
 impl PeerResponse {
-    /// Reads a master's cluster stamp from the headers of its `/livez` response. Returns `None` if
-    /// the request fails, or if the master rejects the credentials.
+    /// Asks the master at `url` for its cluster ID, Raft group and revision, which it sends in the
+    /// headers of its `/livez` response. Returns `None` if the request fails, or if the master
+    /// rejects the credentials.
     async fn query_cluster_identity(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
@@ -170,8 +175,9 @@ impl PeerResponse {
         self.status.iter().flat_map(|status| &status.group.members).any(|member| member.id == id)
     }
 
-    /// Whether the responding master is in the Raft group of `own_record`. A master without a stamp
-    /// counts as being in that group.
+    /// Whether the responding master is in the same Raft group as the local master, which
+    /// `own_record` describes. A master that does not report its group counts as being in the same
+    /// group.
     pub(crate) fn is_in_same_raft_group(&self, own_record: &Record) -> bool {
         self.stamp.as_ref().is_none_or(|stamp| own_record.matches_raft_group(stamp))
     }
@@ -192,13 +198,15 @@ impl PeerResponse {
         })
     }
 
-    /// Returns the number of votes that the responding master's Raft group lacks for a quorum.
+    /// Returns how many more live voters the responding master's Raft group needs for a quorum.
     ///
-    /// A voter counts if its own response is in `responses`. A voter also counts if the responding
-    /// master has a quorum and reports the voter as alive, unless that voter is the member
-    /// `without`.
+    /// A voter counts as alive in two cases:
+    /// - The voter itself has responded, so it is in `responses`.
+    /// - The responding master has a quorum and reports the voter as alive. This case does not
+    ///   apply to the member `without`.
     pub(crate) fn missing_votes(&self, responses: &[PeerResponse], without: Option<u64>) -> usize {
-        // A master that uses etcd has the member id 0, and needs no votes.
+        // A master that stores its data in etcd has the member id 0. It is not in a Raft group of
+        // Skiff, so it cannot lack a quorum.
         let status = self.status.as_ref().filter(|status| status.group.member != 0);
         let Some(status) = status else { return 0 };
         let group = |response: &PeerResponse| response.stamp.as_ref().map(Stamp::group);
@@ -217,8 +225,9 @@ impl PeerResponse {
         quorum.saturating_sub(living.count())
     }
 
-    /// Decides what this response means for the local master. `own_record` describes the local
-    /// master, and its Raft log ends at `position`.
+    /// Interprets another master's response from the local master's point of view, for example as
+    /// "the other masters have a quorum". `own_record` describes the local master, and the local
+    /// Raft log ends at `position`.
     pub(crate) fn classify_other_masters(
         &self,
         responses: &[PeerResponse],
@@ -230,9 +239,9 @@ impl PeerResponse {
             self.is_in_same_raft_group(own_record).then_some(own_record.member),
         );
         match &self.stamp {
-            // The responding master is in another Raft group. That group continues this cluster if
-            // it has a higher revision, because a restore and a recovery both move the revision far
-            // ahead.
+            // The responding master is in another Raft group. If it has the same cluster ID and a
+            // higher revision, its group has replaced the local master's group. Such a group comes
+            // from a restore or a recovery, which both move the revision far ahead.
             Some(stamp) if !own_record.matches_raft_group(stamp) => {
                 let is_same_cluster = own_record.matches_cluster(stamp);
                 let is_later = own_record.cluster.is_some()

@@ -24,8 +24,9 @@ pub struct Wanted {
     pub service_cidr: Option<Cidrs>,
 }
 
-/// Returns the candidate ranges for pods, with the default first. The last IPv4 ranges are for
-/// machines that have a route for all of 10.0.0.0/8.
+/// Returns the address ranges from which a new cluster chooses its pod range, with the default
+/// first. Most IPv4 candidates are inside 10.0.0.0/8. The last three are outside it, in case the
+/// machine already uses that whole network.
 fn pod_range_candidates(family: Family) -> Vec<IpNet> {
     let v4 = (244..=254).map(|second| [10, second]).chain([[172, 28], [172, 26], [198, 18]]);
     let v6 = (0x244..=0x254).map(|third| ipv6_range(third, 56));
@@ -64,7 +65,8 @@ impl Ranges {
         Self { cluster: settings.cluster_cidr, service: settings.service_cidr }
     }
 
-    /// Chooses the ranges of a cluster from the flags in `args`.
+    /// Chooses the IP address ranges for a cluster's pods and Services. `args` contains the flags
+    /// `--cluster-cidr` and `--service-cidr`, which take precedence.
     ///
     /// `stored` contains the ranges of an existing cluster, and is `None` for a new cluster. `used`
     /// lists the networks of this machine, which new ranges should not overlap.
@@ -98,8 +100,9 @@ impl Ranges {
         })
     }
 
-    /// Returns the first candidate ranges of an IP family that do not overlap the ranges in
-    /// `taken`. If no candidate is free, the default range is used.
+    /// Chooses a pod range and a Service range of one IP family for a new cluster. Each is the
+    /// first range from a fixed list of candidates that does not overlap `taken`. If all candidates
+    /// overlap, the first candidate is used anyway.
     pub fn of_new_cluster(family: Family, taken: &[IpNet]) -> Self {
         let is_free = |range: &IpNet| !taken.iter().any(|net| overlap(*net, *range));
         let choose = |candidates: Vec<IpNet>| {
@@ -113,7 +116,8 @@ impl Ranges {
 }
 
 impl Wanted {
-    /// Returns the primary IP family that the flags select, or `None` if neither flag is given.
+    /// Returns the primary IP family of `--service-cidr` or `--cluster-cidr`, or `None` if neither
+    /// flag is given.
     pub fn family(self) -> Option<Family> {
         self.service_cidr.or(self.cluster_cidr).map(Cidrs::family)
     }

@@ -1,6 +1,7 @@
-//! Gathers the facts that decide how a master is started or repaired.
+//! Finds out the state of a master before it is started or repaired, for example whether its store
+//! is intact and whether the other masters have a quorum.
 //!
-//! The facts come from the data directory, from the store and from the other masters.
+//! The information comes from the data directory, from the store and from the other masters.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -20,8 +21,8 @@ use crate::disk::{self, FORCED, REPLACED, RESTORING, former, store_dir};
 use crate::peers::{self, PeerResponse};
 use crate::{caller, join};
 
-/// The facts about a master that the decision needs, together with the details that messages and
-/// actions need.
+/// Everything that has been found out about this machine's master and the other masters. It is used
+/// to decide how to start or repair the master, and to explain that decision to the user.
 pub(crate) struct ObservedMasterState<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) facts: Facts,
@@ -34,10 +35,11 @@ pub(crate) struct ObservedMasterState<'a> {
     /// The addresses or URLs at which other masters may be listening.
     pub(crate) peer_addresses: BTreeSet<String>,
     pub(crate) responses: Vec<PeerResponse>,
-    /// The most important response of another master. It determines `facts.peers`.
+    /// The response of another master that decides the state in `facts.peers`. If several masters
+    /// respond, it is the response that ranks highest, for example one from a newer Raft group.
     pub(crate) decisive_response: Option<PeerResponse>,
-    /// Whether the store exists and can be opened. If so, `facts.store` is correct only after a
-    /// call of [`MasterSurvey::examine_store`].
+    /// Whether this master's store exists and can be opened. If so, the store's state in
+    /// `facts.store` is only a placeholder until [`Self::examine_store`] has been called.
     pub(crate) can_open_store: bool,
     log_position: (Option<u64>, u64),
     successor: Option<String>,
@@ -45,8 +47,9 @@ pub(crate) struct ObservedMasterState<'a> {
 }
 
 impl<'a> ObservedMasterState<'a> {
-    /// Gathers the facts from the files in the data directory, without changing them. `uses_etcd`
-    /// says whether the master is configured to use etcd instead of the built-in store.
+    /// Reads the master's state from the files in the data directory, such as whether it has a
+    /// store and keys. The files are not changed. `uses_etcd` says whether the master is configured
+    /// to use etcd instead of the built-in store.
     pub(crate) fn from_files(data_dir: &'a Path, uses_etcd: bool) -> Self {
         let record = Record::read(data_dir);
         let recorded = match record.as_ref().map(|record| record.backend) {
@@ -114,7 +117,7 @@ impl<'a> ObservedMasterState<'a> {
         }
     }
 
-    /// Gathers the facts about this machine's master for a repair, without querying the other
+    /// Finds out the state of this machine's master before a repair, without querying the other
     /// masters. Returns `None` if the master is running but does not respond.
     pub(crate) async fn inspect_local_master_for_repair(
         data_dir: &'a Path,
@@ -138,7 +141,8 @@ impl<'a> ObservedMasterState<'a> {
                 keys.open_store(&store_dir(data_dir), data_dir.join(FORCED).exists()).await;
             survey.examine_store(opened.as_ref());
             if let Ok(store) = opened {
-                // Ignore an error on closing, because a repair must also work with a failing store.
+                // Close the store again, and ignore any error. Commands that repair a master must
+                // also work if its store is failing.
                 let _ = store.close().await;
             }
         }
@@ -160,8 +164,8 @@ impl<'a> ObservedMasterState<'a> {
         };
     }
 
-    /// Returns the state of an open store. For a built-in store of this cluster, this also updates
-    /// the survey with the store's members and log position.
+    /// Returns the state of an open store. If it is a built-in store of this cluster, also saves
+    /// its Raft members and its log position in `self`.
     fn classify_open_store(&mut self, store: &Store) -> State {
         match Stamp::of(store) {
             None if store.is_etcd() => return State::Absent,
@@ -186,22 +190,24 @@ impl<'a> ObservedMasterState<'a> {
             );
             return State::Older;
         }
-        // Record the log position only now. An outdated or older store must never count as being
-        // ahead of another master, whatever its log contains.
+        // Save the end of the Raft log, which is later compared with the logs of other masters.
+        // This comes after the checks above, because an outdated store must never count as being
+        // ahead, however long its log is.
         self.log_position = (Some(store.last_term()), store.stats().last_index);
         if is_alone { State::Alone } else { State::Member }
     }
 
-    /// Updates the survey from this machine's running master. Returns `None` if that master does
-    /// not respond.
+    /// Asks the master that is running on this machine for its Raft group and state, and saves the
+    /// answers in `self`. Returns `None` if that master does not respond.
     async fn query_own_master(&mut self) -> Option<()> {
         let url = disk::read_trimmed(&self.data_dir.join(pki::URL_FILE)).ok()??;
         let response =
             peers::query_masters(self.keys.as_ref()?, &[url].into(), true).await.pop()?;
         let group = &response.status.as_ref()?.group;
         let stamp = response.stamp.as_ref()?;
-        // Check the member id. If this command runs in another network namespace than the master,
-        // the same URL may lead to a different master.
+        // Check that the response really comes from the master of this data directory, by comparing
+        // the member ids. If this command runs in another network namespace, the URL saved in the
+        // data directory may lead to a different master.
         if group.member != self.own_record.member && self.facts.recorded != Recorded::Etcd {
             return None;
         }
@@ -234,16 +240,18 @@ impl<'a> ObservedMasterState<'a> {
         status.is_ok_and(|status| status.group.member == self.own_record.member)
     }
 
-    /// Adds the addresses of the masters that are recorded in the state that was set aside last.
-    /// After an interrupted or mistaken repair, only that state still has these addresses.
+    /// A repair moves a master's old store and files to a separate directory. This function reads
+    /// the other masters' addresses from the newest such directory. After an interrupted or
+    /// mistaken repair, only that directory still has these addresses.
     pub(crate) fn add_former_peer_addresses(&mut self) {
         let Some(former) = former::list(self.data_dir).pop() else { return };
         self.peer_addresses.extend(Record::read(&former).iter().flat_map(Record::peer_addresses));
         self.peer_addresses.extend(disk::read_trimmed(&former.join(REPLACED)).ok().flatten());
     }
 
-    /// Queries the other masters. A thorough query also finds out the members of their Raft group,
-    /// and whether that group has a quorum.
+    /// Asks the other masters which cluster and Raft group they belong to, and saves their
+    /// responses. If `is_thorough` is true, also asks for the members of their group, and whether
+    /// it has a quorum.
     pub(crate) async fn query_peers(&mut self, is_thorough: bool) {
         if let Some(keys) = self.keys.clone() {
             self.query_peers_using_cluster_keys(&keys, is_thorough).await;
@@ -287,8 +295,9 @@ impl<'a> ObservedMasterState<'a> {
             .flatten()
             .unwrap_or_default();
         let bound = url.trim_start_matches("https://").parse::<SocketAddr>().ok();
-        // Ignore 127.0.0.1, because the URL contains that address if the master listens on all
-        // addresses.
+        // The master's last address comes from its Raft membership, or from the URL saved in the
+        // data directory. Do not take 127.0.0.1 from that URL, because the URL has this address if
+        // the master listens on all addresses.
         let known = [
             self.own_record.address(),
             bound.filter(|address| address.ip() != Ipv4Addr::LOCALHOST),
@@ -300,8 +309,9 @@ impl<'a> ObservedMasterState<'a> {
         known.into_iter().flatten().find(|address| is_local_address(address.ip())).unwrap_or(any)
     }
 
-    /// Adds responses of other masters, and updates `facts.peers` from the most important of all
-    /// responses. If two Raft groups respond, the newer group counts.
+    /// Adds responses of other masters. Then ranks all responses so far, and takes the state of the
+    /// other masters (`facts.peers`) from the highest. For example, if two Raft groups respond, the
+    /// newer group ranks higher.
     pub(crate) fn add_responses(&mut self, mut responses: Vec<PeerResponse>) {
         let has_own_id = |response: &PeerResponse| {
             response.is_in_same_raft_group(&self.own_record)
@@ -345,8 +355,9 @@ impl<'a> ObservedMasterState<'a> {
         self.decide_start_or_repair_with_backup_hint(intent, "BACKUP")
     }
 
-    /// Chooses the plan for `intent`, or returns a refusal with its message. `backup` contains the
-    /// arguments of `skiff restore` that the advice in the message shows.
+    /// Decides how to carry out the user's command (`intent`), such as a start or a repair. If the
+    /// command is refused, the error contains advice, which may suggest `skiff restore`. `backup`
+    /// is the text that is shown as the arguments of that command.
     pub(crate) fn decide_start_or_repair_with_backup_hint(
         &self,
         intent: Intent,
@@ -367,11 +378,12 @@ impl<'a> ObservedMasterState<'a> {
         decision::decide(intent, self.facts).map_err(|refusal| refusal.into_error(&names))
     }
 
-    /// Records on disk that the master at `address` continues this cluster in a newer Raft group.
+    /// Records on disk that this master is outdated, because a newer Raft group has replaced its
+    /// group. `address` is a master of the newer group.
     ///
-    /// The service manager keeps restarting this master, also while the newer group is down.
-    /// Without this record, two outdated masters out of three would form a quorum, and accept
-    /// writes beside the newer group.
+    /// The service manager keeps restarting this master, even while the newer group is down.
+    /// Without this record, two outdated masters out of three could then form a quorum, and accept
+    /// writes that the newer group never sees.
     pub(crate) fn mark_as_replaced_by_newer_group(&mut self, address: &str) {
         if let Err(error) =
             disk::write_atomically(&self.data_dir.join(REPLACED), address.as_bytes())

@@ -30,7 +30,8 @@ pub(crate) const OBJECTS_MEMBER: &str = "objects";
 pub(crate) const SUFFIX: &str = ".tar.gz";
 /// A tar file without members. This is the archive of a volume that has no directory on its node.
 pub(crate) const EMPTY_TAR: &[u8] = &[0; 1024];
-/// The name that a tar member gets when its volume is removed from an old backup.
+/// A backup is a tar file with one entry for each volume. When a volume is removed from an old
+/// backup, its entry is renamed to this name.
 pub(crate) const REMOVED_MEMBER: &str = "volumes/removed";
 /// The size of a tar block in bytes. The header before each member takes one block.
 pub(crate) const BLOCK_SIZE: u64 = 512;
@@ -54,7 +55,8 @@ pub fn has_volumes(file: &Path) -> bool {
 pub(crate) struct Archive {
     pub(crate) volumes: BTreeMap<String, TarMember>,
     objects: Option<TarMember>,
-    /// The members of removed volumes. They all have the name [`REMOVED_MEMBER`].
+    /// The tar entries that used to contain volumes, which have since been removed from this
+    /// backup. They all have the name [`REMOVED_MEMBER`].
     pub(crate) removed: Vec<TarMember>,
     /// Whether a tar header is damaged, so that a member may be missing from this list.
     pub(crate) has_gap: bool,
@@ -103,15 +105,16 @@ impl Archive {
         self.volumes.get(volume).filter(|member| member.has_files().unwrap_or(true))
     }
 
-    /// Returns the tar member that contains the plain backup, or `None` if the file is truncated.
+    /// Returns the tar entry that contains the backup's API objects, or `None` if the backup file
+    /// is truncated.
     pub(crate) fn objects_member(&self) -> Option<&TarMember> {
         self.objects.as_ref()
     }
 
-    /// Opens the plain backup of the API objects in the backup file `path`.
+    /// Opens the API objects in the backup file `path`, without the files of any volumes.
     ///
-    /// From a backup with volumes, the objects are first copied into a temporary file. That file
-    /// has no name, so an interrupted command cannot leave it behind.
+    /// If the backup also contains volumes, the objects are first copied into a temporary file.
+    /// That file has no name, so an interrupted command cannot leave it behind.
     pub(crate) fn open_plain_backup(&self, path: &Path) -> anyhow::Result<File> {
         if !has_volumes(path) {
             return Ok(File::open(path)?);
@@ -153,8 +156,8 @@ impl TarMember {
         Ok(file.take(self.length))
     }
 
-    /// Opens a volume's archive for sending it to an agent. A member of zero bytes is read as an
-    /// empty tar file.
+    /// Opens a volume's archive, so that it can be sent to an agent. If the backup contains zero
+    /// bytes for the volume, the reader returns an empty tar file instead.
     pub(crate) fn open_for_import(&self) -> io::Result<impl AsyncRead + Unpin + use<>> {
         let file = tokio::fs::File::from_std(self.open()?.into_inner()).take(self.length);
         Ok(if self.length == 0 { Either::Left(EMPTY_TAR) } else { Either::Right(file) })

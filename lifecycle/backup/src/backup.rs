@@ -40,7 +40,8 @@ pub struct Backup {
     /// The temporary tar file, and the names of the volumes to skip. `None` if the backup contains
     /// only objects.
     volumes: Option<(NamedTempFile, Vec<String>)>,
-    /// Only a scheduled backup has this number. See [`RotationBudget::missing_generations`].
+    /// For a scheduled backup, the number of backup files that are still missing until the
+    /// configured number is reached. `None` for a backup that a user has started.
     missing_generations: Option<u64>,
     messages: Messages,
 }
@@ -72,8 +73,9 @@ impl Backup {
     /// Makes the backup include the files of all volumes except those in `skipped`. Each skipped
     /// volume is given as `NAMESPACE/CLAIM` or `pv/NAME`.
     pub fn with_volumes(self, skipped: Vec<String>) -> io::Result<Self> {
-        // The temporary file for the objects stays unused while the volumes are saved. Give it one
-        // byte, because later runs do not remove an empty file that a killed run has left.
+        // Make the temporary file for the API objects one byte long. It would otherwise stay empty
+        // while the volumes are saved. If this process is killed, a later backup removes the
+        // leftover file only if the file is not empty.
         self.objects.as_file().set_len(1)?;
         Ok(Self { volumes: Some((self.output.part()?, skipped)), ..self })
     }
@@ -164,8 +166,8 @@ impl Backup {
                 Err(error) => writer.remove_last_volume_if_disk_is_full(error)?,
             }
         };
-        // The saved objects may include new volumes, so add those now. The volumes that failed
-        // before also get another attempt.
+        // Volumes may have been created before the API objects were downloaded. Add the files of
+        // these new volumes to the backup now, and retry the volumes that failed before.
         let mut failures = writer.add_volumes().await?;
         let (bytes, too_large) = writer.finish(self.objects.reopen()?)?;
         failures.extend(too_large);
@@ -254,9 +256,9 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Lists the volumes whose files are in the old backup `file`, but not in the `new` backup.
 ///
-/// A volume counts only if the volume or its claim still exists in the new backup's catalog. If
-/// `file` is the backup of another cluster, all such volumes count, and they are listed as
-/// `pv/NAME`.
+/// Volumes that no longer exist are left out. A volume still exists if the new backup lists the
+/// volume or its claim. If `file` is the backup of another cluster, no volume is left out, and each
+/// is listed as `pv/NAME`.
 fn list_volumes_only_in_old_backup(
     file: &Path,
     new: &Archive,
@@ -304,8 +306,9 @@ fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
 /// Keeps the old backup `file` as `FILE.TIME` if it contains files of volumes that the `new` backup
 /// lacks.
 ///
-/// A claim may be emptied every night, which would keep one more backup each time. So if several
-/// backups are kept for the same claims, only the oldest and the newest of them remain.
+/// This can happen regularly, for example if an application empties its volume every night. To keep
+/// such files from piling up, only the oldest and the newest of the backups that were kept for the
+/// same claims remain.
 fn keep_old_backup_if_needed(
     file: &Path,
     new: &Archive,

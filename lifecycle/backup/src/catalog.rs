@@ -12,8 +12,8 @@ use skiff_apiserver::object_keys;
 
 use crate::archive::{Archive, proc_fd_path};
 
-/// The namespaces, claims and volumes in a backup whose API objects are intact. The backup may be a
-/// plain backup or a backup with volumes.
+/// The namespaces, claims and volumes that a backup lists. A catalog can only be opened if the
+/// backup's API objects are undamaged. The backup may or may not contain the files of the volumes.
 pub struct Catalog {
     pub(crate) archive: Archive,
     pub(crate) objects: File,

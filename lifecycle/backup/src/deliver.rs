@@ -28,15 +28,18 @@ use crate::stage::{self, staging_dirs};
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
 
-/// The delay before the first volume is sent. Nodes that joined after the backup may have newer
-/// files, and they need this time to register again.
+/// After a cluster restore, the master sends the saved files of each volume to its node. It first
+/// waits for this long, so that nodes that joined after the backup can register again. They may
+/// have newer files.
 const REGISTRATION_DELAY: Duration = Duration::from_secs(10);
-/// A restore waits for all ready nodes to report whether they have newer files of a volume. After
-/// this time, it stops waiting for other nodes that do not respond.
+/// Before a volume is restored, all ready nodes except the volume's own node are asked whether they
+/// have newer files of it. After this time, the restore stops waiting for those that do not
+/// respond.
 const SILENT_NODE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Marks the staged volumes at the first start after a restore, so that no pod starts on them. This
-/// also cancels the volume transfers that were running when the backup was made.
+/// At the first start after a restore, adds a transfer annotation to each PersistentVolume whose
+/// files still have to be sent to its node. The annotation keeps pods from starting on the volume.
+/// This also cancels the volume transfers that were running when the backup was made.
 pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let [unmarked_dir, marked_dir] = staging_dirs(data_dir);
     if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
@@ -57,12 +60,14 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     Ok(skiff_files::data_dir::remove_if_empty(&marked_dir)?)
 }
 
-/// Whether staged volumes are still waiting for [`run`] to send them to their nodes.
+/// Whether a restore has left files of volumes in the data directory that [`run`] still has to send
+/// to their nodes.
 pub fn is_due(data_dir: &Path) -> bool {
     staging_dirs(data_dir)[1].exists()
 }
 
-/// Sends the staged archives to the nodes of their volumes.
+/// Sends the saved files of each volume, which a restore has put into the data directory, to the
+/// volume's node.
 ///
 /// The client `objects` must bypass webhooks, because the pods of a webhook may be waiting for
 /// these volumes. The client `tunnels` must use real network connections, because an import needs
@@ -96,8 +101,9 @@ struct ArchiveSender {
     start: Instant,
     /// Limits the number of volumes for which nodes are queried at the same time.
     node_query_permits: Semaphore,
-    /// One lock for each power of ten of an archive's size. Archives of a similar size are sent one
-    /// at a time, so a small archive never waits for a much larger archive.
+    /// Volume archives are grouped by the number of digits in their size in bytes, and each group
+    /// has one lock. So archives of a similar size are sent one at a time, but a small archive
+    /// never waits for a much larger archive.
     size_class_locks: [Mutex<()>; 20],
 }
 
@@ -126,8 +132,9 @@ impl ArchiveSender {
         }
     }
 
-    /// Sends the staged archive of a volume to its node, and then deletes the archive. If the
-    /// volume was deleted or no longer waits for a restore, the archive is only deleted.
+    /// Sends the archive with a volume's saved files from the master's data directory to the
+    /// volume's node, and then deletes the archive. If the volume was deleted or no longer waits
+    /// for a restore, the archive is only deleted.
     async fn restore_volume(&self, name: &str) -> anyhow::Result<()> {
         let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
         if let Some(volume) =
@@ -152,8 +159,9 @@ impl ArchiveSender {
         Ok(stage::remove_staged_volume(&self.dir, name)?)
     }
 
-    /// Sends the archive if [`plan_replacement`] allows that, and then lets pods use the volume
-    /// again. Returns the facts on which the decision was based.
+    /// Sends the volume's files from the backup to its node, unless [`plan_replacement`] decides
+    /// against that. Then lets pods use the volume again. Returns the inputs of that decision, such
+    /// as whether the volume already had files.
     async fn restore_files_and_unblock_volume(
         &self,
         volume: &PersistentVolume,
@@ -175,8 +183,8 @@ impl ArchiveSender {
             archive_has_files: self.archive_has_files(volume).await?,
             volume_has_files: has_files,
             overwrite: false,
-            // Stopping pods cannot erase files here, because no pod has to stop for this delivery.
-            // Also, if the backup shows a claim as deleted, its volume got the reclaim policy
+            // Stopping a pod can cause its volume to be deleted, but a cluster restore stops no
+            // pods. Also, if the backup shows a claim as deleted, its volume got the reclaim policy
             // `Retain` before the master began to serve.
             stopping_pods_erases_files: false,
         };
@@ -186,7 +194,8 @@ impl ArchiveSender {
                 volumes::wait_for_removed_pods(&self.objects, volume).await?;
             }
             is_imported = self.import_archive(volume).await?;
-            // The node refuses the archive if a pod has written files in the meantime.
+            // If the node has refused the files from the backup, a pod has written to the volume
+            // since the check above.
             facts.volume_has_files = !is_imported;
         }
         // Read the node again, because it may now use another data directory than it did when the
@@ -195,8 +204,9 @@ impl ArchiveSender {
         let home = home_among(volume, &nodes)?;
         let release = |current: &mut PersistentVolume| {
             ensure!(is_home(current, home), "the volume was moved to another node in the meantime");
-            // The import has created a new directory, which no pod from before the restore can be
-            // using. So the volume need not wait for such pods.
+            // Normally, a restored volume stays blocked while pods from before the cluster restore
+            // may still be using it. If the volume's directory was lost and has just been created
+            // again, no such pod can be using it. So remove the block.
             if is_imported && was_lost {
                 current.annotations_mut().remove(HELD_BY);
             }
@@ -229,8 +239,8 @@ impl ArchiveSender {
             anyhow!("{error:#}; run `skiff restore BACKUP --volume {}`", argument(volume))
         })?;
         // If the archive and the volume are both empty, skip the import, because an import would
-        // wait until the volume's pods have stopped. A volume that was lost or moved reports no
-        // usage, so it is still imported.
+        // wait until the volume's pods have stopped. If the volume's directory is missing on the
+        // node, `usage` fails, so the import is not skipped.
         if archive.is_archive_of_empty_volume()?
             && agent.usage().await.is_ok_and(|bytes| bytes == 0)
         {

@@ -28,8 +28,8 @@ use crate::{Messages, deliver, stage, volumes};
 /// For this long after the master's start, a backup waits for nodes that do not respond, because
 /// they may still be starting too.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(90);
-/// For this long after the master's start, a backup waits until a restore has sent all volumes to
-/// their nodes.
+/// After a cluster restore, a scheduled backup waits until all volumes have been sent to their
+/// nodes. It stops waiting when the master has been running for this long.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(900);
 
 const LOG_MESSAGES: Messages =
@@ -42,14 +42,14 @@ pub struct Generations {
     data_dir: PathBuf,
     keep: u16,
     start: Instant,
-    /// One sentence for each old backup that the last pruning kept. The sentence tells the user why
-    /// the backup is still needed.
+    /// An old backup is not deleted while it is still needed, for example for the last copy of a
+    /// volume. This list explains the reason to the user, with one sentence for each such backup.
     last_copies: Arc<Mutex<Vec<String>>>,
 }
 
 impl Generations {
-    /// Sets up scheduled backups that keep `keep` generations with volumes. If `keep` is zero, the
-    /// master saves only the API objects.
+    /// Sets up the scheduled backups of a master. `keep` is the number of recent backups to keep
+    /// that include the files of volumes. If `keep` is zero, the master saves only the API objects.
     pub fn new(client: Client, data_dir: PathBuf, keep: u16) -> Self {
         Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
     }
@@ -74,7 +74,8 @@ impl Generations {
             last_copies: self.last_copies.clone(),
         };
         let work = move || async move {
-            // Do not prune an older generation from which a restore still reads volumes.
+            // If a restore still reads volumes from an older backup file, do not delete or shrink
+            // that file.
             let source = backup_used_by_restore(&staged);
             older.retain(|file| file.canonicalize().ok() != source);
             job.write_backup_and_prune_old_backups(&file, older).await
@@ -211,8 +212,9 @@ fn explain_failure(error: anyhow::Error) -> io::Error {
     io::Error::new(kind, message)
 }
 
-/// Returns the backup file from which a restore still has to read volumes, if there is one. A
-/// restore links to the backup file if the disk has no room for copies of the archives.
+/// Returns the backup file from which a restore still has to read volumes, if there is one. If the
+/// disk has no room for copies of the volumes, a restore puts symbolic links to its backup file
+/// into the directory `staged` instead.
 fn backup_used_by_restore(staged: &Path) -> Option<PathBuf> {
     let mut entries = staged.read_dir().ok()?.flatten();
     entries.find_map(|entry| entry.path().read_link().ok())

@@ -2,9 +2,10 @@
 //!
 //! [`Backup`] writes one backup file. [`Generations`] writes backup files on a master's schedule.
 //!
-//! To restore a whole cluster, [`Verified`] checks the backup file and stages its volumes in the
-//! data directory. The new master then uses [`deliver`] to send the volumes to their nodes. The
-//! module [`claim`] restores one claim into a running cluster.
+//! To restore a whole cluster, [`Verified`] checks the backup file. It then *stages* the volumes:
+//! it puts their saved files into the master's data directory, where they wait until the cluster
+//! runs. The new master then uses [`deliver`] to send the files to their nodes. The module
+//! [`claim`] restores one claim into a running cluster.
 //!
 //! This crate returns `anyhow` errors, because its errors are shown to users, and no caller needs
 //! to tell them apart.
@@ -39,7 +40,8 @@ pub use stage::Verified;
 pub struct Messages {
     /// Prints a message that reports a finished step.
     pub say: fn(&str),
-    /// Prints a warning that the result is less complete than the user may expect.
+    /// Prints a warning, for example that a backup or a restore lacks some of the data that the
+    /// user may expect.
     pub warn: fn(&str),
     /// Whether a user is watching at a terminal. If so, the progress of transfers is shown.
     pub shows_progress: bool,

@@ -21,29 +21,32 @@ use crate::volumes;
 
 /// The settings for one round of deleting old backups.
 pub(crate) struct OldBackupPruner<'a> {
-    /// The number of recent backups that are kept unchanged.
+    /// The number of newest backups that are neither deleted nor made smaller.
     pub(crate) keep: u16,
     /// The names of the cluster's volumes, and of their claims as `NAMESPACE/CLAIM`.
     pub(crate) existing: &'a HashSet<String>,
-    /// The generation that has just been written and verified, if there is one.
+    /// The path of the backup file that has just been written and verified, if there is one.
     pub(crate) verified: Option<&'a Path>,
     pub(crate) thresholds: &'a Thresholds,
 }
 
 impl OldBackupPruner<'_> {
-    /// Deletes or trims the old backups in `files`, which is sorted newest first. Afterwards,
-    /// `files` lists the backups that remain.
+    /// Deletes the old backups in `files`, which is sorted newest first. Afterwards, `files` lists
+    /// the backups that remain.
     ///
-    /// The newest intact copy of a volume is kept if the volume exists, or if a restore has dropped
-    /// the volume from the cluster. Returns one sentence for each old backup that is kept for this
-    /// reason.
+    /// An old backup is not deleted if it has the newest intact copy of a volume that is still
+    /// needed. Instead, the other volumes are removed from that backup. A volume is needed if it
+    /// exists, or if it vanished because the cluster was restored to a state without it.
+    ///
+    /// Returns one sentence for each old backup that is kept for this reason.
     pub(crate) fn prune_backups(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
         let keep = usize::from(self.keep);
         if files.len() <= keep {
             return Vec::new();
         }
 
-        // The volumes and claims for which none of the newer generations has a copy.
+        // The volumes and claims that have no copy in any of the newer backups that the loop has
+        // checked so far.
         let mut unsaved = self.existing.clone();
         let mut restores = ClusterRestoreDetector::new(self.verified.is_some());
         let mut notes = Vec::new();
@@ -54,10 +57,13 @@ impl OldBackupPruner<'_> {
             let mut vanished_volumes: Vec<String> = known.map(ResourceExt::name_any).collect();
             vanished_volumes.retain(|volume| !self.existing.contains(volume));
 
-            // The last copy of a deleted volume is kept while a recent backup still lists the
-            // volume, so that the user has time to notice a mistake. If a restore has dropped the
-            // volume from the cluster, its last copy is kept forever. The objects of this backup
-            // are then kept too, because they are the only record that the volume was dropped.
+            // Decide which volumes that no longer exist still need a copy. If a recent backup lists
+            // such a volume, keep its last copy, so that the user has time to notice a deletion by
+            // mistake.
+            //
+            // If the volume vanished because the cluster was restored to an earlier state, keep its
+            // last copy forever. Also keep the backup from just before that restore, because its
+            // API objects are the only record of the vanished volume.
             let precedes_restore =
                 restores.was_cluster_restored_after_backup(&path, catalog.as_ref());
             let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
@@ -97,8 +103,9 @@ impl OldBackupPruner<'_> {
         notes
     }
 
-    /// Returns the volumes in `unsaved` of which the backup at `path` has an intact copy that is
-    /// not empty. Also removes these volumes from `unsaved`.
+    /// Finds the volumes whose newest copy is in the backup at `path`. `unsaved` lists the volumes
+    /// that no newer backup contains. A copy counts only if it is intact and not empty. The volumes
+    /// that are found are removed from `unsaved`.
     fn find_last_copies_of_volumes(
         &self,
         path: &Path,
@@ -108,8 +115,9 @@ impl OldBackupPruner<'_> {
         let archive = Archive::open(path)?;
         let mut last_copies = BTreeSet::new();
         for volume in archive.volumes.keys() {
-            // A claim gets a new volume when it is restored. So a copy counts both for the name of
-            // its volume and for the name of its claim.
+            // Look for both the volume's name and its claim's name among those that still need a
+            // copy. A restored claim gets a new volume with another name, but the old volume's copy
+            // is still a backup of that claim.
             let claim = volume_name_for_restore_command(volume, catalog);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;
@@ -120,8 +128,9 @@ impl OldBackupPruner<'_> {
                 continue;
             }
             last_copies.insert(volume.clone());
-            // No command can restore from a backup whose objects are damaged. In that case the
-            // volume remains in `unsaved`, so that an older copy is kept too.
+            // Record that the volume has a copy, but only if this backup's API objects can be read.
+            // No command can restore from a backup with damaged objects, so in that case an older
+            // copy must be kept too.
             if catalog.is_some() {
                 unsaved.remove(volume);
                 unsaved.remove(&claim);
@@ -140,14 +149,15 @@ struct ClusterRestoreDetector {
 
 impl ClusterRestoreDetector {
     fn new(is_newest_just_written: bool) -> Self {
-        // If no backup was written just now, a restore may have happened after the newest backup.
-        // The maximum revision makes the finder assume such a restore.
+        // A cluster restore shows as a large jump of the store's revision from one backup to the
+        // next. If no backup was written just now, a restore may have happened after the newest
+        // backup. To be safe, simulate such a jump with `u64::MAX`.
         let later_revision = if is_newest_just_written { 0 } else { u64::MAX };
         Self { later_revision, later_time: SystemTime::now() }
     }
 
-    /// Whether the cluster was restored between the backup at `path` and the newer backup that was
-    /// visited before it.
+    /// Whether the cluster was restored between the backup at `path` and the next newer backup.
+    /// Call this for each backup in turn, from the newest to the oldest.
     fn was_cluster_restored_after_backup(
         &mut self,
         path: &Path,

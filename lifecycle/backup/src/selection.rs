@@ -13,8 +13,8 @@ use skiff_client::Api;
 use crate::catalog::namespaced_claim_name;
 use crate::volumes::{self, Agent, home_among};
 
-/// The timeout for a node to measure the size of a volume. If measuring takes longer, the volume
-/// counts as large.
+/// The timeout for a node to measure the size of a volume. A backup saves the smallest volumes
+/// first, and a volume that cannot be measured in time is saved last.
 const MEASURING_TIME: Duration = Duration::from_secs(30);
 /// The number of volumes that are measured at the same time.
 const MEASURED_AT_ONCE: usize = 8;

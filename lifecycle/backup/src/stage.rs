@@ -1,13 +1,14 @@
-//! Verifies a backup, and stages its volumes for a restore.
+//! Verifies a backup, and prepares (*stages*) its volumes for a cluster restore.
 //!
-//! To stage a volume means to put it into a directory beside the new store. The master later sends
-//! it from there to its node.
+//! The nodes cannot receive files until the restored cluster runs. So the saved files of each
+//! volume are first put into `store/volumes.new` in the master's data directory. The master later
+//! sends them from there to the volume's node. Each volume has one of these files:
 //!
-//! | file in `DIR/store/volumes.new` | content |
+//! | file | meaning |
 //! |---|---|
-//! | `NAME.tar.gz` | A copy of the volume's archive. |
+//! | `NAME.tar.gz` | A copy of the volume's archive from the backup. |
 //! | `NAME.link` | A symbolic link to the backup file. It is used if the disk has no room for copies. |
-//! | `NAME.damaged` | Nothing. The volume waits for another backup, unless it still has files on its node. |
+//! | `NAME.damaged` | An empty file, which says that the volume's archive is damaged. The volume must be restored from another backup, unless it still has files on its node. |
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
@@ -30,7 +31,8 @@ const SUFFIXES: [&str; 3] = [SUFFIX, LINK_SUFFIX, DAMAGED_SUFFIX];
 pub struct Verified {
     file: PathBuf,
     objects: PathBuf,
-    /// Keeps the file of the plain backup open, so that the path in `objects` stays valid.
+    /// Keeps the file with the backup's API objects open, so that the path in `objects` stays
+    /// valid.
     _catalog: Catalog,
     /// The name and the archive of each volume. The archive is `None` if it is damaged.
     volumes: Vec<(String, Option<TarMember>)>,
@@ -99,14 +101,14 @@ impl Verified {
         Ok(Self { file, objects, _catalog: catalog, volumes, unpacked_bytes, warnings })
     }
 
-    /// Returns the path of the plain backup of the API objects. The path is valid only in this
-    /// process, and only while `self` exists.
+    /// Returns the path of a file that contains only the backup's API objects, without volumes. The
+    /// path is valid only in this process, and only while `self` exists.
     pub fn objects(&self) -> &Path {
         &self.objects
     }
 
-    /// Checks that the disk has room for the new store. The volumes need no room, because they can
-    /// be staged as links to the backup file.
+    /// Checks that the disk has room for the restored store. The volumes are not counted, because
+    /// their files can be read directly from the backup file if there is no room to copy them.
     pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
         let dir = data_dir.join("store");
         let bytes = self.objects.metadata()?.len();
@@ -125,8 +127,8 @@ impl Verified {
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let intact = || self.volumes.iter().filter_map(|(_, member)| member.as_ref());
         let packed: u64 = intact().map(|member| member.length).sum();
-        // Also count the unpacked size, because a node on this machine may unpack all archives onto
-        // the same disk.
+        // Compute the disk space that the restore needs. Include the unpacked size of the volumes,
+        // because a node on this machine may unpack all archives onto the same disk.
         let needed = packed + self.unpacked_bytes + 3 * self.objects.metadata()?.len();
         let fits = packed == 0 || thresholds.room(&dir)?.check(needed).is_ok();
         let progress = Progress::on_terminal(packed);
@@ -185,18 +187,21 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     ))
 }
 
-/// Removes the staged volumes that an earlier restore has left in the data directory.
+/// Removes the volume archives that an earlier restore has put into the data directory and has not
+/// sent to their nodes.
 fn remove_staged_volumes(data_dir: &Path) -> io::Result<()> {
     staging_dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
 }
 
-/// Returns the two staging directories. Volumes are in the first directory until the master has
-/// marked them as waiting for their data. The master then renames it to the second directory.
+/// Returns the two directories in which a restore keeps volume archives until they are sent to
+/// their nodes. The archives start in the first directory. When the master has blocked pods from
+/// using these volumes, it renames the first directory to the second.
 pub(crate) fn staging_dirs(data_dir: &Path) -> [PathBuf; 2] {
     ["store/volumes.new", "store/volumes"].map(|name| data_dir.join(name))
 }
 
-/// Returns the names of the volumes that are staged in `dir`.
+/// Returns the names of the volumes for which a restore has put a file into `dir`, to be sent to
+/// their nodes later.
 pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     let files = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
     let name = |file: &std::fs::DirEntry| {
@@ -206,8 +211,9 @@ pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(files.iter().filter_map(name).collect())
 }
 
-/// Finds the archive of a volume that is staged in `dir`. The archive is either a copy, or a part
-/// of the linked backup file.
+/// Finds the archive of the volume `name` in `dir`, where a restore keeps the archives until they
+/// are sent to their nodes. `dir` contains either a copy of the archive, or a symbolic link to the
+/// backup file that contains the archive.
 pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarMember> {
     let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
     ensure!(!damaged.exists(), "the volume's files are damaged in the backup");
@@ -219,7 +225,8 @@ pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarM
     member.with_context(|| format!("cannot read the volume's files in {}", file.display()))
 }
 
-/// Removes the staged files of one volume from `dir`.
+/// Deletes whatever a restore has put into `dir` for the volume `name`: its archive, its link to
+/// the backup file, or its marker for a damaged archive.
 pub(crate) fn remove_staged_volume(dir: &Path, name: &str) -> io::Result<()> {
     SUFFIXES
         .iter()

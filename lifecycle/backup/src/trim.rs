@@ -1,9 +1,10 @@
-//! Makes an old backup smaller by removing all volumes except those whose last copy it contains.
+//! Makes an old backup smaller. An old backup is kept if it has the only remaining copy of some
+//! volume. This module removes all other volumes from such a backup.
 //!
 //! The result is an ordinary backup that lacks some volumes, so its name ends with `.incomplete`.
 //! The backup keeps its API objects, because `skiff restore --volume` needs them to create a
-//! deleted claim again. After a crash at any step, the file still has the objects and the last
-//! copies.
+//! deleted claim again. After a crash at any step, the file still has the objects and the needed
+//! volumes.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,8 +29,9 @@ pub(crate) fn trim_backup(
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
 ) -> io::Result<()> {
-    // A file that was trimmed in place still has members for its removed volumes. Such a file is
-    // trimmed again, so that it becomes compact as soon as there is room for a copy.
+    // Stop if the backup has nothing left to remove. If an earlier run had no room to copy the
+    // file, it has only erased the data of the unneeded volumes, and left their tar entries. Such a
+    // file is processed again, so that it becomes compact as soon as there is room.
     let archive = Archive::open(path)?;
     let has_only_kept_volumes = archive.volumes.keys().all(|volume| kept.contains(volume));
     if has_only_kept_volumes && archive.removed.is_empty() {
@@ -47,8 +49,9 @@ pub(crate) fn trim_backup(
 
     let archive = Archive::open(path)?;
     match replace_backup_with_smaller_copy(path, &archive, kept, thresholds) {
-        // A copy may not fit, because a kept volume is often one that has grown too large for the
-        // backup disk. In that case, free the space inside the existing file.
+        // The disk may have no room for a smaller copy of the backup, because the volume that must
+        // be kept is often very large. In that case, free the space of the other volumes inside the
+        // existing file.
         Err(error) if is_out_of_room(&error) => {
             erase_unneeded_volumes_without_copying(path, &archive, kept)
         }
@@ -56,8 +59,8 @@ pub(crate) fn trim_backup(
     }
 }
 
-/// Copies the kept volumes and the API objects into a new file, and replaces the old backup with
-/// that file.
+/// Copies the volumes that `kept` lists, and the API objects, into a new file. Then replaces the
+/// old backup with that file.
 fn replace_backup_with_smaller_copy(
     path: &Path,
     archive: &Archive,
@@ -86,8 +89,8 @@ fn replace_backup_with_smaller_copy(
     }
     tar.into_inner()?.flush()?;
 
-    // Keep the modification time, because pruning compares the times of two backups to find out
-    // whether the cluster was restored between them.
+    // Give the new file the modification time of the old backup. The code that deletes old backups
+    // needs this time to detect whether the cluster was restored between two backups.
     part.as_file().set_modified(original.modified()?)?;
     part.as_file().sync_all()?;
     for member in Archive::open(readable(&part))?.volumes.values() {
@@ -113,16 +116,17 @@ fn erase_unneeded_volumes_without_copying(
     }
 
     let free_members = || {
-        // Test whether the file system supports holes. A hole after the end of the file changes no
-        // data.
+        // Test whether the file system can free the disk space of a range inside a file ("punch a
+        // hole"). The test uses a range after the end of the file, so it changes no data.
         punch_hole(&file, original.len(), BLOCK_SIZE)?;
         for (volume, member) in &archive.volumes {
             if !kept.contains(volume) {
                 mark_tar_entry_as_removed(&file, volume, member)?;
             }
         }
-        // Make the new names durable first. A member may lose its content only after it has a name
-        // that no restore reads.
+        // The tar entries of the unneeded volumes have just been renamed. Sync these changes to
+        // disk before erasing the entries' data. Otherwise, a restore after a crash could read
+        // erased data as a volume.
         file.sync_data()?;
         let removed = Archive::open(path)?.removed;
         removed.iter().try_for_each(|member| punch_hole(&file, member.start, member.length))
@@ -132,13 +136,14 @@ fn erase_unneeded_volumes_without_copying(
     freed
 }
 
-/// Renames the tar member of a volume to [`REMOVED_MEMBER`], so that no restore reads the member.
+/// Renames the tar entry that contains `volume` in the backup file to [`REMOVED_MEMBER`], so that
+/// restores ignore the entry.
 fn mark_tar_entry_as_removed(file: &File, volume: &str, member: &TarMember) -> io::Result<()> {
     let header_start = member.start - BLOCK_SIZE;
     let mut header = tar::Header::new_gnu();
     file.read_exact_at(header.as_mut_bytes(), header_start)?;
-    // A tar file stores a very long name outside the header, where a single write cannot change it.
-    // Leave such a member as it is.
+    // This function renames a tar entry by overwriting its header. But tar stores a very long name
+    // outside the header, so leave an entry with such a name as it is.
     if *header.path_bytes() != *volume_member_name(volume).as_bytes() {
         return Ok(());
     }

@@ -33,8 +33,9 @@ use crate::volumes::{self, Agent, argument, home_among, shown};
 /// The maximum number of attempts to save a volume whose PersistentVolume changes during each
 /// attempt.
 const MAX_ATTEMPTS: usize = 4;
-/// The longest time that a backup waits for a running restore. In this time, a restored master
-/// releases the volumes that still have their files.
+/// The longest time that a backup waits for a running cluster restore. This is enough time for the
+/// restore to finish with the volumes that still have their files on their nodes, and so need no
+/// copying.
 const RESTORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a write has failed because of a full disk, a quota, or a limit on the size of a file.
@@ -50,7 +51,8 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
 pub(crate) struct SpaceForFutureBackups {
     /// The free space that backups may use on their disk.
     pub(crate) room: Room,
-    /// The number of backups that will still be written before pruning frees any disk space.
+    /// The number of backups that are still missing until the configured number of backups exists.
+    /// No old backup is deleted before then, so each of them needs additional disk space.
     pub(crate) missing_generations: u64,
 }
 
@@ -59,8 +61,8 @@ pub(crate) struct BackupTarWriter<'a> {
     part: &'a File,
     tar: tar::Builder<Guarded<&'a File>>,
     output: &'a Output,
-    /// The number of bytes that were already moved from the temporary file `part` to the output
-    /// stream.
+    /// If the backup is written to a stream, each volume is first collected in a temporary file.
+    /// This is the number of bytes that have already been moved from that file to the stream.
     streamed: u64,
     /// Volumes to leave out, as `NAMESPACE/CLAIM` or `pv/NAME`.
     skipped: &'a [String],
@@ -71,8 +73,9 @@ pub(crate) struct BackupTarWriter<'a> {
     saved: Vec<(PersistentVolume, u64)>,
     /// One error for each volume that did not fit on the backup disk.
     too_large: Vec<anyhow::Error>,
-    /// Only a scheduled backup has this value. Any other backup fails completely if a volume does
-    /// not fit.
+    /// The disk space that must be left for future backups. It is `Some` only for a scheduled
+    /// backup, which skips a volume that does not fit. Any other backup fails completely in that
+    /// case.
     rotation: Option<SpaceForFutureBackups>,
     nodes: Vec<Node>,
     messages: Messages,
@@ -120,7 +123,8 @@ impl<'a> BackupTarWriter<'a> {
         Ok(failures)
     }
 
-    /// Lists the volumes that still have to be saved, and tells the user which volumes are skipped.
+    /// Lists the volumes whose files are not in this backup yet and should be added. Also tells the
+    /// user which volumes the backup leaves out.
     async fn pending_volumes(&mut self) -> anyhow::Result<Vec<PersistentVolume>> {
         let excluded_claims = list_claims_excluded_from_backups(self.client).await?;
         let api = Api::<PersistentVolume>::all(self.client.clone());
@@ -129,7 +133,9 @@ impl<'a> BackupTarWriter<'a> {
             |volume: &PersistentVolume| [argument(volume), format!("pv/{}", volume.name_any())];
         for name in self.skipped {
             let exists = all_volumes.iter().any(|volume| names(volume).contains(name));
-            // Warn only once about an unknown name. No volume's name begins with a slash.
+            // Warn about each unknown name only once, by remembering it in `done`. That set also
+            // contains the names of real volumes, so a leading slash keeps the two kinds of names
+            // apart.
             if !exists && self.done.insert(format!("/{name}")) {
                 (self.messages.warn)(&format!(
                     "cannot skip {name}: no such NAMESPACE/CLAIM or pv/NAME"
@@ -184,16 +190,18 @@ impl<'a> BackupTarWriter<'a> {
         result.or_else(|error| self.remove_last_volume_if_disk_is_full(error).map(|()| None))
     }
 
-    /// Fails if the volume whose tar member begins at `start` has used disk space that the smaller
-    /// volumes will need in the next backups.
+    /// Checks that the volume that was just added leaves enough disk space for future backups. This
+    /// volume begins at the offset `start`. The smaller volumes before that offset must also fit
+    /// into each future backup.
     fn check_room_for_future_backups(&mut self, start: u64) -> io::Result<()> {
         let Some(rotation) = &self.rotation else { return Ok(()) };
         // Sync first, because a network file system may report an exceeded quota only during a
         // sync.
         self.part.sync_data()?;
         let needed_by_smaller_volumes = start.saturating_mul(rotation.missing_generations);
-        // Require no more free space than this volume's size, because removing the volume cannot
-        // free more than that.
+        // If the check below fails, the volume that was just added is removed from the backup
+        // again. That frees only the volume's own size, so do not require more free space than this
+        // size.
         let own_size = self.part.stream_position()? - start;
         rotation.room.check(needed_by_smaller_volumes.min(own_size))
     }
@@ -227,8 +235,9 @@ impl<'a> BackupTarWriter<'a> {
         self.part.seek(SeekFrom::Start(length)).map(drop)
     }
 
-    /// Waits for a short time until no volume is waiting for a restore. A restore that has just
-    /// begun needs this time to release its volumes.
+    /// Waits for a short time until no volume is waiting for a cluster restore, because such a
+    /// volume cannot be backed up. A restore that has just begun needs this time to finish with the
+    /// volumes that still have their files.
     pub(crate) async fn wait_for_restore(&self) -> anyhow::Result<()> {
         let awaits_restore =
             |volume: &PersistentVolume| Transfer::of(volume) == Some(Transfer::Restore);
@@ -242,8 +251,9 @@ impl<'a> BackupTarWriter<'a> {
         tokio::time::timeout(RESTORE_RELEASE_TIMEOUT, released).await.unwrap_or(Ok(()))
     }
 
-    /// Appends the plain backup `objects`, and finishes the tar file. Returns the number of bytes
-    /// that were already sent to the output stream, and the errors of the volumes that did not fit.
+    /// Appends the file `objects`, which contains the API objects, and finishes the tar file.
+    /// Returns the number of bytes that were already sent to the output stream, and the errors of
+    /// the volumes that did not fit.
     pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
         while let Err(error) = self.tar.append_file(OBJECTS_MEMBER, &mut objects) {
             self.remove_last_volume_if_disk_is_full(error.into())?;

@@ -1,9 +1,10 @@
-//! Keeps revoked users and join tokens revoked when a cluster goes back to an earlier state.
+//! Keeps revoked users and join tokens revoked when a cluster is restored from a backup.
 //!
-//! `skiff user` and `skiff token` add each revocation to a [`Record`] in the cluster. A restore,
-//! and the reset of a lab, compare the later record with the earlier state. [`Plan`] then changes
-//! the earlier state before it is written to disk, so no master ever accepts the revoked
-//! credentials.
+//! A backup still contains the credentials that were revoked after it was made. So `skiff user` and
+//! `skiff token` add each revocation to a list in the cluster, the [`Record`]. A restore reads the
+//! newest list, and [`Plan`] removes the revoked credentials from the backup's data. This happens
+//! before the data is written to disk, so no master ever accepts these credentials. The reset of a
+//! lab works in the same way.
 //!
 //! This module does not cover objects that somebody has deleted through the API. A restore brings
 //! those objects back.

@@ -1,9 +1,12 @@
-//! Decides how an earlier state of the cluster must change, so that later revocations also apply to
-//! it.
+//! Decides which users and join tokens a restore must remove from a backup's data, because they
+//! were revoked after the backup was made.
 //!
-//! A revocation applies to the earlier state if that state has the revoked object, or if the
-//! state's own record lacks the revocation. So a user or token that was created again before the
-//! backup is not affected by the revocation of an older user or token with the same name.
+//! In this file, the *earlier* state is the data that is being restored, and the *later* state is
+//! the data that it replaces.
+//!
+//! A revocation applies if the earlier state contains the very object that was revoked, or if the
+//! earlier state does not list the revocation yet. So if a user or token was revoked and then
+//! created again before the backup, the new one is not affected.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,8 +21,9 @@ use super::record::{self, Action, Record, Revocation, secret_field};
 use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 
-/// The available information about the cluster after the earlier state, which is being restored.
-/// The default value means that nothing is known.
+/// What a restore knows about the time after the backup was made: the list of revoked users and
+/// tokens, and possibly the cluster's complete newer data. The default value means that nothing is
+/// known.
 #[derive(Debug, Default)]
 pub struct Later {
     record: Record,
@@ -27,12 +31,14 @@ pub struct Later {
 }
 
 impl Later {
-    /// Creates the value for the case that only the list of revocations is known.
+    /// Creates a `Later` that knows only the list of revoked users and join tokens, but not the
+    /// rest of the cluster's newer data.
     pub fn of_record(record: Record) -> Self {
         Self { record, state: None }
     }
 
-    /// Creates the value from a complete snapshot of the cluster's later state.
+    /// Creates a `Later` from a complete snapshot of the newer cluster data that the restore
+    /// replaces.
     pub(crate) fn from_state(state: Snapshot) -> Self {
         let secret = read_object(&state, &store_key_of_revocation_list());
         Self {
@@ -45,8 +51,9 @@ impl Later {
         read_object(self.state.as_ref()?, key)
     }
 
-    /// Whether a command has recorded this revocation, but has exited before it deleted the account
-    /// or token.
+    /// Whether a command that revokes a user or token was interrupted. Such a command has added
+    /// `revocation` to the list of revoked credentials, but has not deleted the ServiceAccount or
+    /// the token's Secret.
     fn is_unfinished(&self, revocation: &Revocation) -> bool {
         let Some(object) = self.get_object(&Credential::from_revocation(revocation).store_key())
         else {
@@ -58,8 +65,8 @@ impl Later {
             && self.record.entries.contains(revocation)
     }
 
-    /// Whether, in the later state, the role binding with the store key `key` has `subject` among
-    /// its subjects.
+    /// Whether a role binding has `subject` among its subjects, in the newer cluster data that the
+    /// restore replaces. `key` is the binding's store key.
     fn binding_has_subject(&self, key: &str, subject: &Subject) -> bool {
         self.get_object(key).is_some_and(|object| Binding::of(&object).subjects.contains(subject))
     }
@@ -87,7 +94,8 @@ impl Credential {
     }
 }
 
-/// An account or token that exists in the earlier state, but was revoked later and stays revoked.
+/// A user's account or a join token that is in the backup, but was revoked after the backup was
+/// made. The restore keeps it revoked.
 #[derive(Debug)]
 pub(super) struct RevokedCredential {
     pub(super) access: Credential,
@@ -97,11 +105,13 @@ pub(super) struct RevokedCredential {
     pub(super) is_for_masters: bool,
 }
 
-/// An account or token that works in the restored state, because no known revocation applies to it.
+/// A user's account or a join token that works after the restore, because Skiff has no record that
+/// it was revoked.
 #[derive(Debug)]
 pub(super) struct ValidCredential {
     pub(super) access: Credential,
-    /// Whether the same account or token also exists in the later state.
+    /// Whether the same account or token also exists in the newer cluster data that the restore
+    /// replaces.
     pub(super) exists_later: bool,
 }
 
@@ -113,8 +123,9 @@ pub(super) struct RemovedSubject {
     pub(super) edit_command: Option<String>,
 }
 
-/// The changes that keep revoked access revoked in an earlier state, and the facts to report to the
-/// user.
+/// The changes to a backup's data that remove the users and join tokens which were revoked after
+/// the backup was made. Also contains the lists of revoked and valid credentials that the restore
+/// shows to the user.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The changed objects by their store keys. The value `None` deletes the object.
@@ -125,8 +136,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans the changes to the `earlier` state, by comparing it with what is known about the
-    /// `later` time.
+    /// Plans which credentials to remove from `earlier`, the cluster data that is being restored.
+    /// `later` says which users and join tokens have been revoked since that data was saved.
     pub fn new(earlier: &Snapshot, later: &Later) -> Self {
         let earlier_secret = read_object(earlier, &store_key_of_revocation_list());
         let earlier_record = earlier_secret.as_ref().map(Record::from_secret).unwrap_or_default();
@@ -134,8 +145,8 @@ impl Plan {
         record.add(&later.record.entries);
         record.entries.retain(|revocation| !later.is_unfinished(revocation));
 
-        // Write all revocations into the restored state, because the next restore will read them
-        // from that state.
+        // Copy the complete list of revoked users and tokens into the restored data, so that a
+        // future restore can still find the list.
         let mut plan = Self::default();
         if record != earlier_record {
             let secret =
@@ -185,8 +196,8 @@ impl Plan {
         Ok(writes)
     }
 
-    /// Plans to delete a revoked account or token. If a newer `successor` with the same name
-    /// exists, it replaces the revoked object instead.
+    /// Plans to delete a revoked account or token from the restored data. If a newer object with
+    /// the same name exists (`successor`), the plan stores that object instead.
     fn revoke(&mut self, access: Credential, earlier: &Snapshot, successor: Option<Value>) {
         let key = access.store_key();
         let Some(object) = read_object(earlier, &key) else { return };
@@ -198,8 +209,8 @@ impl Plan {
         self.changes.insert(key, successor);
     }
 
-    /// Plans to remove the subjects from role bindings that `skiff user remove` has removed for
-    /// these users.
+    /// `skiff user remove` has taken these users out of role bindings, but the backup still has the
+    /// old bindings. This function plans the same removals for the restored data.
     fn remove_users_from_bindings(
         &mut self,
         earlier: &Snapshot,
@@ -215,7 +226,8 @@ impl Plan {
                 let binding = Binding::of(&object);
                 let is_lost = |subject: &&Subject| {
                     users.iter().any(|user| {
-                        // A user who was added again may also have been granted this role again.
+                        // Keep the subject in the binding if the user was removed, but was later
+                        // added again and given this role again.
                         let is_granted_again =
                             user.has_successor && later.binding_has_subject(&key, subject);
                         user.removes_subject(&binding, subject) && !is_granted_again
@@ -226,7 +238,9 @@ impl Plan {
                 if lost.is_empty() {
                     continue;
                 }
-                // Do not report the user's own binding, because `skiff user add` repairs it.
+                // List the removed subjects for the restore's output. Leave out a user's
+                // administrator RoleBinding in the user's own namespace, because `skiff user add`
+                // repairs that binding.
                 for subject in
                     lost.iter().filter(|subject| !is_user_in_own_binding(&binding, subject))
                 {
@@ -246,7 +260,8 @@ impl Plan {
         }
     }
 
-    /// Collects the accounts and the unexpired join tokens that this plan does not revoke.
+    /// Adds to `self.valid` the accounts and the unexpired join tokens that will still work after
+    /// the restore.
     fn note_credentials_valid_after_restore(&mut self, earlier: &Snapshot, later: &Later) {
         let mut credentials = Vec::new();
         for (_, account) in
@@ -275,11 +290,11 @@ impl Plan {
     }
 }
 
-/// A user who was removed after the earlier state.
+/// A user who was removed after the backup that is being restored was made.
 struct RemovedUser {
     name: String,
     is_purged: bool,
-    /// Whether the earlier state has the user's namespace.
+    /// Whether the backup contains the user's namespace.
     has_namespace: bool,
     has_successor: bool,
 }
@@ -301,8 +316,9 @@ fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
     binding.name == USER_BINDING && binding.is_account(subject, &binding.namespace)
 }
 
-/// Returns the accounts and tokens of the earlier state that `record` revokes. If there are several
-/// revocations for one name, the result has the strongest action.
+/// Returns the accounts and tokens in the backup's data (`earlier`) that `record` lists as revoked.
+/// If one name was revoked several times, the result has the action that removes the most, for
+/// example a purge instead of a plain removal.
 fn find_revoked_credentials_in_backup(
     earlier: &Snapshot,
     earlier_record: &Record,
@@ -313,16 +329,18 @@ fn find_revoked_credentials_in_backup(
     for revocation in &record.entries {
         let access = Credential::from_revocation(revocation);
         let object = read_object(earlier, &access.store_key()).or_else(|| match &access {
-            // If the account is missing, use the user's namespace instead. The user may still have
-            // tokens of the ServiceAccounts in that namespace.
+            // If the backup has no account for the user, check the revocation against the user's
+            // namespace instead. The user may still have tokens of the ServiceAccounts in that
+            // namespace.
             Credential::User(name) => user_namespace(earlier, name),
             Credential::Token(_) => None,
         });
         let Some(object) = object else { continue };
 
         let is_this_object = meta::uid(&object) == revocation.uid;
-        // Also compare the times, in case the earlier state's record was deleted. An old revocation
-        // must not hit a newer account or token that has the same name.
+        // A revocation that the backup does not list is normally newer than the backup. But the
+        // backup's list may have been deleted, so also check that the revocation is newer than the
+        // object. An old revocation must not hit a newer account or token with the same name.
         let created = meta::parse_time(meta::text(&object, "creationTimestamp"));
         let is_later = !known_earlier.contains(revocation) && revocation.time > created;
         let follows_another = actions.contains_key(&access);
@@ -334,8 +352,8 @@ fn find_revoked_credentials_in_backup(
     actions
 }
 
-/// Returns the account or token that was deliberately created later to replace a revoked one, if
-/// there is such an object.
+/// After an account or token was revoked, somebody may have created a new one with the same name.
+/// Returns that new object, if it exists and has not been revoked too.
 fn find_recreated_credential(
     access: &Credential,
     earlier: &Snapshot,
@@ -347,8 +365,9 @@ fn find_recreated_credential(
     if record.entries.iter().any(|revocation| revocation.uid == meta::uid(&object)) {
         return None;
     }
-    // After a purge, a user with the same name is a different person, who must not get the old
-    // namespace. So the account counts only if the namespace is still the same object.
+    // `skiff user remove --purge` also deletes the user's namespace. A later user with the same
+    // name is then a different person, who must not get the old namespace back. So return the new
+    // account only if the user's namespace has the same UID as in the backup.
     if let Credential::User(name) = access {
         let later_namespace = later.get_object(&namespace_key(name))?;
         if !has_same_uid(&later_namespace, &user_namespace(earlier, name)?) {
@@ -358,8 +377,8 @@ fn find_recreated_credential(
     Some(object)
 }
 
-/// Returns a new Secret for the list of revocations, with the metadata that the API server would
-/// give it.
+/// Returns a new, empty Secret for the list of revoked users and join tokens, with the metadata
+/// that the API server would give it.
 fn new_revocation_list_secret() -> Value {
     let mut secret = record::empty_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());

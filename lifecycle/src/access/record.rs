@@ -23,7 +23,8 @@ pub(super) const NAMESPACE: &str = "kube-system";
 pub(super) const NAME: &str = "skiff-revocations";
 const DATA_KEY: &str = "revocations";
 
-/// The placeholder for the UID if the object no longer existed when it was revoked.
+/// The placeholder that a revocation has instead of a UID, if the user's ServiceAccount or the
+/// token's Secret no longer existed at that time.
 const NO_UID: &str = "-";
 
 /// The maximum number of revocations that the record keeps for users, and separately for join
@@ -31,11 +32,12 @@ const NO_UID: &str = "-";
 /// record fits into the 1 MiB that a Secret can contain.
 pub(super) const MAX_ENTRIES: usize = 3000;
 
-/// The maximum number of attempts to write the record if other commands write it at the same time.
+/// The maximum number of attempts to update the Secret with the list of revoked users and tokens,
+/// if other commands update it at the same time.
 const WRITE_ATTEMPTS: usize = 20;
 
-/// The command that has revoked access. The actions on a user are ordered by strength: each
-/// includes the actions that are listed before it.
+/// The command with which a user or a join token was revoked. The order of the three variants for
+/// users matters: each does everything that the variants before it do, and more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Action {
@@ -67,9 +69,11 @@ impl Action {
 /// One revocation of a user's access or of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Revocation {
-    /// The time of the revocation. It is `None` if an earlier release has written the line.
+    /// The time at which the user or token was revoked. `None` if an older version of Skiff, which
+    /// saved no time, has recorded the revocation.
     pub(super) time: Option<Timestamp>,
-    /// The UID of the ServiceAccount, or of the token's Secret.
+    /// The UID of the revoked object. For a user, this object is the user's ServiceAccount. For a
+    /// join token, it is the token's Secret.
     pub(super) uid: String,
     /// The user's name, or the token's id.
     pub(super) name: String,
@@ -107,21 +111,21 @@ impl Revocation {
     }
 }
 
-/// The list of all known revocations, oldest first.
+/// The list of all known revocations of users and join tokens, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
     pub(super) entries: Vec<Revocation>,
 }
 
 impl Record {
-    /// Parses a record from its text form. Invalid lines are skipped, because a damaged record must
-    /// not prevent a restore.
+    /// Parses the list of revoked users and join tokens from its text form. Invalid lines are
+    /// skipped, because a damaged list must not prevent a restore.
     pub fn parse(text: &str) -> Self {
         Self { entries: text.lines().filter_map(Revocation::parse).collect() }
     }
 
-    /// Appends the revocations that the record does not contain yet. If the record is full, its
-    /// oldest revocations are dropped.
+    /// Appends revocations of users or join tokens to this list, unless it already contains them.
+    /// If the list is full, its oldest entries are dropped.
     pub fn add(&mut self, revocations: &[Revocation]) {
         let known: HashSet<&Revocation> = self.entries.iter().collect();
         let missing = revocations.iter().filter(|revocation| !known.contains(revocation));
@@ -137,7 +141,8 @@ impl Record {
         });
     }
 
-    /// Adds revocations to the record of a running cluster.
+    /// Records in a running cluster that users or join tokens have been revoked, by adding them to
+    /// the list in the Secret `kube-system/skiff-revocations`.
     pub async fn add_in_cluster(client: &Client, revocations: &[Revocation]) -> kube::Result<()> {
         let secrets = Api::<Value>::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE);
         let params = PostParams::default();
@@ -154,7 +159,8 @@ impl Record {
             };
             attempts_left -= 1;
             match written {
-                // Another command has written the record since we read it.
+                // Another command has changed the Secret since it was read, so read it again and
+                // retry.
                 Err(kube::Error::Api(status)) if status.code == 409 && attempts_left > 0 => {}
                 written => return written.map(drop),
             }
@@ -165,7 +171,7 @@ impl Record {
         Self::parse(&secret_field(secret, DATA_KEY))
     }
 
-    /// Returns `secret` with this record as its data.
+    /// Returns `secret` with this list of revoked users and join tokens as its data.
     pub(super) fn write_into_secret(&self, mut secret: Value) -> Value {
         secret.put(&["data"], json!({DATA_KEY: BASE64_STANDARD.encode(self.to_string())}));
         secret
@@ -184,7 +190,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// Returns the Secret that stores the record, without any data.
+/// Returns the Secret for the list of revoked users and join tokens, without any data.
 pub(super) fn empty_secret() -> Value {
     json!({
         "apiVersion": "v1",

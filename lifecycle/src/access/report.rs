@@ -11,8 +11,9 @@ use skiff_advice::quote;
 use super::plan::{Credential, Plan, RemovedSubject, RevokedCredential};
 
 impl Plan {
-    /// Returns lines that list the accounts, tokens and roles that stay revoked, each with the
-    /// command that grants the access again.
+    /// A restore does not bring back the accounts, tokens and roles that were revoked after the
+    /// backup was made. This returns lines that list them for the user, each with the command that
+    /// grants the access again.
     pub fn report_revoked(&self, dir: &Path) -> Vec<String> {
         let flag = data_dir_flag(dir);
         let mut lines = Vec::from_iter(self.revoked.iter().map(|entry| revoked_line(entry, &flag)));
@@ -27,8 +28,8 @@ impl Plan {
         lines
     }
 
-    /// Returns lines that list the accounts and tokens that are valid after the restore, but no
-    /// longer existed in the replaced state.
+    /// Returns lines that list the accounts and tokens that the restore brings back. They had been
+    /// deleted from the cluster without a recorded revocation, so they now work again.
     pub(crate) fn report_credentials_valid_again(&self, dir: &Path) -> Vec<String> {
         let returned = self.valid.iter().filter(|valid| !valid.exists_later);
         let heading = "the following access is valid again, because no revocation is recorded for \
@@ -36,8 +37,9 @@ impl Plan {
         list_credentials_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
     }
 
-    /// Returns lines that list all valid accounts and tokens. `reason` explains why Skiff cannot
-    /// know which of them were revoked.
+    /// Returns lines that list all accounts and tokens that work after the restore. This is used if
+    /// Skiff cannot know what was revoked since the backup, so that the user can check the list.
+    /// `reason` explains why Skiff cannot know it.
     pub(crate) fn report_all_valid_credentials(&self, dir: &Path, reason: &str) -> Vec<String> {
         let heading = format!(
             "Skiff cannot know what was revoked since the backup, because {reason}. The following \

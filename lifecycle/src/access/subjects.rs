@@ -93,8 +93,8 @@ impl Binding {
         format!("RoleBinding {} (role {role})", quote_untrusted_name(&name))
     }
 
-    /// Returns the command that opens the binding in an editor. A binding's name may be any text,
-    /// so the result is `None` if the name would need quotes in a shell.
+    /// Returns the `skiffctl edit` command for this RoleBinding or ClusterRoleBinding. Returns
+    /// `None` if the binding's name contains characters that would need quotes in a shell.
     pub(super) fn skiffctl_edit_command(&self) -> Option<String> {
         let name = &self.name;
         let is_plain = |symbol: char| symbol.is_ascii_alphanumeric() || "-.:_".contains(symbol);

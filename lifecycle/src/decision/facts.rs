@@ -1,4 +1,5 @@
-//! Defines the inputs of the decision about a master's start or repair.
+//! Defines the inputs from which Skiff decides whether a master may start or be repaired, and which
+//! store it then uses.
 //!
 //! Each input has only a few possible values, so that a test can try all combinations.
 
@@ -21,7 +22,8 @@ pub enum Intent {
 /// The command-line flags that affect the role of a starting master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Flags {
-    /// The combination of `--join` and `--token` that is given.
+    /// Whether the user has passed `--join` and `--token`, and whether this token has been used
+    /// before.
     pub join: Join,
     /// Whether `--force-new-group` is given and has not already taken effect at an earlier start.
     pub forces: bool,
@@ -37,9 +39,11 @@ pub enum Join {
     No,
     /// `--join` is given, but `--token` is not.
     WithoutToken,
-    /// Both flags are left over from the join that this master has already made.
+    /// `--join` and `--token` are both given, but they are left over from the join that this master
+    /// has already made.
     Leftover,
-    /// Both flags are given, and this master has not joined with this token before.
+    /// `--join` and `--token` are both given, and this master has not joined with this token
+    /// before.
     New,
 }
 
@@ -48,13 +52,15 @@ pub enum Join {
 pub struct Facts {
     /// The kind of store that this master has used before, according to its data directory.
     pub recorded: Recorded,
-    /// The state of the store that this master would use now.
+    /// The condition of the store that this master would use now, for example absent, damaged or
+    /// intact.
     pub store: Store,
     /// Whether this master has received a member id by joining a cluster.
     pub has_joined: bool,
     /// Whether this master has the key that encrypts the Secrets in its store.
     pub has_keys: bool,
-    /// Whether the start would also run a node that still has pods of an existing cluster.
+    /// Whether the starting master also runs a node, and that node still has pods of an existing
+    /// cluster.
     pub has_pods: bool,
     /// Whether the data directory is a copy of another master's data directory.
     pub is_copy: bool,
@@ -62,16 +68,17 @@ pub struct Facts {
     pub peers: Peers,
 }
 
-/// The kind of store that a master has used before, according to its data directory.
+/// Says whether a master has so far kept its data in Skiff's built-in store or in etcd, according
+/// to the files in its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Recorded {
     /// The master has never had a cluster.
     #[default]
     Nothing,
-    /// The master has a cluster, but the kind of store is unknown. The record is unreadable, or an
-    /// early release has written it.
+    /// The master has a cluster, but it is unknown whether it uses the built-in store or etcd. The
+    /// file `store.json` is unreadable, or comes from an old version of Skiff.
     Unknown,
-    /// The master has used Skiff's built-in store.
+    /// The master kept its data in Skiff's built-in store when it last ran.
     BuiltIn,
     /// The master has used an external etcd.
     Etcd,
@@ -93,7 +100,8 @@ pub enum Store {
     Damaged,
     /// The Raft group has removed this member.
     Removed,
-    /// The store contains a different cluster than the data directory records.
+    /// The cluster ID in the store differs from the cluster ID that is saved in the file
+    /// `store.json`.
     Foreign,
     /// The store is the only voter of its Raft group, and its revision is lower than the data
     /// directory records.
@@ -108,8 +116,8 @@ pub enum Store {
     Serving,
 }
 
-/// The state of the other masters, as the most important of their responses shows it. The variants
-/// are ordered by importance, with the most important last.
+/// The state of the other masters, as seen from this master. If their responses indicate different
+/// states, the variant that is listed last here wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Peers {
     /// The Raft group has no other master.
@@ -121,14 +129,16 @@ pub enum Peers {
     Silent,
     /// Too few other masters respond to form a quorum, even together with this master.
     Minority,
-    /// The other masters have a quorum only together with this master.
+    /// The other masters are waiting for this master, because they need its vote for a quorum.
     Waiting,
-    /// The other masters have no quorum, and one of them has newer writes than this master.
+    /// Another master is ahead of this master, because it has newer writes. The other masters have
+    /// no quorum.
     Ahead,
     /// The other masters have a quorum without this master.
     Quorum,
     /// The master whose URL the user has given belongs to another cluster or Raft group.
     Foreign,
-    /// A newer Raft group continues this cluster, after a restore or a recovery.
+    /// A restore or a recovery on another master has created a newer Raft group for this cluster,
+    /// which replaces this master's group.
     Successor,
 }

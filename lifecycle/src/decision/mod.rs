@@ -17,24 +17,25 @@ pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
 pub(crate) use refusal::MessageContext;
 pub use refusal::{Advice, Problem, Refusal, Refused};
 
-/// The action that a start or a repair of a master carries out.
+/// The way in which a master gets its store when it is started, or when a command such as
+/// `skiff restore` or `skiff member rejoin` is run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
     /// Bootstrap a new cluster: create a built-in store, or use an etcd for the first time.
     Found,
-    /// Request a member id and the cluster's keys from another master. Any former state is set
-    /// aside.
+    /// Request a member id and the cluster's keys from another master. An existing store is first
+    /// moved to the directory `former`.
     Join,
     /// Continue with the existing store, without changing it.
     Resume,
     /// Make the existing store the only member of a new Raft group.
     Force,
-    /// Create a store from a backup. Any former state is set aside.
+    /// Create a store from a backup. An existing store is first moved to the directory `former`.
     Restore,
 }
 
-/// Chooses the plan for the user's command. If the command must be refused, returns the problem and
-/// advice.
+/// Decides what the user's command does with this master's store, for example resume with it, or
+/// replace it by joining a cluster. If the command must be refused, returns the problem and advice.
 pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
         Intent::Start(flags) => plan_start(flags, facts),
@@ -64,8 +65,8 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     match (recorded, store) {
         (Recorded::Etcd, _) if !flags.uses_etcd => return Err(Problem::InEtcd),
         (Recorded::BuiltIn, _) if flags.uses_etcd => return Err(Problem::NotInEtcd),
-        // The leader has never contacted this joining store, perhaps because the join had a wrong
-        // address. So join again if there is a token.
+        // This master has begun to join a cluster, but the leader has never sent it any data,
+        // perhaps because the join had a wrong address. So join again if there is a token.
         (_, Store::Joining) => return Ok(if has_token { Plan::Join } else { Plan::Resume }),
         (Recorded::Nothing, Store::Absent) => {
             return match facts {
@@ -122,8 +123,9 @@ fn plan_restore(replaces: bool, facts: Facts) -> Result<Plan, Problem> {
     }
 }
 
-/// Decides whether this master may form a new Raft group. A new group stops the old group, so this
-/// is refused if other masters have a quorum or newer data.
+/// Decides whether this master may form a new Raft group on its own. The masters of the old group
+/// stop as soon as they notice a newer group, and their newer writes are lost. So this is refused
+/// if other masters have a quorum or newer data.
 fn plan_new_group(peers: Peers) -> Result<Plan, Problem> {
     match peers {
         Peers::Quorum | Peers::Foreign | Peers::Successor => Err(Problem::LivingQuorum),
@@ -149,8 +151,9 @@ fn require_usable_store(master_state: Facts) -> Result<(), Problem> {
 fn choose_advice_for_refusal(problem: Problem, intent: Intent, master_state: Facts) -> Advice {
     let has_state = require_usable_store(master_state).is_ok();
     let is_healthy_member = matches!(master_state.store, Store::Member | Store::Serving);
-    // If the store must be replaced, prefer a rejoin to a restore, because other masters have newer
-    // data than any backup.
+    // If the store must be replaced, recommend copying the data from the other masters
+    // (`skiff member rejoin`) rather than restoring a backup. The other masters have newer data
+    // than any backup.
     let replace_store = match master_state.peers {
         _ if master_state.recorded == Recorded::Etcd => Advice::RepairEtcd,
         _ if !master_state.has_keys => Advice::GetKeys,

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use skiff_advice::DATA_DIR;
 
-/// The reason why a start or a repair is refused, together with the recommended fix.
+/// The reason why Skiff refuses to start or to repair a master, together with the recommended fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refusal {
     /// The problem that prevents the start or the repair.
@@ -43,12 +43,14 @@ pub enum Problem {
     Copy,
 }
 
-/// The fix that is recommended after a refusal. None of the recommended commands destroys data.
+/// The fix that Skiff recommends when it refuses to start or to repair a master. None of the
+/// recommended commands destroys data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "`Advice::text` describes each one")]
 pub enum Advice {
-    /// The user must correct the flags. The message of the problem already says which flags.
+    /// The user must correct the command-line flags. This advice adds no text, because the error
+    /// message already names the wrong flags.
     CorrectFlags,
     Start,
     Rejoin,
@@ -63,8 +65,8 @@ pub enum Advice {
     RepairEtcd,
 }
 
-/// The error for a refused start or repair. Its message describes the problem and the recommended
-/// fix.
+/// The error that is returned when Skiff refuses to start or to repair a master. Its message
+/// describes the problem and the recommended fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Refused {
@@ -72,18 +74,19 @@ pub struct Refused {
     text: String,
 }
 
-/// The values that are inserted into the message of a refusal, such as paths and addresses.
+/// The values, such as paths and addresses, for the error message that explains why a master cannot
+/// be started or repaired.
 pub(crate) struct MessageContext<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) uses_etcd: bool,
     pub(crate) has_keys: bool,
     /// Details about the store: its own error message, or a description of its revisions.
     pub(crate) detail: &'a str,
-    /// The address of the master whose response has decided. If no master responds, this lists the
-    /// addresses of all other masters.
+    /// The address of the other master that the error message talks about. If no master responds,
+    /// this lists the addresses of all other masters.
     pub(crate) peer: &'a str,
-    /// The arguments of `skiff restore` to show in advice. If they are unknown, this is a
-    /// placeholder.
+    /// The error message may suggest a `skiff restore` command. This text is inserted as the
+    /// arguments of that command. It is a placeholder if the backup file is not known.
     pub(crate) backup: &'a str,
 }
 

@@ -1,8 +1,12 @@
-//! Keeps a store that a repair has replaced, with its keys and records, in `DATA/former/TIME`.
+//! Keeps a master's old data in `DATA/former/TIME` when a repair replaces it. This *former state*
+//! consists of the store, the keys, and files such as `store.json`.
 //!
-//! The keys and records are copied first. Then the marker file `RESTORING` blocks starts. While the
-//! store's files are being moved, the marker contains the name of the target directory, so that the
-//! next repair can finish an interrupted move.
+//! The data is moved in three steps:
+//!
+//! 1. The keys and the other small files are copied.
+//! 2. The marker file `RESTORING` is created, which keeps the master from starting.
+//! 3. The store's files are moved. During this step, the marker file contains the name of the
+//!    target directory, so that the next repair can finish an interrupted move.
 //!
 //! A store that is on a separate disk stays on that disk, in `DATA/store/former/TIME`. A symbolic
 //! link leads to it.
@@ -22,18 +26,21 @@ const FORMER_DIR: &str = "former";
 
 /// The files and directories that are needed to open a store.
 const ESSENTIAL_FILES: [&str; 4] = ["FORMAT", "MEMBER", "log", "snapshot"];
-/// The names of all other files and directories of a store, separated by spaces.
+/// The names of a store's files and directories that are not needed to open the store, separated by
+/// spaces.
 const OTHER_FILES: &str =
     "state state.sums state.busy state.tmp volumes volumes.new FORCED REPLACED API-ONLY";
 
-/// Returns the directories of the former states that repairs have set aside, oldest first.
+/// When a repair replaces a master's store or keys, it keeps the old data in a directory below
+/// `former`. This function returns these directories, oldest first.
 pub fn list(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir.join(FORMER_DIR)).into_iter().flatten().flatten();
     let complete = entries.map(|entry| entry.path()).filter(|path| path.extension().is_none());
     Vec::from_iter(std::collections::BTreeSet::from_iter(complete))
 }
 
-/// Returns a short description, for the user, of the former state in `dir`.
+/// Returns a short description, for the user, of the old store or keys that a repair has kept in
+/// `dir`.
 pub fn describe(dir: &Path) -> String {
     match record::Record::read(dir).filter(|_| super::has_store(dir)) {
         None => "keys only".into(),
@@ -44,10 +51,11 @@ pub fn describe(dir: &Path) -> String {
     }
 }
 
-/// Moves the present store into `former`, and leaves the marker file that blocks starts.
+/// Moves the master's current store into a new subdirectory of `DATA/former`, together with a copy
+/// of its keys. Leaves the marker file `RESTORING`, which keeps the master from starting.
 ///
-/// Returns the directory that contains the former state. Returns `None` if there was no store and
-/// `replaces_keys` is false, because nothing had to be kept.
+/// Returns the new subdirectory. Returns `None` if there was no store and `replaces_keys` is false,
+/// because nothing had to be kept.
 pub(crate) fn move_store_to_former_dir(
     data_dir: &Path,
     replaces_keys: bool,
@@ -57,8 +65,8 @@ pub(crate) fn move_store_to_former_dir(
     if let Some(former) = finish_store_move(data_dir)? {
         return Ok(Some(former));
     }
-    // If the marker file already exists, the store's files come from an interrupted restore, and
-    // need not be kept.
+    // If the file `RESTORING` already exists, the store's files come from an interrupted restore,
+    // and need not be kept.
     let has_store =
         !marker.exists() && ESSENTIAL_FILES.iter().any(|name| super::may_exist(&store.join(name)));
     let former = (has_store || replaces_keys)
@@ -72,14 +80,14 @@ pub(crate) fn move_store_to_former_dir(
     Ok(former)
 }
 
-/// Saves a copy of the keys and records before they are changed. Returns the directory that
-/// contains the copy.
+/// Saves a copy of the master's `pki` directory and of files such as `store.json`, before a command
+/// changes them. Returns the directory that contains the copy.
 pub fn keep_keys(data_dir: &Path) -> anyhow::Result<PathBuf> {
     save_copy_of_master_files(data_dir, false)
 }
 
-/// Saves a copy of the keys and records, and also of the closed store if the disk has room for it.
-/// Returns the directory that contains the copy.
+/// Saves a copy of the master's `pki` directory and of files such as `store.json`. The closed store
+/// is copied too if the disk has room for it. Returns the directory that contains the copy.
 pub(crate) fn save_copy_of_keys_and_database(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let files = ESSENTIAL_FILES
         .iter()
@@ -91,8 +99,9 @@ pub(crate) fn save_copy_of_keys_and_database(data_dir: &Path) -> anyhow::Result<
     save_copy_of_master_files(data_dir, has_room_for_store)
 }
 
-/// Finishes moving a store into `former`, if such a move has begun. Returns the directory of the
-/// former state, or `None` if no move was under way.
+/// A repair keeps the old store by moving its files to a subdirectory of `DATA/former`. If such a
+/// move has begun, this function finishes it and returns the subdirectory. Otherwise it returns
+/// `None`.
 pub(crate) fn finish_store_move(data_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     let marker = data_dir.join(RESTORING);
     let Some(name) = super::read_trimmed(&marker)?.filter(|name| !name.is_empty()) else {

@@ -19,13 +19,14 @@ use skiff_ip::Family;
 /// A marker file that exists while a repair is replacing the store. No release of Skiff opens the
 /// store while this file exists.
 pub(crate) const RESTORING: &str = "store/RESTORING";
-/// A marker file for an outdated store. It contains the address of the master that continues the
-/// cluster in another Raft group.
+/// A marker file which says that this store is outdated, because a restore or a recovery has
+/// created a newer Raft group. The file contains the address of a master in that group.
 pub(crate) const REPLACED: &str = "store/REPLACED";
 /// A marker file that exists from a start with `--force-new-group` until the next start without
 /// that flag.
 pub(crate) const FORCED: &str = "store/FORCED";
-/// A marker file for a store that was last started with `--api-only`.
+/// A marker file that exists if the master of this store was last started with the flag
+/// `--api-only`.
 pub(crate) const API_ONLY: &str = "store/API-ONLY";
 /// A marker file that exists if IPv6 is the cluster's primary IP family. The store has this
 /// information too, but the master must choose its address before it can open the store.
@@ -47,7 +48,8 @@ pub fn has_cluster(data_dir: &Path) -> bool {
     has_store(data_dir) || may_exist(&data_dir.join(record::FILE))
 }
 
-/// Whether the store has a member id from a join, but has never received the cluster's data.
+/// Whether this master has begun to join a cluster, but has not finished. It has been given a Raft
+/// member id, but has never received the cluster's data.
 pub(crate) fn is_joining(data_dir: &Path) -> bool {
     skiff_store::awaits_group(&store_dir(data_dir))
         && record::Record::read(data_dir).is_none_or(|record| record.cluster.is_none())
@@ -58,9 +60,9 @@ pub fn has_joined(data_dir: &Path) -> bool {
     may_exist(&data_dir.join(membership::FILE))
 }
 
-/// Whether the data directory has a cluster that `--api-only` has not created. The distinction
-/// matters because tests create and delete objects freely, and their pods skip an admission
-/// plug-in.
+/// Whether the data directory contains a normal cluster, as opposed to a test cluster from
+/// `--api-only`. The two must not be mixed up, because tests create and delete objects freely, and
+/// a test cluster admits pods without a ServiceAccount.
 pub fn has_real_cluster(data_dir: &Path) -> bool {
     has_cluster(data_dir) && !data_dir.join(API_ONLY).exists()
 }

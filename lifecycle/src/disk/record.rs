@@ -15,8 +15,8 @@ use super::{has_cluster, has_joined, write_atomically};
 
 pub(crate) const FILE: &str = "store.json";
 
-/// A marker file that exists if this master has ever had a record. It distinguishes a record that
-/// was removed on purpose from a record that never existed.
+/// A marker file that exists if this master has ever had the file `store.json`. It shows whether a
+/// missing `store.json` was removed on purpose or has never existed.
 pub(crate) const KNOWN_MARKER: &str = "store.known";
 
 /// The kind of store that contains a cluster's state.
@@ -27,8 +27,8 @@ pub(crate) enum Backend {
     Etcd,
 }
 
-/// The content of `store.json`, which describes a master's store and Raft group. Earlier releases
-/// write only some of the fields.
+/// The content of the file `store.json`, in which a master records which store, Raft group and
+/// cluster it belongs to. Older versions of Skiff write only some of the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -47,22 +47,25 @@ pub(crate) struct Record {
     pub(crate) address: Option<SocketAddr>,
     /// The addresses of all members of the Raft group by member id, including this master.
     pub(crate) members: BTreeMap<u64, String>,
-    /// New addresses of members, from `skiff member set-address`. An entry is kept until the Raft
-    /// group records a change of that member's address.
+    /// The new network addresses of other masters, by member id, as given to
+    /// `skiff member set-address`. An entry is kept until the Raft group has saved a changed
+    /// address for that master.
     pub(crate) moved: BTreeMap<u64, String>,
 }
 
 impl Record {
-    /// Reads the record. Returns `None` if this master has never had a cluster. If the record is
-    /// unreadable, or if a store has no record, the master did have a cluster, so this returns an
-    /// empty record.
+    /// Reads `store.json` from the data directory. Returns `None` if this master has never had a
+    /// cluster.
+    ///
+    /// If the file is unreadable, or if there is a store but no such file, the master did have a
+    /// cluster. In that case, the result has default values.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         if has_cluster(data_dir) {
             let text = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
             return Some(serde_json::from_slice(&text).unwrap_or_default());
         }
-        // Early releases wrote no record for a master on etcd. Such a master has the files of a
-        // master that has run, but it has no built-in store.
+        // Old versions of Skiff wrote no `store.json` for a master that uses etcd. Recognize such a
+        // master by its files: it has keys and a kubeconfig, but no built-in store.
         let has = |name| data_dir.join(name).symlink_metadata().is_ok();
         let has_used_etcd = has("admin.kubeconfig")
             && has("pki")
@@ -72,7 +75,8 @@ impl Record {
         has_used_etcd.then(|| Self { backend: Some(Backend::Etcd), ..Self::default() })
     }
 
-    /// Creates the record that a restored store has until its first start.
+    /// Creates the content of `store.json` for a store that was just restored from a backup, and
+    /// has not been started yet.
     pub(crate) fn for_restored_store(revision: u64, address: Option<SocketAddr>) -> Self {
         let backend = Some(Backend::BuiltIn);
         let members = [(FIRST_MEMBER_ID, String::new())].into();
@@ -102,8 +106,8 @@ impl Record {
         self.members = members;
     }
 
-    /// Updates the record on disk from the store of a running master. At a start, `address` is the
-    /// master's present address, which is recorded too.
+    /// Updates the file `store.json` from the store of a running master. When the master starts,
+    /// `address` is its current address, which is saved too.
     pub(crate) fn update_on_disk(
         data_dir: &Path,
         store: &Store,
@@ -116,7 +120,8 @@ impl Record {
         record.path = data_dir.canonicalize().ok().map(|path| path.display().to_string());
         match record.save(data_dir) {
             // Only warn, because a master must be able to start on a nearly full disk. The old
-            // record still reveals the loss of the store.
+            // `store.json` is enough for the file's main purpose, which is to notice if the store
+            // disappears.
             Err(error) if old_record.is_some() => {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -133,13 +138,14 @@ impl Record {
         write_atomically(&data_dir.join(KNOWN_MARKER), b"")
     }
 
-    /// Whether the master that has sent `stamp` is in the recorded Raft group.
+    /// Whether another master is in the Raft group that `store.json` names. `stamp` contains the
+    /// cluster ID and the group ID that the other master has sent.
     pub(crate) fn matches_raft_group(&self, stamp: &Stamp) -> bool {
         self.group == format!("{:016x}", stamp.group()) && self.matches_cluster(stamp)
     }
 
-    /// Whether the master that has sent `stamp` may belong to the recorded cluster. This is also
-    /// true if no cluster is recorded.
+    /// Whether the cluster ID that another master has sent (in `stamp`) equals the cluster ID in
+    /// `store.json`. This is also true if the file has no cluster ID.
     pub(crate) fn matches_cluster(&self, stamp: &Stamp) -> bool {
         self.cluster.as_ref().is_none_or(|recorded| *recorded == stamp.cluster)
     }
@@ -155,8 +161,8 @@ impl Record {
         others.chain(&self.moved).map(|(_, address)| address.clone())
     }
 
-    /// Whether `data_dir` is a copy of another data directory. That is the case if the record has
-    /// the path of a different directory, and that directory still has a cluster.
+    /// Whether `data_dir` is a copy of another data directory. That is the case if its `store.json`
+    /// contains the path of a different directory, and that directory still has a cluster.
     pub(crate) fn is_copy_of_other_data_dir(&self, data_dir: &Path) -> bool {
         let original = self.path.as_ref().map(PathBuf::from);
         original.is_some_and(|original| {

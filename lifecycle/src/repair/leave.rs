@@ -25,8 +25,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 const NOTHING_TO_DO: Outcome = Outcome::Done(Vec::new());
 
-/// Removes this master from its Raft group. Does nothing if the master has no group with other
-/// members, or if its data directory is a copy.
+/// Removes this master from its Raft group. Does nothing if the group has no other members. Also
+/// does nothing if the data directory was copied from another master, because the membership
+/// belongs to that master.
 ///
 /// If the removal fails, the error contains the command to run on one of the remaining masters.
 pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
@@ -44,9 +45,12 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
         survey.own_record.member = saved.id;
     }
     let id = survey.own_record.member.max(membership::FIRST_MEMBER_ID);
-    // An outdated store normally belongs to a replaced Raft group, which it need not leave. The
-    // exception is an old disk image of the first master. Its store lists no other member and
-    // counts as outdated, but the master still has a vote in the present group.
+    // If a restore or a recovery has replaced this master's Raft group, there is no group left to
+    // leave.
+    //
+    // There is one exception. If the first master was started from an old disk image, its store
+    // counts as outdated and lists no other member. But that master still has a vote in the current
+    // group, so it must leave.
     let is_replaced =
         survey.facts.store == Store::Outdated && !survey.own_record.is_only_raft_member();
     let is_alone = survey.facts.store != Store::Outdated && survey.own_record.is_only_raft_member();
@@ -76,8 +80,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
         return Ok(NOTHING_TO_DO);
     }
-    // A joining master that has received no data does not know its Raft group, and has no vote
-    // there. So accept any master that does not list this id as a voter.
+    // Select the responding masters that are in this master's Raft group. If this master never
+    // finished joining, it does not know its group, but it cannot be a voter there. In that case,
+    // select every master that does not list this master's id as a voter.
     let is_in_own_group = |response: &&PeerResponse| {
         if is_joining {
             !response.has_voter(id)
@@ -86,8 +91,10 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
         }
     };
     let others = Vec::from_iter(survey.responses.iter().filter(is_in_own_group).cloned());
-    // Earlier releases did not record the directory's path, so a copy of such a directory cannot be
-    // recognized. Such a master leaves only if the other masters would otherwise have no quorum.
+    // A copied data directory must not remove its original from the Raft group. A copy is
+    // recognized by the path in `store.json`, but older versions of Skiff did not save that path.
+    // Without the path, remove this master only if the other masters would otherwise have no
+    // quorum.
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
     if !is_known_original && survey.facts.peers == Peers::Quorum {
         return Err(possible_copy_error("the master's record contains no directory path"));
@@ -119,8 +126,9 @@ async fn remove_master_from_raft_group(
     if missing == 0 || survey.own_response.is_some() {
         return request_removal(&clients, id).await;
     }
-    // The other masters need this master's vote for its own removal. They reach its store through
-    // its API server, so start both for a moment.
+    // This master is stopped, but the other masters need its vote to remove it from the Raft group.
+    // So start its store and its API server for a moment. The API server is needed because the
+    // other masters reach the store through it.
     let address = survey.own_record.address().context("this master's address is unknown")?;
     let statuses = others.iter().flat_map(|other| &other.status);
     let mut members = statuses.flat_map(|status| &status.group.members);

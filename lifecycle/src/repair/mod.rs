@@ -33,7 +33,8 @@ pub struct Master<'a> {
     pub is_running: bool,
 }
 
-/// The result of a repair that is not refused.
+/// The result of a command that repairs a master, such as `skiff member rejoin`, if the command was
+/// not refused.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The master must be stopped before the repair can continue.
@@ -59,7 +60,8 @@ pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the line that tells the user where the former state or the former keys were set aside.
+/// Returns the line that tells the user in which directory a repair has kept the master's old store
+/// or old keys.
 fn old_data_location_message(former: Option<PathBuf>) -> Option<String> {
     former.map(|dir| {
         let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };

@@ -27,8 +27,9 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     disk::remove_durably(&data_dir.join(FORCED))?;
     let keys = survey.keys.context("this master's keys are missing")?;
     let store = keys.open_store(&store_dir(data_dir), true).await?;
-    // Reset the recorded revision. The new revision is derived from the clock, so it may be lower
-    // than the recorded revision if the clock is behind.
+    // Reset the revision that is saved in `store.json`. The recovered store derives its new
+    // revision from the clock, so that revision may be lower than the saved one if the clock is
+    // behind.
     Record { revision: 0, ..survey.own_record }.save(data_dir)?;
     Record::update_on_disk(data_dir, &store, None)?;
     store.close().await?;

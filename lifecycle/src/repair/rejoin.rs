@@ -1,12 +1,13 @@
-//! Implements `skiff member rejoin`, with which a master sets its store aside and gets the state of
-//! the other masters.
+//! Implements `skiff member rejoin`, with which a master replaces its store by a new copy of the
+//! other masters' data. The old store is kept in the directory `former`.
 //!
-//! The master joins with a new member id, because the record of how the old member has voted may be
-//! lost. The master's files change only after the other masters have admitted it.
+//! The master joins with a new member id, because the record of its earlier Raft votes may be lost.
+//! The master's files change only after the other masters have admitted it.
 //!
-//! The old member is removed only while the other masters have a quorum. A member counts as the old
-//! member in two cases: it has this master's id in the same Raft group, or it has this machine's
-//! address and a port that is free on this machine.
+//! The master's old entry in the Raft group is removed, but only while the other masters have a
+//! quorum. The old entry is recognized in one of two ways:
+//! - It has this master's id, and is in the same Raft group.
+//! - It has this machine's IP address, and its port is free on this machine.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
@@ -38,8 +39,8 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// Checks whether the rejoin is allowed. If the master is stopped, this also performs the
-    /// rejoin.
+    /// Runs `skiff member rejoin`, which replaces this master's store by the data of the other
+    /// masters. While this master is running, the function only checks whether that is allowed.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let Master { data_dir, is_running } = master;
         let Some(mut survey) =
@@ -133,8 +134,9 @@ impl Rejoin {
         peers::query_master_with_token(url, token, true).await
     }
 
-    /// Chooses the address on which this master will listen at its next start, and checks that the
-    /// address is free. So a member that the Raft group lists at this address cannot be running.
+    /// Chooses the address on which this master will listen at its next start, and checks that
+    /// nothing listens there now. This check also proves that, if the Raft group lists a member at
+    /// this address, that member is not running.
     fn choose_free_address(
         &self,
         survey: &ObservedMasterState,
@@ -151,7 +153,9 @@ impl Rejoin {
             .and_then(|member| member.address.parse::<SocketAddr>().ok())
             .filter(|_| target.is_in_same_raft_group(&survey.own_record));
 
-        // Prefer the configured IP address, and then an earlier address that this machine still has.
+        // Prefer the configured IP address. Otherwise take the address on which this master
+        // listened last, or the address that the Raft group lists for it, if this machine still has
+        // that address.
         let mut known = [last].into_iter().chain(listed).map(|address| address.ip());
         let ip =
             match (self.ip.or(known.find(|ip| is_local_address(*ip))), target.address().parse()) {

@@ -25,22 +25,24 @@ use crate::{join, peers};
 pub use settings::{Opened, Settings};
 
 /// Bootstraps, joins or resumes a cluster, and returns the master's keys and open store. If the
-/// start is refused, no new keys are created in the data directory.
+/// master is not allowed to start, for example because its store is missing, no new keys are
+/// created in the data directory.
 pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     let data_dir = &settings.api.data_dir;
     let flags = start_flags_from_settings(settings);
 
-    // Examine the store before the API server starts. The store cannot reach a quorum yet, because
-    // other masters reach it only through the API server.
+    // Check the condition of the store, to decide whether this master may start. This check cannot
+    // rely on a quorum, because the other masters reach the store only through the API server,
+    // which is not running yet.
     let mut survey = ObservedMasterState::from_files(data_dir, flags.uses_etcd);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
-        // An early release did not write the record, so write it now. If that fails, the next start
-        // tries again.
+        // An old version of Skiff did not write `store.json`, so write that file now. If that
+        // fails, the next start tries again.
         let _ = survey.own_record.save(data_dir);
     }
     survey.facts.has_pods = settings.runs_node && disk::has_pods(data_dir);
-    // A copy of a data directory is refused only while its original is running. It may take the
-    // place of an original that is stopped.
+    // If this data directory is a copy of another master's directory, refuse to start only while
+    // the original master is running. A copy may take the place of a master that is stopped.
     survey.facts.is_copy = survey.is_clone_of_running_master(settings.address()).await;
     let mut examined = None;
     if survey.can_open_store && !survey.facts.is_copy {
@@ -57,8 +59,8 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
 
     let plan = survey.decide_start_or_repair(Intent::Start(flags));
     if let Some((_, store)) = examined.take_if(|_| !matches!(plan, Ok(Plan::Resume))) {
-        // Ignore an error on closing. After a refusal, the refusal is the more useful error, and
-        // any other plan opens the store again.
+        // Close the store, and ignore any error. If the master may not start, the reason for that
+        // is the more useful error. In all other cases, the store is opened again below.
         let _ = store.close().await;
     }
     match plan? {
@@ -84,10 +86,10 @@ pub fn record(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     Record::update_on_disk(data_dir, store, None)
 }
 
-/// Updates the record `store.json` whenever the members of the Raft group change.
+/// Updates the file `store.json` whenever the members of the Raft group change.
 ///
-/// Returns only with an error that must stop the master. Either the store has failed, or the
-/// leader's health checks have found a newer Raft group that continues this cluster.
+/// Returns only with an error that must stop the master. Either the store has failed, or the leader
+/// has found out that a restore or a recovery has replaced this Raft group by a newer group.
 pub async fn watch(
     data_dir: PathBuf,
     store: Store,
@@ -118,9 +120,9 @@ pub async fn watch(
     }
 }
 
-/// Passes the addresses from `skiff member set-address` on to the Raft group, as soon as the group
-/// has a quorum. This is needed because the leader may be a master that does not know the new
-/// addresses. If an address is wrong, the affected member corrects it itself.
+/// Saves the masters' new addresses from `skiff member set-address` in the Raft group, as soon as
+/// the group has a quorum. Otherwise only this master would know them, but the leader needs them
+/// too. If an address is wrong, the affected master corrects it itself.
 async fn publish_new_master_addresses(record: &Record, store: &Store) {
     for (&id, address) in
         record.moved.iter().filter(|(id, new)| record.members.get(id) != Some(new))
@@ -174,8 +176,9 @@ async fn query_peers_at_start(
         return;
     }
     survey.peer_addresses.extend(settings.moved.iter().map(|(_, address)| address.clone()));
-    // Skip the masters of `--join` if a new group is forced. That decision depends on their quorum,
-    // and the response to a join token does not show the quorum.
+    // With `--force-new-group`, do not query the masters that `--join` lists. Skiff allows that
+    // flag only if the other masters have no quorum, but a query with a join token cannot show
+    // whether they have one.
     let queries_join_urls = survey.facts.has_joined && !flags.forces;
     let urls = settings
         .join
@@ -245,8 +248,9 @@ fn add_repair_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     }
 }
 
-/// Returns `Ok` with the store's error if replacing the store would fix that error. Any other error
-/// is returned as `Err`. If the disk is full, that error gets advice on how to make room.
+/// Sorts the errors from a store into two groups. If replacing the store would fix the error, it is
+/// returned inside `Ok`, so that the caller can recommend a repair. Any other error is returned as
+/// `Err`. An error about a full disk also gets advice on how to make room.
 fn to_repairable_error(error: anyhow::Error, data_dir: &Path) -> anyhow::Result<StoreError> {
     let is_disk_full = |cause: &(dyn std::error::Error + 'static)| {
         cause.downcast_ref().map(std::io::Error::kind) == Some(std::io::ErrorKind::StorageFull)

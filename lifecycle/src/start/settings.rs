@@ -39,14 +39,16 @@ pub struct Settings {
     pub join: Option<String>,
     /// The join token from `--token`.
     pub token: Option<String>,
-    /// Whether `--force-new-group` is given.
+    /// Whether `--force-new-group` is given, which makes this master the only member of a new Raft
+    /// group.
     pub forces: bool,
     /// New addresses of other masters, each with the master's member id.
     pub moved: Vec<(u64, String)>,
     /// The endpoints of an external etcd, and the TLS settings for connecting to it. `None` for the
     /// built-in store.
     pub etcd: Option<(Vec<String>, Option<EtcdTls>)>,
-    /// The address ranges that are given in flags.
+    /// The IP address ranges for pods and Services, from the flags `--cluster-cidr` and
+    /// `--service-cidr`.
     pub ranges: Wanted,
     /// The address ranges that this machine already uses, which a new cluster should avoid.
     pub used: Vec<Used>,
@@ -72,7 +74,7 @@ pub struct Opened {
 }
 
 impl Settings {
-    /// Creates the settings for a start without any flags.
+    /// Creates the settings of a master that is started without any command-line flags.
     pub fn new(api: Config, name: String) -> Self {
         Self {
             api,
@@ -139,8 +141,9 @@ impl Settings {
         Ok((pki, Store::open_with_timeout(config, &others, self.election_timeout).await?))
     }
 
-    /// Completes a start after the store has been accepted. This updates the record `store.json`,
-    /// and takes the address ranges from the store's cluster.
+    /// Performs the last steps after the master's store has been opened and checked. This updates
+    /// the file `store.json`, and reads the cluster's pod and Service address ranges from the
+    /// store.
     pub(super) fn record_and_complete(
         &self,
         mut pki: Arc<Pki>,
@@ -152,8 +155,9 @@ impl Settings {
         } else {
             disk::remove_durably(&data_dir.join(API_ONLY))?;
         }
-        // Record a built-in store at once, because a Raft member can vote before it has a cluster.
-        // An etcd is recorded later, when it contains a cluster.
+        // Write `store.json` at once for a built-in store, because a Raft member can vote even
+        // before its store contains any cluster data. For etcd, the file is written later, when
+        // etcd contains a cluster.
         if !store.is_etcd() {
             Record::update_on_disk(data_dir, &store, Some(self.address()))?;
         } else if Record::read(data_dir).is_none() {
@@ -196,8 +200,9 @@ impl Settings {
     /// ranges of an existing cluster, and is `None` for a new cluster.
     fn api_config_with_ranges(&self, stored: Option<Ranges>) -> anyhow::Result<Config> {
         let mut wanted = self.ranges;
-        // All masters must have the same ranges. So the flags of a master that has joined can only
-        // add an IP family.
+        // All masters must use the same pod and Service address ranges. So a master that has joined
+        // a cluster keeps the ranges that it received at the join. Its flags can only add the
+        // ranges of a second IP family.
         if let Some(saved) = Membership::read(&self.api.data_dir)? {
             let extend = |saved_ranges: Cidrs, flag: Option<Cidrs>| {
                 saved_ranges.with(flag.and_then(Cidrs::secondary))

@@ -48,16 +48,17 @@ pub async fn restore(
     overwrite: bool,
     messages: Messages,
 ) -> anyhow::Result<()> {
-    // First rescue the files of a claim that is being deleted. The rescue must not wait for the
-    // verification of a large archive, and it must also work if the archive is damaged. Besides,
-    // the advice of later checks may make the user stop a pod, which erases the files.
+    // If the claim is being deleted, its files are erased as soon as its pods stop. So protect
+    // these files before anything else. This must not wait until a large archive is verified, and
+    // must also work if the archive is damaged. Besides, the error messages of later checks may
+    // tell the user to stop a pod.
     let endangered = match find_volume_in_cluster(client, name).await? {
         Some(volume) => Endangered::find(client, &volume).await?,
         None => Endangered::default(),
     };
     let mut facts = Facts {
-        // Until the archive and the nodes have been read, assume the safe case: the archive is
-        // empty, and the volume has files.
+        // The archive and the nodes have not been read yet. So assume the case in which a restore
+        // would lose the most data: the archive is empty, and the volume has files.
         archive_has_files: false,
         volume_has_files: true,
         overwrite,
@@ -67,7 +68,8 @@ pub async fn restore(
         return Err(endangered.rescue(client).await);
     }
 
-    // Check the backup, the objects, the nodes and the pods.
+    // Before changing anything, check that the restore can succeed and loses no files. This
+    // examines the backup, the claim's API objects, the nodes and the pods.
     let (saved_volume, archive) = find_volume_in_backup(backup, name)?;
     let progress = Progress::on_terminal(archive.length);
     let bytes = archive.verify_checksum(&move |bytes| progress.show(bytes));
@@ -100,8 +102,9 @@ pub async fn restore(
     }
     place.plan.warn_if_empty(name, messages).await;
 
-    // The saved files were within the volume's size limit, but they may not fit into a new file
-    // system of that size. The prefix `backup-` lets the agent enlarge the file system.
+    // A volume with a size limit has its own file system. The saved files were within that limit,
+    // but they may not fit into a new file system of the same size. If the import's ID begins with
+    // `backup-`, the agent may enlarge the file system.
     let prefix = if size_limit(saved_volume).is_some() { "backup-" } else { "" };
     let transfer = Transfer::Import { attempt: format!("{prefix}{}", attempt()) };
     objects.ensure_volume_blocked_and_claim_bound(client, &place.node, &transfer, messages).await?;
@@ -114,13 +117,14 @@ pub async fn restore(
         pods::replace_pods_blocking_restore(client, &objects.volume, &place, messages).await?;
         let switch_to_target_node = |current: &mut PersistentVolume| {
             unmark(&mut current.clone(), &transfer)?;
-            // Record that the volume had a directory. Then no pod can treat it as a new, empty
-            // volume, even if the transfer annotation is removed.
+            // Annotate the volume as one whose directory has already been created. Then no pod can
+            // start on it as a new, empty volume, even if somebody cancels this restore.
             current.annotations_mut().entry(CREATED.into()).or_insert("true".into());
             current.annotations_mut().remove(COPIES);
-            // Record the copy on the former node, so that `volume cancel` can report it if this
-            // command is killed. Do so only if the target node has no files, because
-            // `volume cancel` would otherwise delete the copy.
+            // If the volume moves to another node, its old files stay on the previous node for now.
+            // Record that node, so that `volume cancel` can report these files if this command is
+            // killed. Do so only if the new node has no files, because `volume cancel` would
+            // otherwise delete the old files.
             let copy = place.former_node().ok().filter(|_| place.is_empty);
             current.annotations_mut().extend(copy.map(|node| (COPIES.into(), node.name_any())));
             relocate(current, &place.node)
@@ -152,8 +156,9 @@ pub async fn restore(
         )
     })?;
     let release = |current: &mut PersistentVolume| {
-        // The import has created a new directory, which no earlier pod can be using. So the volume
-        // need not wait for such pods.
+        // The annotation `HELD_BY` blocks the volume while old pods may still be using it. If the
+        // saved files were written into a new directory, no old pod can be using that directory. So
+        // remove the annotation.
         if is_filled {
             current.annotations_mut().remove(HELD_BY);
         }
@@ -181,7 +186,8 @@ pub async fn restore(
     Ok(())
 }
 
-/// The volume that `NAMESPACE/CLAIM` or `pv/NAME` refers to in the running cluster.
+/// Finds the volume that `name` (`NAMESPACE/CLAIM` or `pv/NAME`) refers to now. This looks in the
+/// running cluster, not in the backup.
 async fn find_volume_in_cluster(
     client: &Client,
     name: &str,
@@ -232,15 +238,17 @@ fn find_volume_in_backup<'a>(
 }
 
 /// Sends a volume's archive to an agent, and tries again after temporary errors. Returns the
-/// archive's length, or `None` if the volume already has files and keeps them.
+/// archive's length. Returns `None` if the agent has refused the archive because the volume already
+/// contains files.
 async fn import_with_retries(
     agent: &Agent,
     transfer: &Transfer,
     overwrite: bool,
     archive: &TarMember,
 ) -> anyhow::Result<Option<u64>> {
-    // If a volume has existed before, its agent refuses an archive without the entry `./`. So build
-    // an empty archive with that entry, to send for a volume that was never used.
+    // The backup of a volume that was never used has no entries at all. The agent refuses such an
+    // archive if the volume has existed before. So build a replacement archive that contains only
+    // the root directory `./`.
     let mut empty = tar::Builder::new(Vec::new());
     let mut root = tar::Header::new_gnu();
     root.set_entry_type(tar::EntryType::Directory);
@@ -255,8 +263,9 @@ async fn import_with_retries(
 
     let mut pauses = Delays::new(Duration::from_millis(250), Duration::from_secs(4)).take(8);
     let may_enlarge = transfer.to_string().contains("backup-");
-    // Two errors are temporary. A pod's mounts remain for a moment after the pod is deleted, and a
-    // full file system is enlarged if the transfer allows that.
+    // Retry the import after two kinds of errors. "still uses" is temporary, because a pod's mounts
+    // remain for a moment after the pod is deleted. "No space" is temporary if the agent may
+    // enlarge the volume's file system.
     let is_temporary =
         |text: String| text.contains("still uses") || may_enlarge && text.contains("No space");
     loop {

@@ -1,9 +1,9 @@
 //! Finds the volume into which a claim's files are restored, and creates the deleted API objects
 //! again.
 //!
-//! A new volume is created before its claim, and has the transfer annotation from the start. If the
-//! provisioner created the volume instead, the claim's waiting pods would start before the files
-//! are there.
+//! A new volume is created before its claim. From the start, it has an annotation which says that
+//! files are being transferred, and which keeps pods from starting. If the provisioner created the
+//! volume instead, the claim's waiting pods would start before the files are there.
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
@@ -38,17 +38,18 @@ pub(super) struct ClaimObjects {
     pub(super) volume: PersistentVolume,
     /// Whether the volume already existed in the cluster when the restore began.
     pub(super) existed: bool,
-    /// The name of a volume that was rescued when an earlier claim of the same name was deleted. It
-    /// is set only if the present claim has a different volume.
+    /// The name of a volume whose files Skiff kept ("rescued") when an earlier claim of the same
+    /// name was deleted. It is set only if the current claim has a different volume.
     rescued: Option<String>,
 }
 
 impl ClaimObjects {
-    /// Reads the claim's objects from the cluster, and prepares the missing objects from the
-    /// backup.
+    /// Collects the namespace, the claim and the volume that a restore needs. Each object is read
+    /// from the cluster. If it no longer exists there, a new object is prepared from the backup.
     ///
-    /// `is_named` is true if the user has specified the volume as `pv/NAME`. Then only the volume
-    /// `saved` may be restored, even if its claim now has another volume.
+    /// `saved` is the PersistentVolume from the backup. `is_named` is true if the user has
+    /// specified it as `pv/NAME`. In that case, exactly this volume is restored, even if its claim
+    /// now has another volume.
     pub(super) async fn read(
         client: &Client,
         backup: &Catalog,
@@ -139,8 +140,10 @@ impl ClaimObjects {
     }
 
     /// Fails if the claim or its namespace is being deleted, because neither can be created again
-    /// until the deletion has finished. Call this only when no files are
-    /// [endangered](crate::volumes::Endangered).
+    /// until the deletion has finished.
+    ///
+    /// The error tells the user to stop the pods. So call this only if stopping the pods would not
+    /// erase any files; see [`crate::volumes::Endangered`].
     pub(super) fn check_not_being_deleted(&self, argument: &str) -> anyhow::Result<()> {
         let namespace = self.namespace.iter().map(|namespace| ("namespace", namespace.meta()));
         let claim = self.claim.iter().map(|claim| ("claim", claim.meta()));
@@ -156,9 +159,9 @@ impl ClaimObjects {
         Ok(())
     }
 
-    /// Makes sure that the user does not overlook the rescued files of a deleted claim. This can
-    /// happen because a StatefulSet, for example, creates a new and empty claim as soon as the old
-    /// claim is deleted.
+    /// Warns or fails if Skiff has kept the files of a deleted claim of the same name, which are
+    /// newer than the backup. A user can easily overlook these files. For example, a StatefulSet
+    /// creates a new, empty claim as soon as the old claim is deleted.
     pub(super) fn check_no_newer_files(
         &self,
         facts: Facts,
@@ -191,16 +194,17 @@ impl ClaimObjects {
         )
     }
 
-    /// Whether the API objects need no repair: the volume and its claim exist, and no transfer
-    /// blocks the volume.
+    /// Whether the volume and its claim are usable as they are. This means that both exist, and
+    /// that no unfinished move, import or restore keeps pods from using the volume.
     pub(super) fn are_volume_and_claim_usable(&self) -> bool {
         self.existed
             && blocked(&self.volume).is_none()
             && self.claim.as_ref().is_none_or(|claim| claim.uid().is_some())
     }
 
-    /// Marks the volume with the annotation of `transfer`, creates the missing objects, and waits
-    /// until the claim is bound. If the volume has to be created, it is placed on `node`.
+    /// Prepares the API objects for the restore. Annotates the volume, so that no pod starts on it
+    /// while its files are transferred. Creates the namespace, the volume and the claim if they are
+    /// missing, and waits until the claim is bound. A new volume is placed on `node`.
     pub(super) async fn ensure_volume_blocked_and_claim_bound(
         &mut self,
         client: &Client,
@@ -223,8 +227,9 @@ impl ClaimObjects {
                 .await
                 .context("cannot create the claim")?;
         }
-        // If an unbound claim requests another class or size than the saved volume has, let the
-        // provisioner create the volume on the chosen node.
+        // The claim may be unbound, and may request another StorageClass or size than the volume in
+        // the backup has. In that case, let the provisioner create a new volume on the node that
+        // will receive the files.
         if let Some(pending) =
             self.claim.as_ref().filter(|claim| volume_name_of_claim(claim).is_none())
             && mismatch(&self.volume, pending).is_err()
@@ -272,9 +277,9 @@ impl ClaimObjects {
     }
 }
 
-/// Returns the name of the volume that was rescued when the backup's `claim`, or a later claim of
-/// the same name, was deleted. The volume of an even earlier claim does not count, because the
-/// backup has newer files than that volume.
+/// When a claim is deleted, Skiff may keep ("rescue") its volume. This function finds such a volume
+/// for the backup's `claim`, or for a later claim of the same name, and returns the volume's name.
+/// It ignores the volumes of earlier claims, because the backup has newer files than they do.
 fn find_kept_volume_of_deleted_claim(
     claim: &PersistentVolumeClaim,
     all: &[PersistentVolume],
@@ -294,16 +299,18 @@ fn find_kept_volume_of_deleted_claim(
             && home(volume).is_some()
     };
     let candidates = all.iter().filter(is_candidate);
-    // Take the oldest volume. It belongs to the claim that was deleted first, so its files are the
-    // continuation of the files in the backup.
+    // If several volumes were kept, take the oldest. It belongs to the claim that was deleted
+    // first, so it has the files from the backup together with their later changes.
     candidates.min_by_key(|volume| volume.creation_timestamp()).map(ResourceExt::name_any)
 }
 
-/// Chooses the name of the volume for a claim that has to be created again.
+/// Chooses the name of the volume for a claim that has to be created again. The first rule that
+/// applies is used:
 ///
-/// The first choice is the volume of an interrupted restore. The second choice is the name `saved`,
-/// if that name is free or its volume was retained for this claim. Otherwise the volume gets a new
-/// name.
+/// 1. If an earlier restore of this claim was interrupted, use the volume of that restore.
+/// 2. Use the volume's previous name, `saved`, if no volume has that name now, or if that volume
+///    was retained for this claim.
+/// 3. Generate a new name.
 fn plan_volume_name(
     claim: &PersistentVolumeClaim,
     saved: String,

@@ -25,8 +25,8 @@ pub(super) struct VolumePlacement {
     pub(super) former: Option<String>,
     /// Whether the chosen node has no files of the volume.
     pub(super) is_empty: bool,
-    /// Whether the chosen node has files of the volume that are kept. In that case, only the API
-    /// objects need a repair.
+    /// Whether the target node already has files of the volume, which the restore will not replace.
+    /// In that case, the restore only repairs the API objects.
     pub(super) keeps_files: bool,
     /// The decision whether the archive replaces the volume's files.
     pub(super) plan: Plan,
@@ -105,12 +105,14 @@ impl VolumePlacement {
 
         let is_empty = match has_files(node).await {
             Ok(node_has_files) => !node_has_files,
-            // With `--overwrite`, a node that cannot tell counts as having files.
+            // The node could not report whether it has files of the volume. With `--overwrite`,
+            // continue and assume that it has files.
             Err(_) if overwrite => false,
             Err(error) => return Err(error),
         };
-        // The files on the volume's present node count too, because a restore onto another node
-        // deletes them.
+        // Decide whether the backup may replace the volume's files. Treat the volume as having
+        // files if either the target node or its current node has any, because a restore onto
+        // another node deletes the files on the current node.
         let plan =
             plan_replacement(Facts { volume_has_files: !is_empty || home_has_files, ..facts });
         let keeps_files = plan == Plan::Keep && !is_empty && (stays_on_home || !objects.existed);
@@ -146,8 +148,8 @@ impl VolumePlacement {
         Ok(Self { node: node.clone(), ready, former, is_empty, keeps_files, plan })
     }
 
-    /// Returns the node that had the volume until now. Fails if there is no such node, or if that
-    /// node is not ready.
+    /// If the restore moves the volume to another node, returns the node that stored the volume
+    /// before. Fails if the volume does not move, or if that node is not ready.
     pub(super) fn former_node(&self) -> anyhow::Result<&Node> {
         node_named(&self.ready, self.former.as_deref().unwrap_or_default())
     }
@@ -180,8 +182,8 @@ impl VolumePlacement {
         Ok(())
     }
 
-    /// Deletes the volume's directory on the former node. That directory is empty, or the user has
-    /// asked to overwrite its files.
+    /// After a restore has moved a volume to another node, deletes the volume's directory on its
+    /// previous node. That directory is either empty, or the user has asked to overwrite its files.
     pub(super) async fn remove_copy_on_former_node(
         &self,
         client: &Client,

@@ -16,8 +16,9 @@ use super::{REACTION_TIMEOUT, wait_until_done_or_deleted};
 use crate::Messages;
 use crate::volumes::{self, is_running, pods_of};
 
-/// Returns the pods that must be deleted before the volume is restored. The `bool` says whether the
-/// pod has started on a ready node, so that its containers need their grace period.
+/// Returns the pods that must be deleted before the volume is restored. Each pod comes with a
+/// `bool`, which is true if the pod has started on a ready node. Only such a pod needs a grace
+/// period.
 ///
 /// Fails if such a started pod has no controller that would create it again.
 pub(super) async fn find_pods_blocking_restore(
@@ -43,8 +44,9 @@ pub(super) async fn find_pods_blocking_restore(
             "pod {name} uses the volume, and no controller would create that pod again; delete \
              it with `skiffctl delete pod {name} -n {namespace}`, and repeat this command"
         );
-        // A pod that waits on the chosen node for its lost volume need not be replaced. It starts
-        // as soon as the volume is back.
+        // Replace the pod, with one exception: the pod has not started, it is on the target node,
+        // and the volume's directory is missing there. Such a pod simply starts when the volume is
+        // restored.
         if has_started || !is_lost || node != place.node.name_any() {
             blocking.push((pod, is_alive));
         }
@@ -52,8 +54,8 @@ pub(super) async fn find_pods_blocking_restore(
     Ok(blocking)
 }
 
-/// Deletes the pods that block the restore, and waits until they no longer exist. The volume's
-/// transfer annotation keeps the replacement pods from starting.
+/// Deletes the pods that would block the restore of `volume`, and waits until they no longer exist.
+/// The pods that replace them do not start yet, because the volume is annotated as being restored.
 pub(super) async fn replace_pods_blocking_restore(
     client: &Client,
     volume: &PersistentVolume,

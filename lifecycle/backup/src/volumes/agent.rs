@@ -109,8 +109,9 @@ impl Agent {
         let mut written = 0;
         while let Ok(Ok(Some(piece))) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await {
             unwritten.extend_from_slice(&piece);
-            // Hold back the end of the stream. The stream ends with the agent's report, and a list
-            // of changed files may come before that report.
+            // Do not write the last bytes yet, because they may not belong to the tar file. After
+            // the tar file, the agent may send a list of changed files, and it always ends with a
+            // status report.
             let ready = unwritten.len().saturating_sub(2 * TRAILER_BYTES);
             out.write_all(&unwritten[..ready])?;
             unwritten.drain(..ready);
@@ -124,8 +125,9 @@ impl Agent {
             Ok(Report::Failed(why)) => bail!("node {}: {why}", self.node),
             _ => return Err(self.connection_lost_error()),
         }
-        // Find out whether a list of changed files came before the report. Such a list ends with
-        // spaces, but a tar file ends with zeros.
+        // The agent's final status report has been removed from the data. The bytes before it are
+        // either the end of the tar file, which ends with zeros, or a list of files that changed
+        // during the export, which ends with spaces.
         if last.ends_with(b" ") {
             let changes = String::from_utf8_lossy(last.trim_ascii_end()).into_owned();
             return Ok(Exported { bytes: written, changes: Some(changes) });
@@ -134,8 +136,9 @@ impl Agent {
         Ok(Exported { bytes, changes: None })
     }
 
-    /// Makes an archive the content of the volume. Returns the length of the archive, or `None` if
-    /// the volume already has files and keeps them.
+    /// Sends a tar archive to the agent, which unpacks it as the volume's new content. Returns the
+    /// length of the archive. Returns `None` if the agent has refused the archive because the
+    /// volume already contains files.
     pub async fn import(
         &self,
         transfer: &Transfer,
@@ -150,8 +153,8 @@ impl Agent {
             tokio::io::split(TokioIo::new(hyper::upgrade::on(response).await?));
         let send = async {
             let mut buffer = vec![0; 256 << 10];
-            // If the node stops reading, ignore the write error, because the node's report contains
-            // the reason.
+            // If the agent stops reading the archive, ignore the write error. The agent sends the
+            // reason in its status report, which `read_reports` receives.
             while let count @ 1.. = archive.read(&mut buffer).await? {
                 if output.write_all(&buffer[..count]).await.is_err() {
                     break;
@@ -179,7 +182,8 @@ impl Agent {
     }
 
     /// Reads the agent's progress reports until the final report arrives. Returns the number of
-    /// bytes in the final report, or `None` if the volume has kept its files.
+    /// bytes in the final report. Returns `None` if the agent has changed nothing because the
+    /// volume already contains files.
     async fn read_reports(
         &self,
         reports: impl AsyncRead + Unpin,

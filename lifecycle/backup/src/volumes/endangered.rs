@@ -1,10 +1,11 @@
-//! Finds and rescues the files that would be erased if the pods of a volume stopped.
+//! Protects the files of volumes whose claims are being deleted.
 //!
-//! A claim that is deleted stays `Terminating`, with all its files, for as long as a pod uses it.
-//! When that pod stops, the reclaim policy `Delete` erases the files. A user who has deleted a
-//! claim by mistake often runs a restore at exactly this time, and a restore needs the pods to
-//! stop. So the volume first gets the policy `Retain`, which keeps the volume after its claim is
-//! deleted.
+//! A deleted claim stays `Terminating`, with all its files, for as long as a pod uses it. When that
+//! pod stops, the reclaim policy `Delete` erases the files.
+//!
+//! A user who has deleted a claim by mistake often runs a restore at exactly this time. But a
+//! restore needs the pods to stop. So this module first *rescues* the volume: it sets the policy
+//! `Retain`, which keeps the volume after its claim is gone.
 //!
 //! The usual way to stop pods is to scale their workload to 0. That is dangerous too, because a
 //! StatefulSet with `whenScaled: Delete` then deletes the claims of all its replicas.
@@ -30,14 +31,16 @@ const RESERVE_PATCH: &str = r#"{"spec":{"claimRef":{"uid":null}}}"#;
 pub struct Endangered(Vec<PersistentVolume>);
 
 impl Endangered {
-    /// Finds the volumes whose files would be erased if a restore or an import into `volume`
-    /// continued.
+    /// A restore or an import into `volume` needs its pods to stop. If one of their claims is being
+    /// deleted, stopping the pods erases the files of that claim. This function finds the volumes
+    /// that would lose their files in this way.
     pub async fn find(client: &Client, volume: &PersistentVolume) -> anyhow::Result<Self> {
         Self::find_volumes_erased_when_pods_stop(client, volume, false).await
     }
 
-    /// Finds the volumes whose files would be erased if the user scaled the workload of `volume` to
-    /// 0.
+    /// Finds the volumes whose files would be erased if the user scaled the workload of `volume`
+    /// to 0. A scale-down lets pending deletions of claims finish, and a StatefulSet with
+    /// `whenScaled: Delete` also deletes its claims.
     pub async fn by_scaling_down(
         client: &Client,
         volume: &PersistentVolume,
@@ -60,9 +63,10 @@ impl Endangered {
         let mut claims = default_if_forbidden(listed).context("cannot list the claims")?;
         let pods = pods_of(client, volume).await?;
 
-        // If the volume's own claim is being deleted, the user has to scale the whole workload to
-        // 0, and the claims of other pods may have been deleted by the same mistake. Otherwise only
-        // the pods that use this volume stop, but these pods may use other claims too.
+        // Find out which pods will stop. Normally, these are only the pods that use this volume,
+        // although they may use other claims too. But if the volume's own claim is being deleted,
+        // the user has to scale the whole workload to 0. The claims of its other pods may have been
+        // deleted by the same mistake.
         let is_own_claim_deleted =
             claims.iter().any(|claim| claim.name_any() == own_claim && is_deleted(claim));
         let stops_whole_workload = scales_down || is_own_claim_deleted;
@@ -92,7 +96,7 @@ impl Endangered {
         Ok(Self(endangered))
     }
 
-    /// Whether no files are in danger.
+    /// Whether the pods can be stopped without erasing the files of any volume.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -110,9 +114,9 @@ impl Endangered {
         )
     }
 
-    /// Gives the volumes the reclaim policy `Retain`, which protects their files. Always returns an
-    /// error, with which the command must exit. The error tells the user how to continue, or why
-    /// the rescue has failed.
+    /// Keeps the files of these volumes from being erased, by setting their reclaim policy to
+    /// `Retain`. Always returns an error, with which the command must exit. The error tells the
+    /// user how to continue, or why the policy could not be set.
     pub async fn rescue(&self, client: &Client) -> anyhow::Error {
         let retain = |volume: &mut PersistentVolume| {
             let spec = volume.spec.get_or_insert_default();
@@ -147,8 +151,8 @@ impl Endangered {
     }
 }
 
-/// Whether [`Endangered::rescue`] has kept this volume for a deleted claim that has not been
-/// created again yet.
+/// Whether Skiff has set this volume's reclaim policy to `Retain`, to save its files when its claim
+/// was deleted. A restore that creates the claim again removes this mark.
 pub(crate) fn was_kept_after_claim_deletion(volume: &PersistentVolume) -> bool {
     volume.annotations().contains_key(RESCUED)
 }

@@ -1,7 +1,7 @@
-//! Delays the transfer of a volume while a pod from before a restore may still write to it.
+//! Delays moving or restoring a volume's files while an old container may still write to them.
 //!
-//! A restore removes the pods that were created after the backup, but their containers may still be
-//! running.
+//! When a cluster is restored from a backup, the pods that were created after the backup disappear
+//! from the API. But their containers may still be running on the nodes.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use skiff_client::{Api, Delays};
 /// the usual grace period of a pod.
 const REMOVED_PODS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until no pod that a restore has removed can still write to the volume.
+/// Waits until no leftover container can write to the volume. After a cluster restore, pods that
+/// are newer than the backup no longer exist in the API, but their containers may still be running.
 ///
-/// This does not wait for the volume's home node if that node does not respond, because the volume
-/// may have to be moved away from that node.
+/// This does not wait for the node that stores the volume if that node does not respond, because
+/// the volume may have to be moved away from that node.
 pub async fn wait_for_removed_pods(
     client: &Client,
     volume: &PersistentVolume,

@@ -61,8 +61,8 @@ pub fn claim(volume: &PersistentVolume) -> Option<(&str, &str)> {
     Some((claim.namespace.as_deref()?, claim.name.as_deref()?))
 }
 
-/// Returns the name of the volume for messages: `claim NAMESPACE/NAME`, or `volume NAME` if the
-/// volume has no claim.
+/// Formats a volume's name for a message to the user. The result is `claim NAMESPACE/NAME`, or
+/// `volume NAME` if the volume has no claim.
 pub fn shown(volume: &PersistentVolume) -> String {
     match claim(volume) {
         Some((namespace, name)) => format!("claim {namespace}/{name}"),
@@ -97,8 +97,9 @@ pub async fn update(
     }
 }
 
-/// Removes the annotations of `transfer` from the volume, so that pods can use the volume again.
-/// Fails if another command has cancelled or replaced that transfer.
+/// While a volume's files are moved, imported or restored (a *transfer*), annotations keep pods
+/// from using the volume. This function removes the annotations of `transfer`. It fails if another
+/// command has cancelled or replaced that transfer.
 pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
     let is_current = Transfer::of(volume).as_ref() == Some(transfer);
     ensure!(is_current, "another command has cancelled or taken over the transfer");

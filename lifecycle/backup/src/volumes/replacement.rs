@@ -16,8 +16,9 @@ use crate::Messages;
 /// command in this time.
 const TIME_TO_CANCEL: Duration = Duration::from_secs(10);
 
-/// The facts that decide whether an archive may replace a volume's files. A command collects them
-/// before it stops a pod or changes a file.
+/// The state of a volume and of an archive, from which a command decides whether the archive may
+/// replace the volume's files. The command collects this state before it stops a pod or changes a
+/// file.
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     /// Whether the archive contains anything but directories.
@@ -26,12 +27,13 @@ pub struct Facts {
     pub volume_has_files: bool,
     /// Whether the user has passed `--overwrite`.
     pub overwrite: bool,
-    /// Whether a claim that is being deleted loses its files when the volume's pods stop.
-    /// See [`Endangered`](super::Endangered).
+    /// Whether stopping the volume's pods would erase files. This is the case if a claim is being
+    /// deleted, and only these pods delay its deletion. See [`Endangered`](super::Endangered).
     pub stopping_pods_erases_files: bool,
 }
 
-/// The action that a command must take with an archive and its volume.
+/// The decision whether a restore or an import writes an archive into a volume, or leaves the
+/// volume's files alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
     /// Protect the files of the claims that are being deleted, and do nothing else.
@@ -42,14 +44,15 @@ pub enum Plan {
     Write,
     /// Write the archive, but tell the user that it contains no files.
     WriteEmpty,
-    /// Warn the user first, because an archive without files replaces the volume's files.
+    /// The archive is empty, so writing it erases all files of the volume. Warn the user, and then
+    /// write it.
     Erase,
 }
 
 /// Decides whether, and how, an archive may replace the files of a volume.
 pub fn plan_replacement(facts: Facts) -> Plan {
-    // A replacement stops the volume's pods, or tells the user to stop them. Neither may happen
-    // while only those pods prevent the files of a deleted claim from being erased.
+    // To replace a volume's files, its pods must stop. But if a claim is being deleted, its files
+    // are erased as soon as these pods stop. In that case, protect the files first.
     if facts.stopping_pods_erases_files {
         return Plan::Rescue;
     }
@@ -63,9 +66,10 @@ pub fn plan_replacement(facts: Facts) -> Plan {
 }
 
 impl Facts {
-    /// Returns advice on how to replace the files that the volume has kept. `overwrite` is the flag
-    /// or the command that replaces them. For an empty archive, `overwrite` is not suggested,
-    /// because it would only erase files.
+    /// Returns advice for the user after an archive was not written because the volume already has
+    /// files. The advice suggests `overwrite`, which is the flag or the command that replaces these
+    /// files. For an empty archive, `overwrite` is not suggested, because it would only erase
+    /// files.
     pub fn advice_about_kept_files(&self, overwrite: &str) -> String {
         if self.archive_has_files {
             format!("{overwrite} deletes these files and replaces them with those of the archive")

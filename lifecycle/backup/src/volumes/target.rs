@@ -57,8 +57,8 @@ pub async fn check_room(
 ) -> anyhow::Result<()> {
     let left = query_free_bytes(client, node, volume).await.unwrap_or(u64::MAX);
     ensure!(
-        // Always allow 1 MiB. The agent accepts such a small archive even without free space,
-        // because the archive may replace large files.
+        // New content of up to 1 MiB always passes this check. The agent accepts so little data
+        // even on a full disk, because the data may replace large files.
         bytes <= left.max(1 << 20),
         "No space left on node {}: the files need {}, and its disk can spare {} without evicting \
          pods; free space there, or use another node",

@@ -1,4 +1,5 @@
-//! Finds the pods that use a volume, and creates ids for the attempts to transfer a volume.
+//! Finds the pods that use a volume. Also creates the ids that identify each attempt to move,
+//! import or restore a volume's files.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube::api::ListParams;

@@ -1,5 +1,5 @@
-//! Implements `skiff restore`, which creates a Raft group with one member from a backup, or from a
-//! former state that was set aside.
+//! Implements `skiff restore`, which creates a Raft group with one member. The data comes from a
+//! backup file, or from an old store that an earlier repair has kept in the directory `former`.
 
 mod replaced;
 mod settings;
@@ -31,18 +31,21 @@ use source::RestoreSource;
 
 /// A restore whose backup and keys have been verified, and that is ready to run.
 pub struct Restore {
-    /// Whether the restore may set an existing store or different keys aside (`--replace`).
+    /// Whether `--replace` is given. It allows the restore to replace an existing store or
+    /// different keys, which are then kept in the directory `former`.
     pub replaces: bool,
     /// Whether the master starts directly after the restore. The other masters are queried only in
     /// that case.
     pub starts: bool,
-    /// The arguments of `skiff restore`, which advice repeats in the commands that it suggests.
+    /// The arguments that the user has given to `skiff restore`. Error messages use them when they
+    /// suggest running the command again.
     pub arguments: String,
     source: RestoreSource,
 }
 
 impl Restore {
-    /// Verifies a backup file, or a state that [`former`] has set aside, and finds its keys. This
+    /// Verifies the data to restore, and finds the keys that decrypt it. `file` is a backup file,
+    /// or a directory in which an earlier repair has kept an old store (see [`former`]). This
     /// changes nothing on disk.
     pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
         let aside = data_dir.join(file);
@@ -177,13 +180,15 @@ impl Restore {
                 .await
                 .unwrap_or(survey);
         }
-        // Do not query the other masters if this running master does not respond. Without its id,
-        // its own response could not be distinguished from another master's.
+        // If the local master is running but does not respond, its member id is unknown. Do not
+        // query the other masters in that case, because a response from the local master could be
+        // mistaken for a response from another master.
         if is_running && survey.own_response.is_none() && disk::has_cluster(data_dir) {
             return survey;
         }
-        // If a master goes back to a state of its former cluster, it leaves its present cluster.
-        // That cluster continues to run, so its masters must not block the restore.
+        // This master may have joined another cluster, and now restore the old store that was kept
+        // from before that join. It then leaves its current cluster. That cluster continues to run
+        // without it, so the masters of that cluster must not block the restore.
         let returns_to_former_cluster = changes_cluster && self.source.scratch.is_some();
         survey.own_record.cluster =
             self.source.cluster_id.clone().filter(|_| returns_to_former_cluster);
@@ -261,16 +266,17 @@ impl Restore {
         }))
     }
 
-    /// Returns the name that this machine's node must keep. Returns `None` if the node can take the
-    /// node name that is saved in the backup.
+    /// After a restore, this machine's node normally takes the node name that is saved in the
+    /// backup. But if the machine already has a node name that is still in use, that name must not
+    /// change. Returns that existing name, if there is one.
     fn existing_node_name_still_in_use(&self, data_dir: &Path) -> anyhow::Result<Option<String>> {
         if let Some(name) = disk::node_name(data_dir)? {
             return Ok(Some(name));
         }
         let last = skiff_agent::name::last(data_dir).context("cannot read the node's name")?;
         let Some(last) = last else { return Ok(None) };
-        // `skiff down` has removed the node. Its last name is still needed only if the machine has
-        // volumes, or if the backup contains that node.
+        // `skiff down` has removed this machine's node. Reuse the name that the node had only if
+        // something still refers to it: volumes on this machine, or a Node object in the backup.
         let has_volumes = !skiff_agent::volume::claims::on_disk(data_dir).is_empty();
         let is_needed = has_volumes || self.source.has_node(&last)?;
         Ok(is_needed.then_some(last))

@@ -18,23 +18,24 @@ use crate::disk::keys::ClusterKeys;
 use crate::disk::record::Record;
 use crate::disk::{self, former, store_dir};
 
-/// The state that a restore replaces: the newest readable state of the backup's cluster on this
-/// machine.
+/// The cluster data that was on this machine before the restore. It shows which users and join
+/// tokens were revoked after the backup was made. If several old stores of this cluster were kept,
+/// the newest readable store is used.
 pub(super) struct ReplacedState {
     pub(super) later: Later,
-    /// The reason why the replaced state may lack some revocations. `None` if that state was in use
-    /// until the restore.
+    /// The reason why the old data may not list all revoked users and join tokens. `None` if the
+    /// old store was in use until the restore, so that its list is complete.
     uncertainty: Option<String>,
     has_other_masters: bool,
 }
 
 impl ReplacedState {
-    /// Finds the newest readable state of the backup's cluster among the states that were set
-    /// aside.
+    /// Finds the newest readable store of the backup's cluster, among the old stores that repairs
+    /// have kept in the directory `former`.
     ///
-    /// `aside` is the directory into which this restore has moved the present state, and
-    /// `condition` is the state that its store was in. This function never fails, because a broken
-    /// store is the usual reason for a restore.
+    /// `aside` is the directory to which this restore has just moved the master's store.
+    /// `condition` says whether that store was intact, outdated or damaged, for example. This
+    /// function never fails, because a broken store is the usual reason for a restore.
     pub(super) async fn find_newest_old_store(
         data_dir: &Path,
         source: &RestoreSource,
@@ -49,8 +50,9 @@ impl ReplacedState {
                 Ok(Some(state)) => {
                     let is_behind =
                         matches!(condition, Store::Older | Store::Outdated | Store::Removed);
-                    // Do not count an earlier restore that was never started as the newest state.
-                    // It may have been interrupted before it printed its list of valid access.
+                    // A store that was restored but never started does not count as the newest
+                    // data. That earlier restore may have been interrupted before it told the user
+                    // which accounts and tokens are valid.
                     let is_newest =
                         is_present && !is_behind && !record.is_restored_but_never_started();
                     let uncertainty =
@@ -92,15 +94,15 @@ impl ReplacedState {
     }
 }
 
-/// Reads the state that was set aside in the directory `aside`. Returns `None` if that state
-/// belongs to a different cluster than the backup.
+/// Reads the data of an old store that a repair has moved to the directory `aside`. Returns `None`
+/// if that store belongs to a different cluster than the backup.
 async fn read_former_state(
     aside: &Path,
     source: &RestoreSource,
     data_dir: &Path,
 ) -> anyhow::Result<Option<Snapshot>> {
-    // Use the backup's keys as well as the former keys, because the store may have been set aside
-    // after its keys were lost.
+    // To decrypt the old store, use the backup's keys as well as the keys that were kept with that
+    // store. Its own keys may already have been lost when it was replaced.
     let mut keys = source.keys.clone();
     let former_keys = ClusterKeys::read(&pki::dir(aside)).ok().flatten();
     keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_encryption_keys));
@@ -117,8 +119,8 @@ async fn read_former_state(
     Ok((cluster_id == source.cluster_id).then_some(state))
 }
 
-/// Copies a former store into `$TMPDIR`, and reads it there. This is the fallback if the disk of
-/// the data directory has no room for the copy.
+/// Copies the old store in the directory `aside` into `$TMPDIR`, and reads it there. This is the
+/// fallback if the disk of the data directory has no room for the copy.
 async fn read_copy_in_tmpdir(
     aside: &Path,
     keys: &ClusterKeys,
@@ -135,12 +137,14 @@ async fn read_store_copy(
     copy: &Path,
     keys: &ClusterKeys,
 ) -> anyhow::Result<(Option<String>, Snapshot)> {
-    // Force a new Raft group with one member, which applies the whole log at once. A member of the
-    // old group would wait for a quorum.
+    // A store normally applies its Raft log only when it has a quorum, which this copy can never
+    // get. So open the copy as a new Raft group with one member, which applies the whole log at
+    // once.
     let store = keys.open_store(copy, true).await?;
     let cluster_id = Stamp::of(&store).map(|stamp| stamp.cluster);
     let state = store.snapshot();
-    // The state is in memory now, so a failure to close the copy does not matter.
+    // The snapshot of the data is in memory now, so ignore any error while closing the temporary
+    // store.
     let _ = store.close().await;
     Ok((cluster_id, state))
 }

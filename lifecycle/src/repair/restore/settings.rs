@@ -34,8 +34,9 @@ impl Restore {
             let name = variable.trim_start_matches("SKIFF_").to_lowercase().replace('_', "-");
             let mut value = value.clone();
             match (name.as_str(), &settings.audit_policy) {
-                // Skip the etcd flags and the node's name. The data directory stores that name, and
-                // keeps it even after `skiff down`.
+                // Do not take over the backup's etcd flags or its `--node-name`. A restore creates
+                // a built-in store, and the node's name is saved in the data directory, where it
+                // remains even after `skiff down`.
                 (name, _) if name == "node-name" || ETCD_FLAGS.contains(&name) => continue,
                 ("audit-policy-file", Some(policy)) if !Path::new(&value).exists() => {
                     disk::write_atomically(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;

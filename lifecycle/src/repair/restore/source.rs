@@ -1,5 +1,5 @@
-//! Verifies the backup or former state that a restore reads, and finds the keys that decrypt it.
-//! This changes nothing on disk.
+//! Verifies the data that a restore reads, and finds the keys that decrypt it. The data is a backup
+//! file, or an old store that an earlier repair has kept. This changes nothing on disk.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -16,18 +16,20 @@ use tempfile::TempDir;
 use crate::disk::keys::ClusterKeys;
 use crate::disk::{self, former, store_dir};
 
-/// The path, inside a temporary directory, of the backup that is made from a former state. Only the
-/// owner can enter the directory `store`, so the backup stays private.
+/// To restore an old store that a repair has kept, Skiff first writes a backup of that store into a
+/// temporary directory. This is the backup's path inside that directory. The backup stays private,
+/// because only the owner can enter the subdirectory `store`.
 const TEMPORARY_BACKUP_PATH: &str = "store/objects";
 
 /// The location of the keys that decrypt a backup.
 #[derive(Debug, Clone, Copy)]
 pub enum KeySource<'a> {
-    /// The keys are in this master's own data directory.
+    /// The keys that decrypt the backup are in this master's own data directory.
     Own,
     /// The keys are in this copy of the cluster's `pki` directory.
     Pki(&'a Path),
-    /// The keys are in the backup itself, encrypted with the recovery key that is in this file.
+    /// The keys that decrypt the backup's data are in the backup file itself. They are encrypted
+    /// with the recovery key, which is in the file at this path.
     RecoveryKey(&'a Path),
 }
 
@@ -41,13 +43,14 @@ pub(super) struct RestoreSource {
     pub(super) settings: Option<recovery::Settings>,
     pub(super) cluster_id: Option<String>,
     pub(super) cluster: Option<ClusterSettings>,
-    /// The temporary directory with a backup that was made from a former state. `None` if the user
-    /// has given a backup file.
+    /// If the user restores an old store that a repair has kept, this temporary directory contains
+    /// a backup that was made from that store. `None` if the user has given a backup file.
     pub(super) scratch: Option<TempDir>,
 }
 
 impl RestoreSource {
-    /// Opens and verifies a backup file, or a state that [`former`] has set aside.
+    /// Opens and verifies `file`. It is either a backup file, or a directory in which an earlier
+    /// repair has kept an old store (see [`former`]).
     pub(super) async fn open(
         file: &Path,
         source: KeySource<'_>,
@@ -55,8 +58,9 @@ impl RestoreSource {
     ) -> anyhow::Result<Self> {
         let dir = match source {
             KeySource::Pki(dir) => dir.to_owned(),
-            // Use the keys of a former state only if it has any. Its store may have been set aside
-            // after the keys were lost.
+            // If `file` is a directory with an old store, use the keys that were kept with that
+            // store. There may be none, because the keys may already have been lost when the store
+            // was replaced.
             _ if matches!(ClusterKeys::read(&pki::dir(file)), Ok(Some(_))) => pki::dir(file),
             _ => pki::dir(data_dir),
         };
@@ -166,8 +170,8 @@ fn read_cluster_id_and_settings(
     Ok((id, settings))
 }
 
-/// Makes a backup of a former state that was set aside. This works on a copy of the store, and
-/// returns the temporary directory that contains the backup.
+/// Makes a backup of the old store that an earlier repair has kept in the directory `aside`. This
+/// works on a copy of the store, and returns the temporary directory that contains the backup.
 async fn make_backup_from_old_store(
     aside: &Path,
     keys: &Path,
