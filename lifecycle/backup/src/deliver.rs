@@ -44,7 +44,9 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let [unmarked_dir, marked_dir] = staging_dirs(data_dir);
     if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
         let result = skiff_apiserver::backup::reset_volumes(store, &[]).await;
-        return result.context("cannot mark the volumes of the restored etcd");
+        return result.context(
+            "cannot mark the volumes of the restored etcd as possibly still in use by old pods",
+        );
     }
     if !unmarked_dir.exists() {
         return Ok(());
@@ -55,7 +57,10 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let result =
         skiff_apiserver::backup::reset_volumes(store, &stage::staged_volume_names(&unmarked_dir)?)
             .await;
-    result.context("cannot mark the volumes for their restore")?;
+    result.context(
+        "cannot mark the volumes for their restore, which keeps pods from using them until \
+         their files are back",
+    )?;
     skiff_files::rename(&unmarked_dir, &marked_dir)?;
     Ok(skiff_files::data_dir::remove_if_empty(&marked_dir)?)
 }
@@ -286,7 +291,7 @@ impl ArchiveSender {
                 Err(_) if !home_has_files && self.start.elapsed() < SILENT_NODE_TIMEOUT => {
                     bail!(
                         "node {node} has not reported yet whether it has newer files of this \
-                         volume"
+                         volume than the backup"
                     )
                 }
                 _ => {}

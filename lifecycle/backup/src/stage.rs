@@ -113,7 +113,9 @@ impl Verified {
         let dir = data_dir.join("store");
         let bytes = self.objects.metadata()?.len();
         let fits = thresholds.room_for_objects(&dir)?.check(bytes);
-        fits.with_context(|| format!("make room for {} in {}", size(bytes), dir.display()))
+        fits.with_context(|| {
+            format!("cannot restore the store: make room for {} in {}", size(bytes), dir.display())
+        })
     }
 
     /// Puts the volumes into the data directory, from where the master will send them to their

@@ -111,7 +111,8 @@ fn erase_unneeded_volumes_without_copying(
     let original = file.metadata()?;
     if original.nlink() > 1 {
         return Err(io::Error::other(
-            "the backup has another hard link, and the disk has no room for a copy",
+            "the backup has another hard link, and the disk has no room for a copy; removing \
+             volumes from the file itself would also remove them under its other name",
         ));
     }
 

@@ -46,7 +46,8 @@ pub async fn set_addresses(
         if id == own_record.member {
             ensure!(
                 is_local_address(ip),
-                "this machine is master {id}, but does not have the address {ip}"
+                "this machine is master {id}, but does not have the address {ip}; give an IP \
+                 address of this machine for master {id}"
             );
         } else {
             moved.insert(id, new);
@@ -64,7 +65,8 @@ pub async fn set_addresses(
         };
         ensure!(
             response.is_in_same_raft_group(&own_record),
-            "the master at {new} belongs to another cluster or group"
+            "the master at {new} belongs to another cluster or group (Raft group) than this \
+             master"
         );
         let actual_id = response.member_id().unwrap_or(*id);
         ensure!(actual_id == *id, "the master at {new} has the id {actual_id}, not {id}");

@@ -59,9 +59,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     }
     let not_left_error = |why: String| {
         anyhow!(
-            "master {id} has not left its group: {why}. If there is another master, run \
-             `skiff member remove {id}` there, or `skiff member recover` if the other masters \
-             have no quorum"
+            "master {id} has not left its group (the masters' Raft group): {why}. If there is \
+             another master, run `skiff member remove {id}` there, or `skiff member recover` if \
+             the other masters have no quorum"
         )
     };
     let possible_copy_error = |why: &str| {
@@ -97,7 +97,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     // quorum.
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
     if !is_known_original && survey.facts.peers == Peers::Quorum {
-        return Err(possible_copy_error("the master's record contains no directory path"));
+        return Err(possible_copy_error(
+            "the master's record contains no directory path (the record is the file store.json)",
+        ));
     }
     remove_master_from_raft_group(&survey, id, &others)
         .await
@@ -167,7 +169,10 @@ async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
                 // Report each new error at once, so that the user can interrupt the command and
                 // start a master that is down.
                 if error.to_string() != last_error.to_string() {
-                    tracing::warn!("master {id} has not left its group yet: {error}");
+                    tracing::warn!(
+                        "master {id} has not left its group yet (the masters' Raft group): \
+                         {error}"
+                    );
                 }
                 last_error = error;
             }

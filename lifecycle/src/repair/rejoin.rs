@@ -128,8 +128,9 @@ impl Rejoin {
             return Ok(PeerResponse { is_given_by_user: true, ..response });
         }
         let token = self.token.as_ref().context(
-            "that master does not answer, or has other keys than this master; to join another \
-             cluster, add --token with a token from `skiff token create --master` there",
+            "the URL cannot be used: that master does not answer, or has other keys than this \
+             master; to join another cluster, add --token with a token from \
+             `skiff token create --master` there (on the master at that URL)",
         )?;
         peers::query_master_with_token(url, token, true).await
     }

@@ -151,8 +151,8 @@ pub async fn restore(
     }
     let is_filled = is_filled.map_err(|error| {
         anyhow!(
-            "{error:#}; the volume's pods wait until you repeat the command or run \
-             `skiffctl volume cancel pv/{volume}`"
+            "{error:#}; the restore is unfinished, so the volume's pods wait until you repeat \
+             the command or run `skiffctl volume cancel pv/{volume}`"
         )
     })?;
     let release = |current: &mut PersistentVolume| {

@@ -151,8 +151,8 @@ impl ClaimObjects {
             ensure!(
                 metadata.deletion_timestamp.is_none(),
                 "{kind} {} is being deleted, and the deletion waits for its pods to stop. Scale \
-                 their workload to 0, wait until the {kind} is gone, and run \
-                 `skiff restore BACKUP --volume {argument}`",
+                 their workload to 0 (the Deployment or StatefulSet that owns these pods), wait \
+                 until the {kind} is gone, and run `skiff restore BACKUP --volume {argument}`",
                 metadata.name.as_deref().unwrap_or_default()
             );
         }
@@ -185,10 +185,11 @@ impl ClaimObjects {
             return Ok(());
         }
         bail!(
-            "{finding}. To copy those files into the new claim, stop its pods, and run `skiffctl \
-             volume export pv/{rescued} {rescued}.tar.gz` and then `skiffctl volume import {} \
-             {rescued}.tar.gz -n {}`. With --overwrite, this command uses the backup instead, and \
-             deletes any files of the new claim",
+            "{finding}. You have two options. To copy those files into the new claim, stop its \
+             pods, and run `skiffctl volume export pv/{rescued} \
+             {rescued}.tar.gz` and then `skiffctl volume import {} {rescued}.tar.gz -n {}`. \
+             With --overwrite, this command uses the backup instead, and deletes any files of \
+             the new claim",
             claim.name_any(),
             claim.namespace().unwrap_or_default()
         )

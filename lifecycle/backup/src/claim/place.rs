@@ -90,9 +90,9 @@ impl VolumePlacement {
             && objects.existed
         {
             bail!(
-                "node {silent} is not ready, but may still run the volume's pods on newer files; \
-                 bring it back, or switch it off and run \
-                 `skiff restore BACKUP --volume {} --node {target_name}`",
+                "node {silent} is not ready, but may still run the volume's pods on newer files \
+                 than the backup has; bring it back, or switch it off and run `skiff restore \
+                 BACKUP --volume {} --node {target_name}`",
                 volumes::argument(volume)
             );
         }

@@ -178,7 +178,9 @@ impl Agent {
     ) -> anyhow::Result<u64> {
         let body = self.send_request(request).await?.into_body().into_data_stream();
         let reports = StreamReader::new(TryStreamExt::map_err(body, std::io::Error::other));
-        self.read_reports(reports, progress).await?.context("the volume has data already")
+        self.read_reports(reports, progress)
+            .await?
+            .context("the volume has data already, so the node did not replace its files")
     }
 
     /// Reads the agent's progress reports until the final report arrives. Returns the number of

@@ -102,7 +102,10 @@ pub async fn update(
 /// command has cancelled or replaced that transfer.
 pub fn unmark(volume: &mut PersistentVolume, transfer: &Transfer) -> anyhow::Result<()> {
     let is_current = Transfer::of(volume).as_ref() == Some(transfer);
-    ensure!(is_current, "another command has cancelled or taken over the transfer");
+    ensure!(
+        is_current,
+        "another command has cancelled or taken over the transfer of this volume's files"
+    );
     volume.annotations_mut().remove(TRANSFER);
     volume.annotations_mut().remove(RESTORE_ON);
     Ok(())

@@ -77,7 +77,8 @@ impl Restore {
         ensure!(
             self.replaces || !replaces_keys || survey.facts.store == Store::Unfinished,
             "{} exists already, with other keys. To set these keys aside, run \
-             `skiff restore {} --replace`",
+             `skiff restore {} --replace`, which keeps a copy of them and installs the backup's \
+             keys",
             own_keys.display(),
             self.arguments
         );
@@ -254,7 +255,8 @@ impl Restore {
             return Ok(None);
         };
         let Some(present_name) = self.existing_node_name_still_in_use(data_dir)? else {
-            skiff_agent::name::keep(data_dir, saved_name).context("cannot keep the node's name")?;
+            skiff_agent::name::keep(data_dir, saved_name)
+                .context("cannot keep the node's name from the backup in the data directory")?;
             return Ok(Some(format!("this machine takes the place of the node {saved_name}")));
         };
         Ok((present_name != *saved_name).then(|| {

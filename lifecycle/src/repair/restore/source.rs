@@ -88,7 +88,9 @@ impl RestoreSource {
                 let key = RecoveryKey::read(key)?;
                 let bundle = key.open(objects)?;
                 let others = bundle.sealing_keys()?;
-                let current = *others.first().context("the backup has no sealing key")?;
+                let current = *others.first().context(
+                    "the backup has no sealing key (the key that encrypts the cluster's Secrets)",
+                )?;
                 (
                     Some(ClusterKeys { files: bundle.pki, current, others }),
                     Some(bundle.settings),
@@ -181,14 +183,18 @@ async fn make_backup_from_old_store(
     ensure!(
         disk::has_store(aside),
         "the path is a directory without a store; give a backup file, or a former state that \
-         `skiff status` lists"
+         `skiff status` lists (an old store that an earlier repair has kept)"
     );
-    let keys = ClusterKeys::read(keys)?
-        .context("the keys of this former state are missing; give their directory with --pki")?;
+    let keys = ClusterKeys::read(keys)?.context(
+        "cannot decrypt the old store in this directory: the keys of this former state are \
+         missing; give their directory with --pki",
+    )?;
     let scratch = tempfile::tempdir()?;
     let dir = store_dir(scratch.path());
-    former::copy_essential_store_files(&store_dir(aside), &dir)
-        .context("cannot copy the former store to $TMPDIR")?;
+    former::copy_essential_store_files(&store_dir(aside), &dir).context(
+        "cannot copy the former store to $TMPDIR (the old store that you want to restore is \
+         read from a temporary copy)",
+    )?;
     let store = keys.open_store(&dir, true).await?;
     let mut file = std::fs::File::create(scratch.path().join(TEMPORARY_BACKUP_PATH))?;
     for piece in store.backup().await? {
