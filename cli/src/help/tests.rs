@@ -158,7 +158,10 @@ fn every_command_has_examples_that_parse() {
             let parsed = match call.first() {
                 Some(name) if name == "skiff" => server.try_get_matches_from_mut(call),
                 Some(_) => {
-                    let call = skiffctl::args::normalize_for_command(&client, call.into_iter());
+                    let call = skiffctl::args::normalize_kubectl_style_arguments(
+                        &client,
+                        call.into_iter(),
+                    );
                     client.try_get_matches_from_mut(call)
                 }
                 None => continue,

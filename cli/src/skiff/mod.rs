@@ -136,7 +136,7 @@ fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             if cluster_dir::is_data_dir_default(matches) {
                 args.data_dir = cluster_dir::node_data_dir();
             }
-            node::cluster_identity::move_node(args)
+            node::cluster_identity::move_node_to_other_cluster(args)
         }
         Some(("restore", matches)) if restore_volume::has_volume_flag(matches) => {
             run_with_text_log("warn", restore_volume::run(parse_args(matches)?, matches))
@@ -263,7 +263,9 @@ fn run_daemon(
         Ok(ExitOrRestart::StartAgain) => restart_process(None),
         Err(error) if error.is::<skiff_agent::PodCidrChanged>() => restart_process(None),
         Err(error) if error.is::<supervise::AddressChanged>() => restart_process(None),
-        Err(error) if error.is::<node::cluster_identity::NodeMoved>() => restart_process(None),
+        Err(error) if error.is::<node::cluster_identity::NodeMovedToOtherCluster>() => {
+            restart_process(None)
+        }
         Err(error) => Err(error),
     }
 }
@@ -312,7 +314,7 @@ fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     let format = match format {
         LogFormat::Lines => lines.boxed(),
         LogFormat::Json => log::json::JsonLog.boxed(),
-        LogFormat::Problems => log::terminal::ProblemsLayer::install().boxed(),
+        LogFormat::Problems => log::terminal::TerminalWarningsLayer::install().boxed(),
     };
     tracing_subscriber::registry().with(targets).with(format).init();
     // Select the cryptography library of rustls. The call fails harmlessly if a library is already

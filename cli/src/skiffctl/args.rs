@@ -155,7 +155,7 @@ impl DryRun {
 
 /// The flags that are shared by the verbs that write objects.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct WriteArgs {
+pub(crate) struct WriteObjectArgs {
     /// Change nothing: `client` only shows the request, `server` also checks it
     #[arg(long, value_enum, default_value_t, hide_possible_values = true, value_name = "MODE")]
     pub(super) dry_run: DryRun,
@@ -207,12 +207,12 @@ pub(super) fn parse_global_flags(flags: &[String]) -> GlobalArgs {
 pub(super) fn normalize_command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut command = Cli::command();
     command.build();
-    normalize_for_command(&command, words)
+    normalize_kubectl_style_arguments(&command, words)
 }
 
 /// Does the same as `normalize_command_line`, with a `clap::Command` that the caller has already
 /// built.
-pub(crate) fn normalize_for_command(
+pub(crate) fn normalize_kubectl_style_arguments(
     program: &clap::Command,
     words: impl Iterator<Item = OsString>,
 ) -> Vec<OsString> {
@@ -281,7 +281,7 @@ pub(crate) fn normalize_for_command(
                 // Attach a value such as `-1` with `=`, because clap would otherwise read the value
                 // as a flag.
                 if let Some(value) =
-                    words.next_if(|next| is_value_with_hyphen(next, current_command))
+                    words.next_if(|next| starts_with_hyphen_but_is_no_flag(next, current_command))
                 {
                     normalized.push(format!("{flag}={}", value.display()).into());
                     continue;
@@ -297,7 +297,7 @@ pub(crate) fn normalize_for_command(
 
 /// Whether `word` is a value that starts with a hyphen, such as `-1`. A flag never counts as a
 /// value, because `-n $UNSET --dry-run` must fail if the shell variable is empty.
-fn is_value_with_hyphen(word: &std::ffi::OsStr, command: &clap::Command) -> bool {
+fn starts_with_hyphen_but_is_no_flag(word: &std::ffi::OsStr, command: &clap::Command) -> bool {
     let start: String = word.to_string_lossy().chars().take(2).collect();
     start.starts_with('-')
         && !start.ends_with('-')

@@ -17,17 +17,17 @@ use super::troubleshooting::*;
 
 /// The result of a successful verb, which becomes the exit code of `skiffctl`. A verb returns
 /// either `()` or an `ExitCode`, for example that of a command that it ran.
-pub(super) trait Outcome {
+pub(super) trait IntoExitCode {
     fn code(self) -> ExitCode;
 }
 
-impl Outcome for () {
+impl IntoExitCode for () {
     fn code(self) -> ExitCode {
         ExitCode::SUCCESS
     }
 }
 
-impl Outcome for ExitCode {
+impl IntoExitCode for ExitCode {
     fn code(self) -> ExitCode {
         self
     }
@@ -46,7 +46,7 @@ macro_rules! verbs {
             pub(super) async fn run(self, session: &Session) -> anyhow::Result<ExitCode> {
                 match self {
                     // The futures are large and only one of them runs, so it is boxed.
-                    $(Self::$name(args) => Box::pin($run(session, args)).await.map(Outcome::code),)*
+                    $(Self::$name(args) => Box::pin($run(session, args)).await.map(IntoExitCode::code),)*
                 }
             }
         }

@@ -70,8 +70,10 @@ fn recovery_settings(skiff: &ArgMatches) -> recovery::Settings {
     let flags = all.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
     let flags =
         flags.filter(|flag| !FLAGS_NOT_RESTORED.contains(&flag.get_long().unwrap_or_default()));
-    let variable =
-        |flag| settings::given_variables(&Command::new("").arg(flag), given).unwrap_or_default();
+    let variable = |flag| {
+        settings::user_flags_as_env_variables(&Command::new("").arg(flag), given)
+            .unwrap_or_default()
+    };
     let policy = given.get_one::<PathBuf>("audit_policy_file").filter(|file| file.is_file());
     recovery::Settings {
         command: name.to_owned(),

@@ -13,7 +13,7 @@ use skiff_lifecycle::ranges::Ranges;
 use tokio_util::sync::CancellationToken;
 
 use crate::skiff::args::AgentArgs;
-use crate::skiff::node::cluster_identity::NodeCluster;
+use crate::skiff::node::cluster_identity::NodeClusterMembership;
 use crate::skiff::node::{self, name, ready};
 use crate::skiff::preflight::{self, overlaps, reachability};
 use crate::skiff::supervise::{ExitOrRestart, Supervisor};
@@ -59,7 +59,7 @@ pub(crate) async fn run(
     if args.common.node_ip.is_none() {
         supervisor.watch_address(known_ips.primary(), rerouted);
     }
-    let node_cluster = NodeCluster::load(&data_dir.path)?;
+    let node_cluster = NodeClusterMembership::load(&data_dir.path)?;
     let token = args.token.as_deref();
     let balancer = node::master_health::master_load_balancer(
         servers.clone(),
@@ -89,12 +89,13 @@ pub(crate) async fn run(
         Err(error) => bail!("cannot join {}: {error}", args.server),
     };
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
-    let client = node_cluster.restrict_client(joined.client.clone(), &joined.server_ca_pem);
+    let client =
+        node_cluster.limit_client_to_own_cluster(joined.client.clone(), &joined.server_ca_pem);
     // Make the node's load balancer switch to another master if a master responds with 503. This
-    // also covers a master that belongs to another cluster, because `restrict_client` reports that
+    // also covers a master that belongs to another cluster, because `limit_client_to_own_cluster` reports that
     // case as a 503.
     let client = skiff_client::on_lost_quorum(client, lost_quorum);
-    node_cluster.restart_when_moved(&mut supervisor);
+    node_cluster.restart_when_node_changes_cluster(&mut supervisor);
     let info = cluster_settings::fetch(&client, &data_dir.path).await?;
     overlaps::check_new_node_ranges(
         &data_dir.path,
@@ -165,7 +166,8 @@ async fn warn_if_pods_cannot_reach_api(
     given: Vec<SocketAddr>,
     advertised: Vec<SocketAddr>,
 ) -> anyhow::Result<()> {
-    if let Some(problem) = reachability::pod_api_access_problem(&given, &advertised).await {
+    if let Some(problem) = reachability::explain_if_pods_cannot_reach_api(&given, &advertised).await
+    {
         tracing::warn!("{problem}; {}", reachability::FIX_FOR_POD_API_ACCESS);
     }
     std::future::pending().await

@@ -14,7 +14,7 @@ use crate::skiff::args::{NodeArgs, ServerArgs};
 use crate::skiff::guidance;
 use crate::skiff::log::terminal;
 use crate::skiff::master::{ControlPlane, MasterIdentity};
-use crate::skiff::node::cluster_identity::NodeCluster;
+use crate::skiff::node::cluster_identity::NodeClusterMembership;
 use crate::skiff::node::{self, control_plane_role, name, ready};
 use crate::skiff::preflight;
 use crate::skiff::supervise::{ExitOrRestart, Supervisor};
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     options: ContainerOptions,
 ) -> anyhow::Result<ExitOrRestart> {
     // Report a slow start from a separate task, because the start-up checks block the current task.
-    let slow_start = tokio::spawn(terminal::explain_slow_start());
+    let slow_start = tokio::spawn(terminal::print_reason_if_start_is_slow());
     let outcome = run_master_and_node(args, node, master, options)
         .await
         .inspect_err(|_| terminal::print_held_warnings());
@@ -73,8 +73,9 @@ async fn run_master_and_node(
     let control_plane =
         ControlPlane::start(&data_dir.path, identity, &args, master, &mut supervisor).await?;
     let Some(control_plane) = control_plane else { return Ok(ExitOrRestart::Exit) };
-    let node_cluster =
-        disk::has_joined(&data_dir.path).then(|| NodeCluster::load(&data_dir.path)).transpose()?;
+    let node_cluster = disk::has_joined(&data_dir.path)
+        .then(|| NodeClusterMembership::load(&data_dir.path))
+        .transpose()?;
     skiff_agent::name::keep(&data_dir.path, &name).context("cannot save the node's name")?;
     let admin = control_plane.api.client(UserInfo::loopback());
     let mut serving = control_plane.bootstrap_and_lead(&args.common, &mut supervisor).await;
@@ -99,8 +100,8 @@ async fn run_master_and_node(
     // So make the node's API client check which cluster answers its requests, and restart if the
     // node is moved to another cluster.
     if let Some(node_cluster) = node_cluster {
-        cluster.client = node_cluster.restrict_client(cluster.client, &cluster.ca_pem);
-        node_cluster.restart_when_moved(&mut supervisor);
+        cluster.client = node_cluster.limit_client_to_own_cluster(cluster.client, &cluster.ca_pem);
+        node_cluster.restart_when_node_changes_cluster(&mut supervisor);
     }
     let ips = address::of_node(known_ips, cluster.info.cluster_cidr)?;
     // A network may assign the IPv4 and the IPv6 address some seconds apart, so watch for the

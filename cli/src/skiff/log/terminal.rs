@@ -46,15 +46,15 @@ static TERMINAL_LOG: OnceLock<Mutex<TerminalLog>> = OnceLock::new();
 
 /// The tracing layer that prints problems to standard error. It expects to receive only warnings
 /// and errors.
-pub(crate) struct ProblemsLayer(&'static Mutex<TerminalLog>);
+pub(crate) struct TerminalWarningsLayer(&'static Mutex<TerminalLog>);
 
-impl ProblemsLayer {
+impl TerminalWarningsLayer {
     pub(crate) fn install() -> Self {
         Self(TERMINAL_LOG.get_or_init(Mutex::default))
     }
 }
 
-impl<S: Subscriber> Layer<S> for ProblemsLayer {
+impl<S: Subscriber> Layer<S> for TerminalWarningsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let level = *event.metadata().level();
         let target = event.metadata().target();
@@ -67,7 +67,7 @@ impl<S: Subscriber> Layer<S> for ProblemsLayer {
         let _ = DefaultFields::new().format_fields(Writer::new(&mut text), event);
         let line = format!("{}: {text}", if level == Level::ERROR { "error" } else { "warning" });
         let mut log = self.0.lock();
-        let is_routine = is_routine(level, target, log.phase);
+        let is_routine = is_harmless_log_line(level, target, log.phase);
         let shown = log.filter_line(line, is_routine, Instant::now());
         drop(log);
         if let Some(line) = shown {
@@ -103,7 +103,7 @@ pub(crate) fn print_held_warnings() {
 
 /// Waits for `SLOW_START_THRESHOLD`. If the start has not finished by then, tells the user what it
 /// is waiting for, and prints the warnings that were held back.
-pub(crate) async fn explain_slow_start() {
+pub(crate) async fn print_reason_if_start_is_slow() {
     let Some(log) = TERMINAL_LOG.get() else { return };
     tokio::time::sleep(SLOW_START_THRESHOLD).await;
     let mut log = log.lock();
@@ -116,7 +116,7 @@ pub(crate) async fn explain_slow_start() {
 
 /// Whether a log line is routine, and so is normally hidden. All lines from third-party libraries
 /// are routine, because Skiff reports their failures itself.
-fn is_routine(level: Level, target: &str, phase: StartPhase) -> bool {
+fn is_harmless_log_line(level: Level, target: &str, phase: StartPhase) -> bool {
     let is_in = |modules: &[&str]| modules.iter().any(|module| target.starts_with(*module));
     if !target.starts_with("skiff") {
         return true;
@@ -198,8 +198,12 @@ mod tests {
             (Level::WARN, "skiff_store::disk::force", false),
             (Level::ERROR, "hickory_server::server", true),
         ] {
-            assert_eq!(is_routine(level, target, StartPhase::Ready), expected, "{level} {target}");
+            assert_eq!(
+                is_harmless_log_line(level, target, StartPhase::Ready),
+                expected,
+                "{level} {target}"
+            );
         }
-        assert!(is_routine(Level::WARN, "skiff_apiserver::error", StartPhase::Starting));
+        assert!(is_harmless_log_line(Level::WARN, "skiff_apiserver::error", StartPhase::Starting));
     }
 }

@@ -35,7 +35,7 @@ use crate::skiff::supervise::Supervisor;
 const CLUSTER_ID_FILE: &str = "agent/pki/cluster-id.json";
 
 /// Tracks which cluster a running node belongs to.
-pub(crate) struct NodeCluster {
+pub(crate) struct NodeClusterMembership {
     data_dir: PathBuf,
     state: Mutex<MembershipState>,
     moved: Notify,
@@ -60,9 +60,9 @@ struct Record {
 /// agent's caches and settings belong to the former cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("this node was moved to another cluster")]
-pub(crate) struct NodeMoved;
+pub(crate) struct NodeMovedToOtherCluster;
 
-impl NodeCluster {
+impl NodeClusterMembership {
     pub(crate) fn load(data_dir: &Path) -> anyhow::Result<Arc<Self>> {
         let state = Mutex::new(MembershipState {
             recorded: Record::read(data_dir)?,
@@ -73,32 +73,37 @@ impl NodeCluster {
 
     /// Wraps a client that trusts `ca_pem`. The returned client replaces every response from
     /// another cluster with the status 503.
-    pub(crate) fn restrict_client(self: &Arc<Self>, client: Client, ca_pem: &str) -> Client {
+    pub(crate) fn limit_client_to_own_cluster(
+        self: &Arc<Self>,
+        client: Client,
+        ca_pem: &str,
+    ) -> Client {
         let cluster = Arc::clone(self);
         let ca = skiff_apiserver::pki::pin(ca_pem.as_bytes());
         let send = move |request: Request<Body>| {
             let cluster = Arc::clone(&cluster);
             let client = client.clone();
             let ca = ca.clone();
-            async move { cluster.send_and_check_cluster(client, ca, request).await }
+            async move { cluster.send_request_and_verify_cluster_id(client, ca, request).await }
         };
         Client::new(tower::service_fn(send), "default")
     }
 
     /// Adds a task that restarts the daemon after the node was moved to another cluster.
-    pub(crate) fn restart_when_moved(self: Arc<Self>, supervisor: &mut Supervisor) {
-        supervisor
-            .spawn_cancellable("node", async move { Err(self.wait_until_moved().await.into()) });
+    pub(crate) fn restart_when_node_changes_cluster(self: Arc<Self>, supervisor: &mut Supervisor) {
+        supervisor.spawn_cancellable("node", async move {
+            Err(self.wait_until_node_changes_cluster().await.into())
+        });
     }
 
     /// Waits until a master responds that belongs to the cluster given to `skiff move-node`.
-    async fn wait_until_moved(&self) -> NodeMoved {
+    async fn wait_until_node_changes_cluster(&self) -> NodeMovedToOtherCluster {
         self.moved.notified().await;
-        tracing::warn!("{NodeMoved}, restarting");
-        NodeMoved
+        tracing::warn!("{NodeMovedToOtherCluster}, restarting");
+        NodeMovedToOtherCluster
     }
 
-    async fn send_and_check_cluster(
+    async fn send_request_and_verify_cluster_id(
         &self,
         client: Client,
         ca: String,
@@ -225,7 +230,9 @@ fn parse_cluster_id(text: &str) -> anyhow::Result<String> {
 
 /// Saves the id of the node's new cluster. A running agent reads the saved id when a master of
 /// another cluster responds to it.
-pub(crate) fn move_node(MoveArgs { id, data_dir }: MoveArgs) -> anyhow::Result<()> {
+pub(crate) fn move_node_to_other_cluster(
+    MoveArgs { id, data_dir }: MoveArgs,
+) -> anyhow::Result<()> {
     let Some(former) = Record::read(&data_dir)? else {
         bail!(
             "{} has no node that remembers a cluster; give the agent's data directory with \
@@ -266,32 +273,37 @@ mod tests {
     async fn a_node_follows_only_its_cluster_under_new_and_old_masters() {
         for sends_stamp in [true, false] {
             let dir = tempfile::tempdir().unwrap();
-            let start = || NodeCluster::load(dir.path()).unwrap();
-            let ask = async |node: &Arc<NodeCluster>, id, ca| {
-                let client = node.restrict_client(fake_master(id, sends_stamp), ca);
+            let start = || NodeClusterMembership::load(dir.path()).unwrap();
+            let ask = async |node: &Arc<NodeClusterMembership>, id, ca| {
+                let client = node.limit_client_to_own_cluster(fake_master(id, sends_stamp), ca);
                 client
                     .request_text(Request::new(Vec::new()))
                     .await
                     .map_err(|error| error.to_string())
             };
-            let move_it = || move_node(MoveArgs { id: "new".into(), data_dir: dir.path().into() });
+            let move_it = || {
+                move_node_to_other_cluster(MoveArgs {
+                    id: "new".into(),
+                    data_dir: dir.path().into(),
+                })
+            };
             move_it().unwrap_err();
             ask(&start(), "first", "ca").await.unwrap();
 
             let node = start();
             assert!(ask(&node, "new", "ca").await.unwrap_err().contains("`skiff move-node new "));
             ask(&node, "first", "ca").await.unwrap();
-            assert!(node.wait_until_moved().now_or_never().is_none());
+            assert!(node.wait_until_node_changes_cluster().now_or_never().is_none());
 
             move_it().unwrap();
             ask(&node, "new", "ca").await.expect_err("only after the restart");
-            assert!(node.wait_until_moved().now_or_never().is_some());
+            assert!(node.wait_until_node_changes_cluster().now_or_never().is_some());
             ask(&start(), "first", "ca").await.unwrap_err();
             ask(&start(), "new", "ca").await.unwrap();
             ask(&start(), "third", "another ca").await.expect("joined by a token");
 
             std::fs::write(dir.path().join(CLUSTER_ID_FILE), "").unwrap();
-            assert!(NodeCluster::load(dir.path()).is_err());
+            assert!(NodeClusterMembership::load(dir.path()).is_err());
         }
     }
 }

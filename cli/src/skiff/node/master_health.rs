@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::cluster_identity::NodeCluster;
+use super::cluster_identity::NodeClusterMembership;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -22,7 +22,7 @@ pub(crate) fn master_load_balancer(
     token: Option<&str>,
     data_dir: &Path,
     name: &str,
-    cluster: Arc<NodeCluster>,
+    cluster: Arc<NodeClusterMembership>,
 ) -> LoadBalancer {
     let node = (token.map(str::to_owned), data_dir.to_owned(), name.to_owned(), cluster);
     let is_healthy = move |master| {
@@ -48,7 +48,7 @@ async fn request_readyz(
     token: Option<String>,
     data_dir: &Path,
     name: &str,
-    cluster: Arc<NodeCluster>,
+    cluster: Arc<NodeClusterMembership>,
 ) -> anyhow::Result<()> {
     // Behind NAT, the master's certificate lacks the address that the node uses. So this check
     // connects through a loopback address, like the node's other requests.
@@ -59,7 +59,7 @@ async fn request_readyz(
             Some(token) => skiff_agent::token_client(&url, &token).await?,
             None => {
                 let joined = skiff_agent::join(&url, None, data_dir, name, |_| {}).await?;
-                cluster.restrict_client(joined.client, &joined.server_ca_pem)
+                cluster.limit_client_to_own_cluster(joined.client, &joined.server_ca_pem)
             }
         };
         let request = http::Request::get("/readyz").body(Vec::new())?;

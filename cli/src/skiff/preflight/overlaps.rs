@@ -19,7 +19,7 @@ use crate::skiff::args::ClusterArgs;
 /// One of the cluster's address ranges that overlaps a network or an address that this machine
 /// uses.
 #[derive(Debug)]
-pub(crate) struct Overlap<'a> {
+pub(crate) struct AddressRangeOverlap<'a> {
     /// The flag that sets the range.
     pub(crate) flag: &'static str,
     range: IpNet,
@@ -28,7 +28,7 @@ pub(crate) struct Overlap<'a> {
 
 const POD_RANGE_FLAG: &str = "--cluster-cidr";
 
-impl Overlap<'_> {
+impl AddressRangeOverlap<'_> {
     /// Whether the used network lies completely inside the cluster's range. A wider route, such as
     /// a route to 10.0.0.0/8, does not prove that the range is in use.
     fn is_inside_cluster_range(&self) -> bool {
@@ -36,7 +36,7 @@ impl Overlap<'_> {
     }
 }
 
-impl fmt::Display for Overlap<'_> {
+impl fmt::Display for AddressRangeOverlap<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "this machine's {} overlaps with {} {}", self.used, self.flag, self.range)
     }
@@ -49,7 +49,10 @@ pub(crate) async fn ranges_used_by_machine() -> anyhow::Result<Vec<Used>> {
 
 /// Returns the overlaps with the machine's networks. Single peer addresses are left out, because in
 /// a running cluster they may be the cluster's own Services.
-pub(crate) fn overlaps_with_networks(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
+pub(crate) fn overlaps_with_networks(
+    ranges: Ranges,
+    used: &[Used],
+) -> Vec<AddressRangeOverlap<'_>> {
     let mut overlaps = find_overlaps(ranges, used);
     overlaps.retain(|overlap| matches!(overlap.used, Used::Network(..)));
     overlaps.dedup_by_key(|overlap| overlap.range);
@@ -78,7 +81,7 @@ pub(crate) async fn check_new_cluster_ranges(
     let used = ranges_used_by_machine().await?;
     let ranges = Ranges::plan(cluster.ranges.requested_address_ranges(), None, &used)?;
     if let Some(overlap) =
-        find_overlaps(ranges, &used).into_iter().find(Overlap::is_inside_cluster_range)
+        find_overlaps(ranges, &used).into_iter().find(AddressRangeOverlap::is_inside_cluster_range)
     {
         bail!("{overlap}; choose a free range with {}", overlap.flag);
     }
@@ -108,12 +111,12 @@ pub(crate) fn check_new_node_ranges(
     Ok(())
 }
 
-fn find_overlaps(ranges: Ranges, used: &[Used]) -> Vec<Overlap<'_>> {
+fn find_overlaps(ranges: Ranges, used: &[Used]) -> Vec<AddressRangeOverlap<'_>> {
     let mut overlaps = Vec::new();
     for (flag, cidrs) in [(POD_RANGE_FLAG, ranges.cluster), ("--service-cidr", ranges.service)] {
         for range in cidrs.iter() {
             let shared = used.iter().filter(|used| overlap(used.net(), range));
-            overlaps.extend(shared.map(|used| Overlap { flag, range, used }));
+            overlaps.extend(shared.map(|used| AddressRangeOverlap { flag, range, used }));
         }
     }
     overlaps

@@ -99,14 +99,14 @@ pub(crate) async fn describe_unreachable_masters(masters: &[SocketAddr]) -> Stri
     problems.join("; ")
 }
 
-/// The advice on how to fix the problem that [`pod_api_access_problem`] reports.
+/// The advice on how to fix the problem that [`explain_if_pods_cannot_reach_api`] reports.
 pub(crate) const FIX_FOR_POD_API_ACCESS: &str =
     "start the master with a --node-ip that all nodes reach";
 
 /// Describes the problem if this node reaches a master at a `given` address, but none at an
 /// `advertised` address. The node then works, but its pods cannot use the API, because pods connect
 /// to the advertised addresses.
-pub(crate) async fn pod_api_access_problem(
+pub(crate) async fn explain_if_pods_cannot_reach_api(
     given: &[SocketAddr],
     advertised: &[SocketAddr],
 ) -> Option<String> {
@@ -153,9 +153,9 @@ mod tests {
 
         let open = [address];
         let closed = [closed.address()];
-        assert!(pod_api_access_problem(&open, &closed).await.is_some());
+        assert!(explain_if_pods_cannot_reach_api(&open, &closed).await.is_some());
         assert!(FIX_FOR_POD_API_ACCESS.contains("--node-ip"));
-        assert_eq!(pod_api_access_problem(&open, &open).await, None);
-        assert_eq!(pod_api_access_problem(&closed, &open).await, None);
+        assert_eq!(explain_if_pods_cannot_reach_api(&open, &open).await, None);
+        assert_eq!(explain_if_pods_cannot_reach_api(&closed, &open).await, None);
     }
 }

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints a notice if slow motion has paused any components. Prints nothing if the server does not
 /// support slow motion.
-pub(crate) async fn print_notice(session: &Session) {
+pub(crate) async fn print_notice_if_cluster_paused(session: &Session) {
     if let Some(notice) = fetch_notice(session).await {
         eprintln!("{notice}\n");
     }
@@ -24,7 +24,7 @@ pub(crate) async fn print_notice(session: &Session) {
 
 /// Prints the slow-motion notice before a command starts to wait. Only the first call queries the
 /// server, because a command may wait for many objects.
-pub(crate) async fn print_notice_once(session: &Session) {
+pub(crate) async fn print_notice_once_if_cluster_paused(session: &Session) {
     static HAS_ASKED: AtomicBool = AtomicBool::new(false);
     if !HAS_ASKED.swap(true, Ordering::Relaxed)
         && let Some(notice) = fetch_notice(session).await

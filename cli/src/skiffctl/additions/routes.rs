@@ -141,7 +141,7 @@ fn render_stats_table(routes: Vec<StatsRow>, args: &TopRoutesArgs) -> String {
 
 /// Parses `[METHOD] URL` and the values of `--header` into a question for the gateway. Returns
 /// `None` if the last word is not a URL, because the words then refer to an object such as a pod.
-pub(crate) fn parse_request_question(
+pub(crate) fn parse_http_request_to_explain(
     words: &[String],
     headers: &[String],
 ) -> anyhow::Result<Option<Question>> {
@@ -170,7 +170,7 @@ pub(crate) async fn print_route_explanation(
     question: &Question,
     output: Option<&str>,
 ) -> anyhow::Result<()> {
-    let explanations = fetch_explanations(session, question).await?;
+    let explanations = ask_gateway_how_it_routes_request(session, question).await?;
     match output {
         Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&explanations)?)?),
         Some(_) => println!("{:#}", serde_json::to_value(&explanations)?),
@@ -182,7 +182,7 @@ pub(crate) async fn print_route_explanation(
     Ok(())
 }
 
-async fn fetch_explanations(
+async fn ask_gateway_how_it_routes_request(
     session: &Session,
     question: &Question,
 ) -> anyhow::Result<Vec<Explanation>> {

@@ -50,7 +50,7 @@ pub(crate) struct TraceArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<ExitCode> {
-    super::paused::print_notice(session).await;
+    super::paused::print_notice_if_cluster_paused(session).await;
     let target = args.target.join("/");
     let (type_name, name) = target.split_once('/').unwrap_or(("pods", &target));
     crate::skiffctl::shared::request::check_name(name)?;
@@ -116,7 +116,7 @@ async fn watch_trace(
         while let Some(Ok(line)) = next {
             let diagnosis: Diagnosis =
                 serde_json::from_slice(line.as_bytes()).context(VERSION_MISMATCH)?;
-            printer.print(&printer.without_new_waiting_steps(&diagnosis))?;
+            printer.print(&printer.without_unprinted_pending_trace_steps(&diagnosis))?;
             next = match tokio::time::timeout(BRIEF_WAIT, lines.next()).await {
                 Ok(next) => next,
                 Err(_) => {
@@ -162,14 +162,14 @@ impl TracePrinter {
                 print!("---\n{}", skiff_yaml::write(&serde_json::to_value(diagnosis)?)?)
             }
             Some(_) => println!("{}", serde_json::to_string(diagnosis)?),
-            None => print!("{}", self.render_changed_steps(diagnosis)),
+            None => print!("{}", self.render_changed_trace_steps(diagnosis)),
         }
         Ok(())
     }
 
     /// Returns a copy of the diagnosis without the waiting steps that were not printed yet. JSON
     /// and YAML output keeps all steps.
-    fn without_new_waiting_steps(&self, diagnosis: &Diagnosis) -> Diagnosis {
+    fn without_unprinted_pending_trace_steps(&self, diagnosis: &Diagnosis) -> Diagnosis {
         let mut diagnosis = diagnosis.clone();
         if self.output.is_none() {
             diagnosis.trace.steps.retain(|step| {
@@ -179,7 +179,7 @@ impl TracePrinter {
         diagnosis
     }
 
-    fn render_changed_steps(&mut self, diagnosis: &Diagnosis) -> String {
+    fn render_changed_trace_steps(&mut self, diagnosis: &Diagnosis) -> String {
         let Diagnosis { trace, logs, .. } = diagnosis;
         let earlier_logs = std::mem::replace(&mut self.previous_logs, logs.clone());
         let current = trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect();

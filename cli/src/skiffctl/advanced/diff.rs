@@ -58,13 +58,13 @@ async fn compare_with_cluster(session: &Session, args: DiffArgs) -> anyhow::Resu
     let merged = root.path().join("MERGED");
     std::fs::create_dir(&live)?;
     std::fs::create_dir(&merged)?;
-    write_live_and_merged(session, &args, &live, &merged).await?;
+    write_objects_before_and_after_apply(session, &args, &live, &merged).await?;
     run_diff_tool(&live, &merged)
 }
 
 /// Writes each object to two directories. `live` gets the object as it is in the cluster, and
 /// `merged` gets the object as it would be after `apply`.
-async fn write_live_and_merged(
+async fn write_objects_before_and_after_apply(
     session: &Session,
     args: &DiffArgs,
     live: &Path,

@@ -6,7 +6,7 @@ use serde_json::Value;
 use skiff_api::catalogue::Outline;
 use skiff_api::patch::{apply_json, apply_merge, apply_strategic};
 
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::api_status_of;
 use crate::skiffctl::shared::manifest;
@@ -24,7 +24,7 @@ pub(crate) struct PatchArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// The patch to apply, in JSON or YAML
     #[arg(short, long)]
     patch: Option<String>,

@@ -6,7 +6,7 @@ use http::Method;
 use serde_json::Value;
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
+use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{FailedOperation, Failures, api_status_of, is_not_found};
 use crate::skiffctl::shared::manifest;
@@ -21,7 +21,7 @@ pub(crate) struct ReplaceArgs {
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     #[command(flatten)]
     validate: ValidateArgs,
     /// Delete the old object, then create the new one

@@ -89,12 +89,12 @@ pub(crate) async fn run(session: &Session, args: WaitArgs) -> anyhow::Result<()>
         if goals.contains(&WaitGoal::Delete) {
             return Ok(());
         }
-        paused::print_notice_once(session).await;
+        paused::print_notice_once_if_cluster_paused(session).await;
         bail!("no matching resources found");
     }
     let waits = objects.iter().map(|object| async {
         for goal in &goals {
-            let waiting = wait_for_goal(session, object, goal, checks_once);
+            let waiting = wait_until_object_meets_condition(session, object, goal, checks_once);
             let reached = tokio::time::timeout_at(deadline, waiting).await;
             let timeout_error = || {
                 anyhow!(
@@ -215,7 +215,7 @@ async fn find_awaited_objects(
 /// deletion.
 ///
 /// If `checks_once` is set and the object has not reached the goal, returns `None` without waiting.
-async fn wait_for_goal(
+async fn wait_until_object_meets_condition(
     session: &Session,
     object: &AwaitedObject,
     goal: &WaitGoal,
@@ -312,7 +312,7 @@ async fn list_and_watch(
         if is_done(target::into_list_items(list).first()) {
             return Ok(());
         }
-        paused::print_notice_once(session).await;
+        paused::print_notice_once_if_cluster_paused(session).await;
         if checks_once {
             return Ok(());
         }
@@ -338,7 +338,7 @@ async fn list_and_watch(
 
 /// Waits until the workload or Service `type_and_name` (TYPE/NAME) has at least one pod. It is not
 /// an error if `limit` passes first.
-pub(crate) async fn until_any_pod(
+pub(crate) async fn wait_for_first_pod(
     session: &Session,
     type_and_name: &str,
     limit: Duration,
@@ -354,7 +354,7 @@ pub(crate) async fn until_any_pod(
 
 /// Waits until an object is removed. If an object has the same name but not the given `uid`, it is
 /// a new object, so the old object counts as removed.
-pub(crate) async fn until_gone(
+pub(crate) async fn wait_until_object_deleted(
     session: &Session,
     kind: &Kind,
     namespace: &str,

@@ -135,7 +135,7 @@ pub(crate) async fn run(session: &Session, args: DeleteArgs) -> anyhow::Result<(
             // object's UID.
             let uid = response["metadata"]["uid"].as_str().or(response["details"]["uid"].as_str());
             let ObjectToDelete { kind, namespace, name, .. } = object;
-            let gone = wait::until_gone(session, kind, namespace, name, uid);
+            let gone = wait::wait_until_object_deleted(session, kind, namespace, name, uid);
             match tokio::time::timeout_at(deadline, gone).await {
                 // If the user may delete the object but may not read it, skip the wait instead of
                 // failing.

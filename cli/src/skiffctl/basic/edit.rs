@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::skiffctl::args::{ValidateArgs, WriteArgs};
+use crate::skiffctl::args::{ValidateArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::{self, FailedOperation};
 use crate::skiffctl::shared::select::SelectArgs;
@@ -83,7 +83,7 @@ async fn edit_until_accepted(
     originals: &[FoundObject],
     path: &Path,
 ) -> anyhow::Result<()> {
-    let report = ResultPrinter::new(&WriteArgs::default())?;
+    let report = ResultPrinter::new(&WriteObjectArgs::default())?;
     let mut text = render_for_editor(args, originals)?;
     let mut header = FILE_HEADER.to_owned();
     loop {
@@ -167,7 +167,7 @@ async fn send_edited_objects(
     report: &ResultPrinter,
 ) -> anyhow::Result<()> {
     let write_args =
-        WriteArgs { field_manager: args.field_manager.clone(), ..WriteArgs::default() };
+        WriteObjectArgs { field_manager: args.field_manager.clone(), ..WriteObjectArgs::default() };
     for after in objects {
         let has_same_identity = |original: &&FoundObject| {
             ["kind", "apiVersion"].iter().all(|key| original.object[*key] == after[*key])

@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use skiff_api::untyped::{Place as _, items};
 
-use crate::skiffctl::args::{DryRun, FileArgs, WriteArgs};
+use crate::skiffctl::args::{DryRun, FileArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
@@ -19,7 +19,7 @@ pub(crate) struct ExposeArgs {
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Port of the Service [default: the container's port]
     #[arg(long)]
     port: Option<u16>,

@@ -442,7 +442,7 @@ async fn watch_and_print(
     if !args.watch_only {
         printer.print_event(list, "ADDED")?;
     }
-    crate::skiffctl::additions::paused::print_notice_once(session).await;
+    crate::skiffctl::additions::paused::print_notice_once_if_cluster_paused(session).await;
     let mut lines = session.watch(&list_path, &version, accept).await?.lines();
     while let Some(line) = lines.try_next().await? {
         let event: Value = serde_json::from_str(&line)?;

@@ -14,7 +14,7 @@ use skiff_api::untyped::Place as _;
 
 use super::expose::parse_key_values;
 use crate::skiffctl::advanced::wait;
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::backlog::OutputBacklog;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
@@ -86,7 +86,7 @@ pub(crate) struct RunArgs {
     #[arg(long, default_value = "1m0s")]
     pod_running_timeout: String,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Arguments for the container
     first_words: Vec<String>,
     /// More arguments for the container, after `--`

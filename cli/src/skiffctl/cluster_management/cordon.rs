@@ -5,7 +5,7 @@ use anyhow::bail;
 use clap::Args;
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::select::{SelectArgs, Selector};
 use crate::skiffctl::shared::target::{self, FoundObject};
@@ -87,7 +87,7 @@ pub(crate) async fn set_unschedulable(
     } else {
         remove_field(after.place(&["spec"]), "unschedulable");
     }
-    let write = WriteArgs { dry_run, ..WriteArgs::default() };
+    let write = WriteObjectArgs { dry_run, ..WriteObjectArgs::default() };
     update(session, &write, "cordon", node, &after).await?;
     println!("{} {outcome}{}", node.type_and_name(), dry_run_suffix(dry_run));
     Ok(())

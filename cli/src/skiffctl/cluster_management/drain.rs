@@ -261,7 +261,13 @@ async fn evict_pod_and_wait(
         Err(error) if is_not_found(&error) => None,
         Err(error) => return Err(error),
     };
-    let gone = wait::until_gone(session, pods, namespace, name, Some(metadata_field("uid")));
+    let gone = wait::wait_until_object_deleted(
+        session,
+        pods,
+        namespace,
+        name,
+        Some(metadata_field("uid")),
+    );
     if let Ok(gone) = tokio::time::timeout(limit.unwrap_or(Duration::MAX), gone).await {
         gone?;
         println!("pod/{name} {}", if args.disable_eviction { "deleted" } else { "evicted" });

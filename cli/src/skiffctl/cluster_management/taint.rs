@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
 
-use crate::skiffctl::args::WriteArgs;
+use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
@@ -27,7 +27,7 @@ pub(crate) struct TaintArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Allow changes to taints that already exist
     #[arg(long)]
     overwrite: bool,

@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::WriteArgs;
+use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
@@ -19,7 +19,7 @@ pub(crate) struct AutoscaleArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Minimum number of replicas [default: 1]
     #[arg(long, allow_negative_numbers = true)]
     min: Option<i64>,

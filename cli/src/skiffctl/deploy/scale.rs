@@ -6,7 +6,7 @@ use serde_json::json;
 use skiff_api::untyped::Place as _;
 
 use crate::skiffctl::advanced::wait;
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::duration;
 use crate::skiffctl::shared::errors::{Failures, is_conflict};
@@ -24,7 +24,7 @@ pub(crate) struct ScaleArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// The desired number of replicas
     #[arg(long, allow_negative_numbers = true)]
     replicas: i64,

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::WriteArgs;
+use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
@@ -28,7 +28,7 @@ pub(crate) struct LabelOrAnnotateArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Allow changing the value of a key that already exists
     #[arg(long)]
     overwrite: bool,

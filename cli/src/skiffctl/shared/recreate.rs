@@ -114,7 +114,13 @@ pub(crate) async fn delete_and_recreate_objects(
             && deletion.is_ok()
         {
             let uid = old.object["metadata"]["uid"].as_str();
-            let gone = wait::until_gone(session, &old.kind, &old.namespace, old.name(), uid);
+            let gone = wait::wait_until_object_deleted(
+                session,
+                &old.kind,
+                &old.namespace,
+                old.name(),
+                uid,
+            );
             // A failed wait is only a warning. If the old object still exists, the creation below
             // will fail.
             if let Err(error) =

@@ -14,7 +14,7 @@ use super::errors::{is_conflict, is_not_found};
 use super::output::Format;
 use super::overwrite::find_conflicting_field;
 use super::target::FoundObject;
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 
 /// The content type of a JSON merge patch. The next constants are the content types of the other
 /// patch formats.
@@ -33,7 +33,7 @@ pub(crate) struct ResultPrinter {
 }
 
 impl ResultPrinter {
-    pub(crate) fn new(write: &WriteArgs) -> anyhow::Result<Self> {
+    pub(crate) fn new(write: &WriteObjectArgs) -> anyhow::Result<Self> {
         let format = match write.output.as_deref().filter(|output| !output.is_empty()) {
             None => None,
             Some(output) => match Format::parse(output)? {
@@ -90,7 +90,7 @@ pub(crate) fn dry_run_suffix(dry_run: DryRun) -> &'static str {
 
 /// Returns the URL query that sets the field manager of a write request. The default manager is
 /// `skiffctl-` followed by `verb`.
-pub(crate) fn field_manager_query(write: &WriteArgs, verb: &str) -> String {
+pub(crate) fn field_manager_query(write: &WriteObjectArgs, verb: &str) -> String {
     let manager = write.field_manager.clone().unwrap_or_else(|| format!("skiffctl-{verb}"));
     format!("?fieldManager={}", percent_encode(&manager))
 }
@@ -116,7 +116,7 @@ pub(crate) fn remove_field(mapping: &mut Value, field: &str) {
 /// also prints, such as `resources: {}`, because courses tell students to fill in these fields.
 pub(crate) async fn create(
     session: &Session,
-    write: &WriteArgs,
+    write: &WriteObjectArgs,
     verb: &str,
     kind: &Kind,
     namespace: &str,
@@ -140,7 +140,7 @@ pub(crate) async fn create(
 /// fields that other clients change at the same time.
 pub(crate) async fn update(
     session: &Session,
-    write: &WriteArgs,
+    write: &WriteObjectArgs,
     verb: &str,
     found: &FoundObject,
     after: &Value,

@@ -77,7 +77,8 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<()>
     }
     let kind = session.kinds().await?.find("pods")?;
     if let Some(word) = &args.target {
-        wait::until_any_pod(session, word, duration::parse(&args.pod_running_timeout)?).await?;
+        wait::wait_for_first_pod(session, word, duration::parse(&args.pod_running_timeout)?)
+            .await?;
     }
     let pods = match (&args.target, args.selector.text()) {
         (Some(word), None) if args.all_pods => target::find_pods(session, word).await?,

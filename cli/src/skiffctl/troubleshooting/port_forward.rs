@@ -35,7 +35,8 @@ pub(crate) struct PortMapping {
 }
 
 pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Result<()> {
-    wait::until_any_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?).await?;
+    wait::wait_for_first_pod(session, &args.target, duration::parse(&args.pod_running_timeout)?)
+        .await?;
     let pod = target::find_best_pod(session, &args.target, PodPurpose::Stream).await?;
     let name = pod["metadata"]["name"].as_str().context("the pod has no name")?;
     if pod["status"]["phase"] != "Running" {
@@ -77,8 +78,13 @@ pub(crate) async fn run(session: &Session, args: PortForwardArgs) -> anyhow::Res
         }
     });
     let pods = session.kinds().await?.find("pods")?;
-    let gone =
-        wait::until_gone(session, pods, &session.namespace, name, pod["metadata"]["uid"].as_str());
+    let gone = wait::wait_until_object_deleted(
+        session,
+        pods,
+        &session.namespace,
+        name,
+        pod["metadata"]["uid"].as_str(),
+    );
     let served: anyhow::Result<Vec<()>> = tokio::select! {
         served = futures::future::try_join_all(accepting) => served,
         Ok(()) = gone => bail!("lost connection to pod {name}: it was deleted"),

@@ -195,8 +195,11 @@ async fn check_masters_are_reachable(
     joined_urls: Option<String>,
 ) -> Vec<Finding> {
     let joined_addresses = joined_urls.and_then(|urls| agent::server_addresses(&urls).ok());
-    let pod_problem =
-        reachability::pod_api_access_problem(&joined_addresses.unwrap_or_default(), masters).await;
+    let pod_problem = reachability::explain_if_pods_cannot_reach_api(
+        &joined_addresses.unwrap_or_default(),
+        masters,
+    )
+    .await;
     if let Some(problem) = pod_problem {
         return vec![Finding::error("master", problem, reachability::FIX_FOR_POD_API_ACCESS)];
     }

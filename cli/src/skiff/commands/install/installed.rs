@@ -100,13 +100,13 @@ impl InstalledService {
     /// Returns whether the service was active.
     pub(crate) async fn stop_but_keep_enabled(self) -> anyhow::Result<bool> {
         let was_active = systemd::read_unit_state(self.0).await?.active;
-        systemd::pause(self.0).await?;
+        systemd::stop_service(self.0).await?;
         Ok(was_active)
     }
 
     /// Starts this systemd service again after it was stopped, without waiting until it is ready.
     pub(crate) async fn resume(self) -> anyhow::Result<()> {
-        systemd::resume(self.0).await
+        systemd::start_service_without_waiting(self.0).await
     }
 
     /// Starts the service and enables it at boot. Waits at most `limit` for the service to become
@@ -127,7 +127,7 @@ impl InstalledService {
 
     /// Stops the service, and disables its start at boot.
     pub(crate) async fn disable(self) -> anyhow::Result<()> {
-        if systemd::read_unit_state(self.0).await? != systemd::UnitState::default() {
+        if systemd::read_unit_state(self.0).await? != systemd::SystemdUnitState::default() {
             systemd::stop_and_disable(self.0).await?;
         }
         Ok(())

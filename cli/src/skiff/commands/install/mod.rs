@@ -242,7 +242,7 @@ fn settings_from_command_line(
     let given = matches.subcommand().and_then(|(_, install)| install.subcommand());
     let Some(command) = command else { return Ok(Default::default()) };
     let Some((_, given)) = given else { return Ok(Default::default()) };
-    let variables = settings::given_variables(command, given)?;
+    let variables = settings::user_flags_as_env_variables(command, given)?;
     // Warn here that the audit log is never rotated. The API server logs this warning too, but to
     // systemd's journal, which nobody reads during the installation.
     if variables.iter().any(|(name, path)| name == "SKIFF_AUDIT_LOG_PATH" && path != "-") {
@@ -300,7 +300,7 @@ fn has_unneeded_token(service: Service, text: &str) -> bool {
 struct ServiceBeforeInstall {
     service: Service,
     settings: Option<String>,
-    state: systemd::UnitState,
+    state: systemd::SystemdUnitState,
 }
 
 /// Starts the `wanted` service, and restarts the services whose files were replaced. If any service

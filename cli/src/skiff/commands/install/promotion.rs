@@ -61,7 +61,7 @@ pub(super) async fn remove_replaced_agent() -> anyhow::Result<()> {
 
 /// Removes a master from its Raft group again, if it has joined but then failed to start.
 pub(super) async fn undo_join(service: Service, data_dir: &Path) -> anyhow::Result<()> {
-    systemd::pause(service).await?;
+    systemd::stop_service(service).await?;
     let _locked = LockedDataDir::create_and_lock(data_dir)?;
     skiff_lifecycle::repair::undo_join(data_dir).await?;
     println!("skiff: the join is undone");

@@ -69,7 +69,7 @@ pub(super) fn variables_to_unset(
 
 /// Converts the flags that the user gave, on the command line or in the environment, into variables
 /// for the settings file.
-pub(crate) fn given_variables(
+pub(crate) fn user_flags_as_env_variables(
     command: &Command,
     matches: &ArgMatches,
 ) -> anyhow::Result<Vec<Variable>> {
@@ -198,7 +198,7 @@ mod tests {
         skiff.build();
         let (_, install) = matches.subcommand().unwrap();
         let (name, service) = install.subcommand().unwrap();
-        given_variables(
+        user_flags_as_env_variables(
             skiff.find_subcommand("install").unwrap().find_subcommand(name).unwrap(),
             service,
         )

@@ -17,7 +17,7 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct UnitState {
+pub(super) struct SystemdUnitState {
     /// Whether systemd starts the service at boot.
     pub(super) enabled: bool,
     /// Whether the service is running, or is trying to start.
@@ -38,7 +38,7 @@ pub(super) enum ServiceStep {
 ///
 /// `wanted` is true if the user asked to install this service. Other services are never enabled or
 /// started, only restarted. `changed` is true if the service has a new binary, unit file or flags.
-pub(super) fn plan_steps(wanted: bool, changed: bool, state: UnitState) -> Vec<ServiceStep> {
+pub(super) fn plan_steps(wanted: bool, changed: bool, state: SystemdUnitState) -> Vec<ServiceStep> {
     let mut steps = Vec::new();
     if wanted && !state.enabled {
         steps.push(ServiceStep::Enable);
@@ -56,9 +56,9 @@ pub(super) fn is_running() -> bool {
     Path::new(SYSTEMD_RUNTIME_DIR).is_dir()
 }
 
-pub(super) async fn read_unit_state(service: Service) -> anyhow::Result<UnitState> {
+pub(super) async fn read_unit_state(service: Service) -> anyhow::Result<SystemdUnitState> {
     let active = read_unit_property(service, "ActiveState").await?;
-    Ok(UnitState {
+    Ok(SystemdUnitState {
         enabled: read_unit_property(service, "UnitFileState").await? == "enabled",
         active: !matches!(active.as_str(), "inactive" | "failed" | ""),
     })
@@ -110,13 +110,13 @@ pub(super) async fn apply_step(
 
 /// Returns a service to an earlier `state`. A service that was not active is stopped, because
 /// systemd would otherwise keep trying to start it.
-pub(super) async fn restore_state(service: Service, state: UnitState) -> anyhow::Result<()> {
+pub(super) async fn restore_state(service: Service, state: SystemdUnitState) -> anyhow::Result<()> {
     let verb = if state.enabled { "enable" } else { "disable" };
     systemctl(&[verb, "--quiet", service.unit_name()]).await?;
     if state.active {
         println!("skiff: {}", apply_step(service, ServiceStep::Restart, START_TIMEOUT).await?);
     } else {
-        pause(service).await?;
+        stop_service(service).await?;
         reset_failed_state(service).await;
     }
     Ok(())
@@ -136,12 +136,12 @@ pub(super) async fn stop_and_disable(service: Service) -> anyhow::Result<()> {
 }
 
 /// Stops a service, but does not disable its start at boot.
-pub(super) async fn pause(service: Service) -> anyhow::Result<()> {
+pub(super) async fn stop_service(service: Service) -> anyhow::Result<()> {
     systemctl(&["stop", service.unit_name()]).await.map(drop)
 }
 
 /// Starts a service, without waiting until it is ready.
-pub(super) async fn resume(service: Service) -> anyhow::Result<()> {
+pub(super) async fn start_service_without_waiting(service: Service) -> anyhow::Result<()> {
     systemctl(&["start", "--no-block", service.unit_name()]).await.map(drop)
 }
 
@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn only_what_was_asked_for_is_started() {
         use ServiceStep::{Enable, Restart, Start};
-        let state = |enabled, active| UnitState { enabled, active };
+        let state = |enabled, active| SystemdUnitState { enabled, active };
         let cases = [
             ("first time", true, true, state(false, false), vec![Enable, Start]),
             ("second time", true, false, state(true, true), vec![]),

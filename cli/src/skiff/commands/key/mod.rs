@@ -133,7 +133,7 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
             println!("skiff: the former recovery key is set aside in {}", saved_copy.display());
         }
         key.save(master)?;
-        Paths::add(master, file, Some(&key))?;
+        Paths::remember_key_file_path(master, file, Some(&key))?;
         replaced.extend(former.filter(|former| *former != key && !replaced.contains(former)));
     }
     println!("skiff: {verb} the recovery key {} in {shown}", key.id());
@@ -186,7 +186,7 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
         );
         return Ok(false);
     };
-    if !is_repeated && records.iter().any(|record| record.has_path_of_key(key)) {
+    if !is_repeated && records.iter().any(|record| record.is_key_file_path_known(key)) {
         return Ok(false);
     }
 
@@ -195,7 +195,7 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
         if !matches!(copy, Ok(Some(_))) {
             key.save(master)?;
         }
-        Paths::add(master, file, None)?;
+        Paths::remember_key_file_path(master, file, None)?;
     }
     let reason = match is_repeated {
         true => format!("this command was run with {shown} before"),

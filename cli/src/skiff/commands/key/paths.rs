@@ -49,13 +49,13 @@ impl Paths {
 
     /// Returns whether the record includes a path of `key`. It does not if the key was set by an
     /// earlier release of Skiff, or by a restore.
-    pub(super) fn has_path_of_key(&self, key: &RecoveryKey) -> bool {
+    pub(super) fn is_key_file_path_known(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }
 
     /// Records that `file` was passed to the command. `new_key` is the recovery key that the
     /// command has set, if any.
-    pub(super) fn add(
+    pub(super) fn remember_key_file_path(
         data_dir: &Path,
         file: &Path,
         new_key: Option<&RecoveryKey>,
@@ -101,8 +101,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         std::os::unix::fs::symlink(dir, dir.join("link")).unwrap();
-        Paths::add(dir, &dir.join("a.key"), None).unwrap();
-        Paths::add(dir, Path::new("./b.key"), None).unwrap();
+        Paths::remember_key_file_path(dir, &dir.join("a.key"), None).unwrap();
+        Paths::remember_key_file_path(dir, Path::new("./b.key"), None).unwrap();
 
         let record = Paths::read(dir).unwrap();
         assert!(record.contains(&dir.join("link/a.key")));

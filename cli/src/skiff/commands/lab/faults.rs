@@ -56,7 +56,7 @@ pub(super) fn partition(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn heal(lab: &Lab) -> anyhow::Result<()> {
+pub(super) fn reconnect_partitioned_machines(lab: &Lab) -> anyhow::Result<()> {
     lab.heal()?;
     eprintln!("skiff: reconnected all machines of the lab in {}", lab.plan.dir.display());
     Ok(())

@@ -16,7 +16,7 @@ pub(super) struct PortForward {
     pub(super) target: Target,
 }
 
-pub(super) fn plan_for_service(service: &Value) -> Vec<PortForward> {
+pub(super) fn plan_port_forwards_for_service(service: &Value) -> Vec<PortForward> {
     let forward = |port| {
         let target = Target::for_service_port(service, port)?;
         Some(PortForward { label: target.port.to_string(), scheme: guess_url_scheme(port), target })
@@ -24,7 +24,7 @@ pub(super) fn plan_for_service(service: &Value) -> Vec<PortForward> {
     items(&service["spec"]["ports"]).iter().filter_map(forward).collect()
 }
 
-pub(super) fn plan_for_ingress(ingress: &Value) -> Vec<PortForward> {
+pub(super) fn plan_port_forwards_for_ingress(ingress: &Value) -> Vec<PortForward> {
     let spec = &ingress["spec"];
     let forced = "nginx.ingress.kubernetes.io/force-ssl-redirect";
     let is_forced = ingress["metadata"]["annotations"][forced] == "true";
@@ -34,12 +34,15 @@ pub(super) fn plan_for_ingress(ingress: &Value) -> Vec<PortForward> {
         http_forward(NAMESPACE, INGRESS_SERVICE, if tls { 443 } else { 80 }, host, tls)
     };
     let hosts = items(&spec["rules"]).iter().map(|rule| text(&rule["host"]));
-    unique_hosts_or(hosts, "").into_iter().map(forward).collect()
+    unique_hosts_or_fallback(hosts, "").into_iter().map(forward).collect()
 }
 
 /// Plans the forwards for the listeners of a Gateway. `routes` are the HTTPRoutes of all
 /// namespaces.
-pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortForward> {
+pub(super) fn plan_port_forwards_for_gateway(
+    gateway: &Value,
+    routes: &[Value],
+) -> Vec<PortForward> {
     let [namespace, name] = ["namespace", "name"].map(|field| text(&gateway["metadata"][field]));
     let service = service_name(name);
     let mut forwards = Vec::new();
@@ -58,7 +61,7 @@ pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortFor
                 let listener_host = text(&listener["hostname"]);
                 let hosts = (routes.iter().filter(is_attached))
                     .flat_map(|route| {
-                        unique_hosts_or(
+                        unique_hosts_or_fallback(
                             items(&route["spec"]["hostnames"]).iter().map(text),
                             listener_host,
                         )
@@ -66,7 +69,7 @@ pub(super) fn plan_for_gateway(gateway: &Value, routes: &[Value]) -> Vec<PortFor
                     .filter(|host| {
                         listener_host.is_empty() || matches_host_pattern(listener_host, host)
                     });
-                for host in unique_hosts_or(hosts, listener_host) {
+                for host in unique_hosts_or_fallback(hosts, listener_host) {
                     forwards.push(http_forward(
                         namespace,
                         &service,
@@ -101,7 +104,10 @@ fn matches_host_pattern(pattern: &str, host: &str) -> bool {
     pattern == host || pattern.strip_prefix('*').is_some_and(|end| host.ends_with(end))
 }
 
-fn unique_hosts_or<'a>(hosts: impl Iterator<Item = &'a str>, fallback: &'a str) -> Vec<&'a str> {
+fn unique_hosts_or_fallback<'a>(
+    hosts: impl Iterator<Item = &'a str>,
+    fallback: &'a str,
+) -> Vec<&'a str> {
     let mut seen = std::collections::BTreeSet::new();
     let hosts = Vec::from_iter(hosts.filter(|host| seen.insert(*host)));
     if hosts.is_empty() { vec![fallback] } else { hosts }
@@ -127,10 +133,13 @@ mod tests {
         let spec =
             "spec: {tls: [{hosts: ['*.s']}], rules: [{host: a}, {host: b.s}, {host: a}, {}]}";
         assert_eq!(
-            urls_of(&plan_for_ingress(&yaml(spec))),
+            urls_of(&plan_port_forwards_for_ingress(&yaml(spec))),
             "http://a:80 http://b.s:443 http://*:80"
         );
-        assert_eq!(urls_of(&plan_for_ingress(&yaml("spec: {defaultBackend: {}}"))), "http://*:80");
+        assert_eq!(
+            urls_of(&plan_port_forwards_for_ingress(&yaml("spec: {defaultBackend: {}}"))),
+            "http://*:80"
+        );
     }
 
     #[test]
@@ -144,7 +153,7 @@ mod tests {
             "{metadata: {namespace: z}, spec: {parentRefs: [{name: g}], hostnames: [b]}}",
         ];
         assert_eq!(
-            urls_of(&plan_for_gateway(&gateway, &routes.map(yaml))),
+            urls_of(&plan_port_forwards_for_gateway(&gateway, &routes.map(yaml))),
             "http://a:80 http://any.s:443 *:5"
         );
     }

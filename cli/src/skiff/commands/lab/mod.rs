@@ -102,7 +102,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     match args.command {
         LabCommand::Up { .. } => {}
         LabCommand::Status { output } => {
-            run_with_text_log("warn", status::run(&lab, output.is_some()))?
+            run_with_text_log("warn", status::print_machine_status(&lab, output.is_some()))?
         }
         LabCommand::Exec { name, command } => return exec_on_machine(&lab, &name, &command),
         LabCommand::Kill(machines) => {
@@ -115,7 +115,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         }
         LabCommand::Start(machines) => faults::start(&lab, &find_machines(&machines)?)?,
         LabCommand::Partition(machines) => faults::partition(&lab, &find_machines(&machines)?)?,
-        LabCommand::Heal => faults::heal(&lab)?,
+        LabCommand::Heal => faults::reconnect_partitioned_machines(&lab)?,
         LabCommand::Export { folder, .. } => {
             run_with_text_log("warn", export::export(&lab, &folder))?
         }
@@ -155,7 +155,7 @@ async fn run_more_command(
             Ok(())
         }
         AdditionalLabCommand::Step { count, output, full } => {
-            slow::step(&lab, count, output.is_some(), full).await
+            slow::run_next_paused_actions(&lab, count, output.is_some(), full).await
         }
         AdditionalLabCommand::Resume { parts } => {
             slow::pause_or_resume(&lab, "resume", &parts).await?;
@@ -173,7 +173,12 @@ async fn run_more_command(
             Ok(())
         }
         AdditionalLabCommand::Add { role, count } => {
-            resize::add(lab, if role == "master" { Role::Master } else { Role::Node }, count).await
+            resize::add_machines_to_lab(
+                lab,
+                if role == "master" { Role::Master } else { Role::Node },
+                count,
+            )
+            .await
         }
         AdditionalLabCommand::Remove { machines, force } => {
             let machines = look_up_machines(&lab, &machines)?;

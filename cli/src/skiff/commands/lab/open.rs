@@ -215,12 +215,12 @@ async fn list_openable_objects(client: &Client) -> anyhow::Result<Vec<OpenableOb
         for object in list_or_empty(client, path).await? {
             let has = |pointer| object.pointer(pointer).is_some();
             let forwards = match kind {
-                "service" => forwards::plan_for_service(&object),
+                "service" => forwards::plan_port_forwards_for_service(&object),
                 "ingress" if has("/status/loadBalancer/ingress/0") => {
-                    forwards::plan_for_ingress(&object)
+                    forwards::plan_port_forwards_for_ingress(&object)
                 }
                 "gateway" if has("/status/addresses/0") => {
-                    forwards::plan_for_gateway(&object, &routes)
+                    forwards::plan_port_forwards_for_gateway(&object, &routes)
                 }
                 _ => Vec::new(),
             };

@@ -28,7 +28,7 @@ pub(super) fn lock_lab(dir: &Path, program: &Path) -> anyhow::Result<File> {
     file.lock().with_context(|| format!("cannot lock {}", dir.display()))?;
     if let Ok(lab) = Lab::open(dir, program)
         && dir.join(FROZEN_MARKER_FILE).exists()
-        && let Err(error) = crate::skiff::block_on(thaw(&lab))
+        && let Err(error) = crate::skiff::block_on(resume_machines_and_containers(&lab))
     {
         eprintln!("warning: an interrupted save may have left containers paused: {error:#}");
     }
@@ -61,18 +61,21 @@ pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result
 
 /// Runs `work` while the lab is frozen, so that nothing writes to the machines' data. The caller
 /// must hold the lab's lock.
-pub(super) async fn run_while_frozen<T>(lab: &Lab, work: impl FnOnce() -> T) -> anyhow::Result<T> {
+pub(super) async fn run_while_machines_are_paused<T>(
+    lab: &Lab,
+    work: impl FnOnce() -> T,
+) -> anyhow::Result<T> {
     let mut rescuer = Command::new(std::env::current_exe()?);
     rescuer.args(["lab", "thaw", "--dir"]).arg(&lab.plan.dir).process_group(0);
     let mut rescuer =
         rescuer.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    let done = freeze(lab).await.map(|()| work());
-    let thawed = thaw(lab).await;
+    let done = pause_machines_and_containers(lab).await.map(|()| work());
+    let thawed = resume_machines_and_containers(lab).await;
     rescuer.kill().and_then(|()| rescuer.wait())?;
     thawed.and(done)
 }
 
-async fn freeze(lab: &Lab) -> anyhow::Result<()> {
+async fn pause_machines_and_containers(lab: &Lab) -> anyhow::Result<()> {
     File::create(lab.plan.dir.join(FROZEN_MARKER_FILE))
         .context("cannot write in the lab's directory")?;
     // Agents are frozen before their containers, and thawed after them, so that no probe fails.
@@ -80,7 +83,7 @@ async fn freeze(lab: &Lab) -> anyhow::Result<()> {
     set_containers_paused(lab, true).await
 }
 
-async fn thaw(lab: &Lab) -> anyhow::Result<()> {
+async fn resume_machines_and_containers(lab: &Lab) -> anyhow::Result<()> {
     let unpaused = set_containers_paused(lab, false).await;
     lab.plan.machines.iter().rev().try_for_each(|machine| lab.set_frozen(machine, false))?;
     unpaused?;

@@ -28,7 +28,11 @@ const DRAIN_FLAGS: &str =
 /// How long to retry the removal of a master from its Raft group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<()> {
+pub(super) async fn add_machines_to_lab(
+    mut lab: Lab,
+    role: Role,
+    count: u32,
+) -> anyhow::Result<()> {
     wait_for_healthy_api(&lab).await?;
     if role == Role::Master {
         let serving = serving_master_names(&lab)?;
@@ -41,7 +45,7 @@ pub(super) async fn add(mut lab: Lab, role: Role, count: u32) -> anyhow::Result<
         }
     }
     let added = lab.plan.add(role, count)?;
-    up::need_docker(&lab)?;
+    up::require_docker_on_all_nodes(&lab)?;
     lab.save()?;
     let names = Vec::from_iter(added.iter().map(|machine| machine.name.as_str()));
     up::start(&lab, &added).await.with_context(|| {
@@ -67,7 +71,7 @@ pub(super) async fn remove(mut lab: Lab, machines: &[Machine], force: bool) -> a
         "a lab needs a master; `skiff lab down` removes the whole lab, and erases its volumes"
     );
     for machine in machines.iter().filter(|_| !force) {
-        need_no_volumes(&lab, machine)?;
+        fail_if_machine_stores_volumes(&lab, machine)?;
     }
     if !force && stdin().is_terminal() && stderr().is_terminal() {
         confirm_loss_of_pods(&wait_for_healthy_api(&lab).await?, machines).await?;
@@ -127,7 +131,7 @@ async fn confirm_loss_of_pods(client: &Client, machines: &[Machine]) -> anyhow::
     Ok(())
 }
 
-fn need_no_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
+fn fail_if_machine_stores_volumes(lab: &Lab, machine: &Machine) -> anyhow::Result<()> {
     let name = &machine.name;
     let volumes = Vec::from_iter(power::volume_names_on_node(lab, machine));
     ensure!(
@@ -209,7 +213,8 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
         );
         // Check again, because this node may have received a volume while other machines were
         // drained.
-        need_no_volumes(lab, machine).with_context(|| format!("{name} stays cordoned"))?;
+        fail_if_machine_stores_volumes(lab, machine)
+            .with_context(|| format!("{name} stays cordoned"))?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use skiff_observability::slow::{Mode, PATH, Progress, Step};
 use tokio::time::{sleep, timeout};
 
 use super::masters::STATUS_TIMEOUT;
-use super::step_text::StepLayout;
+use super::step_text::ActionPrintOptions;
 use crate::skiff::access;
 
 /// Time-out for one slow-motion request. It is long, because a step first waits for an action, and
@@ -29,14 +29,15 @@ pub(super) async fn pause_or_resume(
     parts: &[String],
 ) -> anyhow::Result<()> {
     let mode: Mode =
-        post_operation(&access::admin_client(&lab.plan.dir)?, operation, json!(parts)).await?;
+        send_slow_motion_request(&access::admin_client(&lab.plan.dir)?, operation, json!(parts))
+            .await?;
     crate::console::print_advice(mode.notice().as_deref().unwrap_or("The lab runs at full speed."));
     Ok(())
 }
 
 /// Takes up to `count` steps of slow motion, and prints each step. Stops early if no action is
 /// waiting.
-pub(super) async fn step(
+pub(super) async fn run_next_paused_actions(
     lab: &Lab,
     count: u32,
     as_json: bool,
@@ -44,14 +45,16 @@ pub(super) async fn step(
 ) -> anyhow::Result<()> {
     let client = access::admin_client(&lab.plan.dir)?;
     let is_terminal = stdout().is_terminal();
-    let layout = StepLayout {
+    let layout = ActionPrintOptions {
         is_full: is_full || !is_terminal,
         has_summaries: !is_full,
         has_colour: is_terminal && std::env::var_os("NO_COLOR").is_none(),
     };
     let mut used_lines = 0;
     for _ in 0..count {
-        let Some(step) = post_operation::<Option<Step>>(&client, "step", Value::Null).await? else {
+        let Some(step) =
+            send_slow_motion_request::<Option<Step>>(&client, "step", Value::Null).await?
+        else {
             break;
         };
         let text =
@@ -64,11 +67,11 @@ pub(super) async fn step(
     }
     if !as_json {
         sleep(REACTION_DELAY).await;
-        let progress: Progress = post_operation(&client, "progress", Value::Null).await?;
+        let progress: Progress = send_slow_motion_request(&client, "progress", Value::Null).await?;
         let _ = writeln!(
             stdout(),
             "{}",
-            layout.format_waiting_actions(&progress, used_lines).join("\n")
+            layout.format_next_actions_of_components(&progress, used_lines).join("\n")
         );
     }
     Ok(())
@@ -84,7 +87,7 @@ pub(super) async fn fetch_slow_motion_mode(lab: &Lab) -> Mode {
     timeout(STATUS_TIMEOUT, ask).await.ok().flatten().unwrap_or_default()
 }
 
-async fn post_operation<T: DeserializeOwned>(
+async fn send_slow_motion_request<T: DeserializeOwned>(
     client: &Client,
     operation: &str,
     input: Value,

@@ -49,7 +49,7 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         eprintln!("skiff: deleted a saved state of the lab in {}", dir.display());
     } else {
         need_whole(lab)?;
-        power::run_while_frozen(lab, || states.stage()).await??;
+        power::run_while_machines_are_paused(lab, || states.stage()).await??;
         states.commit(name)?;
         let seconds = began.elapsed().as_secs_f64();
         crate::console::print_advice(&format!(
@@ -74,13 +74,13 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
 pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<()> {
     let states = States::of(lab, lock);
     let began = Instant::now();
-    up::need_docker(lab)?;
+    up::require_docker_on_all_nodes(lab)?;
     // Start the lab's router first, so that a failure stops the reset before anything is changed.
     lab.connect(&[])?;
     let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
     front::ensure_api_port(lab, None)?;
-    let access = prepare_stores(lab, &later).context("cannot prepare the saved stores")?;
+    let access = prepare_restored_stores(lab, &later).context("cannot prepare the saved stores")?;
     for line in access.report_revoked(&lab.plan.dir) {
         eprintln!("skiff: {}", skiff_advice::complete(&line));
     }
@@ -127,7 +127,7 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
 /// Prepares the saved stores in the same way as `skiff restore`. Access that was revoked since the
 /// save stays revoked. The revisions are advanced, so that clients that have seen the discarded
 /// changes must list their objects again.
-fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
+fn prepare_restored_stores(lab: &Lab, later_revocations: &Later) -> anyhow::Result<Plan> {
     let mut stores = Vec::new();
     for dir in
         lab.plan.masters().map(|master| lab.plan.data_dir(master)).filter(|dir| has_store(dir))
@@ -137,7 +137,7 @@ fn prepare_stores(lab: &Lab, later: &Later) -> anyhow::Result<Plan> {
     }
     let mut access = Plan::default();
     skiff_store::advance_revisions_with(&stores, &mut |saved| {
-        access = Plan::new(saved, later);
+        access = Plan::new(saved, later_revocations);
         access.writes()
     })?;
     Ok(access)

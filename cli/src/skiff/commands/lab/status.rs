@@ -22,7 +22,7 @@ struct Row<'a> {
     ready: bool,
 }
 
-pub(super) async fn run(lab: &Lab, json: bool) -> anyhow::Result<()> {
+pub(super) async fn print_machine_status(lab: &Lab, json: bool) -> anyhow::Result<()> {
     // Ignore errors here, so that the machines are listed even if no master is running.
     let nodes = timeout(STATUS_TIMEOUT, async {
         let client = access::admin_client(&lab.plan.dir)?;

@@ -115,7 +115,7 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
 
 /// Returns the whole diff. If [`shorten`] would replace the diff by a summary, that summary comes
 /// first.
-pub(super) fn summary_and_full_diff(diff: &[String], room: usize) -> Vec<String> {
+pub(super) fn prepend_summary_to_long_diff(diff: &[String], room: usize) -> Vec<String> {
     let mut lines =
         if diff.len() > room { summarize_new_object(&parse_diff_lines(diff)) } else { Vec::new() };
     if !lines.is_empty() {

@@ -26,7 +26,7 @@ const GREEN: u8 = 32;
 
 /// The options that control how a step is printed.
 #[derive(Clone, Copy)]
-pub(super) struct StepLayout {
+pub(super) struct ActionPrintOptions {
     /// Whether all text is printed in full, without shortening or wrapping.
     pub(super) is_full: bool,
     /// Whether status updates and new objects are summarized. The summary replaces their lines, or
@@ -35,7 +35,7 @@ pub(super) struct StepLayout {
     pub(super) has_colour: bool,
 }
 
-impl StepLayout {
+impl ActionPrintOptions {
     /// Formats a step as lines of text: first the explanation of the action, and then its diff.
     pub(super) fn format_step(self, step: &Step) -> Vec<String> {
         let mut title = format!("Step {}: {} {}", step.number, step.actor, step.action);
@@ -54,7 +54,8 @@ impl StepLayout {
         let mut lines = Vec::from_iter(title.iter().map(|line| self.apply_style(BOLD, line)));
         let text =
             |text: &str, max_lines: usize| self.wrap(text, SCREEN_WIDTH - LABEL_WIDTH, max_lines);
-        lines.extend(self.indent_with_label("saw", &self.format_observations(&step.saw)));
+        lines
+            .extend(self.indent_with_label("saw", &self.format_state_seen_by_component(&step.saw)));
         lines.extend(self.indent_with_label("rule", &text(&step.rule, 2)));
         if !step.file.is_empty() {
             let code = format!("{}, fn {}", step.file, step.function);
@@ -74,7 +75,11 @@ impl StepLayout {
 
     /// Formats the list of waiting actions for the rest of the screen. The step above it has taken
     /// `used` lines.
-    pub(super) fn format_waiting_actions(self, progress: &Progress, used: usize) -> Vec<String> {
+    pub(super) fn format_next_actions_of_components(
+        self,
+        progress: &Progress,
+        used: usize,
+    ) -> Vec<String> {
         let waiting = progress.waiting;
         if waiting == 0 {
             let text =
@@ -94,7 +99,7 @@ impl StepLayout {
         lines
     }
 
-    fn format_observations(self, saw: &[String]) -> Vec<String> {
+    fn format_state_seen_by_component(self, saw: &[String]) -> Vec<String> {
         let mut lines = Vec::new();
         for (index, entry) in saw.iter().enumerate() {
             let entry = self.wrap(entry, SCREEN_WIDTH - LABEL_WIDTH, 2);
@@ -114,7 +119,7 @@ impl StepLayout {
     fn format_diff(self, diff: &[String], room: usize) -> Vec<String> {
         let lines = match (self.is_full, self.has_summaries) {
             (false, _) => step_diff::shorten(diff, room),
-            (true, true) => step_diff::summary_and_full_diff(diff, room),
+            (true, true) => step_diff::prepend_summary_to_long_diff(diff, room),
             (true, false) => diff.to_vec(),
         };
         lines.iter().map(|line| self.clip(line, SCREEN_WIDTH - LABEL_WIDTH)).collect()
@@ -176,9 +181,10 @@ impl StepLayout {
 mod tests {
     use super::*;
 
-    const SHORT: StepLayout = StepLayout { is_full: false, has_summaries: true, has_colour: false };
-    const PIPE: StepLayout = StepLayout { is_full: true, ..SHORT };
-    const FULL: StepLayout = StepLayout { has_summaries: false, ..PIPE };
+    const SHORT: ActionPrintOptions =
+        ActionPrintOptions { is_full: false, has_summaries: true, has_colour: false };
+    const PIPE: ActionPrintOptions = ActionPrintOptions { is_full: true, ..SHORT };
+    const FULL: ActionPrintOptions = ActionPrintOptions { has_summaries: false, ..PIPE };
 
     fn long_step() -> Step {
         let long = "some words\n".repeat(30);
@@ -199,7 +205,7 @@ mod tests {
         let progress = Progress { next: vec![long_step(); 20], waiting: 50, ..Progress::default() };
         for step in [long_step(), failed] {
             let mut lines = SHORT.format_step(&step);
-            lines.extend(SHORT.format_waiting_actions(&progress, lines.len()));
+            lines.extend(SHORT.format_next_actions_of_components(&progress, lines.len()));
             assert!(lines.len() <= SCREEN_HEIGHT, "{lines:#?}");
             let fits = |line: &String| line.chars().count() <= SCREEN_WIDTH && !line.contains('\n');
             assert!(lines.iter().all(fits), "{lines:#?}");
@@ -240,8 +246,10 @@ mod tests {
     fn the_number_of_waiting_actions_agrees_with_the_list() {
         for (waiting, used, listed) in [(7, 12, 7), (7, 17, 3), (30, 0, 20)] {
             let next = vec![Step::default(); usize::min(waiting, 20)];
-            let lines = SHORT
-                .format_waiting_actions(&Progress { next, waiting, ..Progress::default() }, used);
+            let lines = SHORT.format_next_actions_of_components(
+                &Progress { next, waiting, ..Progress::default() },
+                used,
+            );
             let more = (listed < waiting).then(|| format!("  … and {} more", waiting - listed));
             assert_eq!(lines[1 + listed..], Vec::from_iter(more));
         }

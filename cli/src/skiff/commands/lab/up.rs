@@ -41,7 +41,7 @@ pub(super) async fn run(
     let started = Instant::now();
     save_ranges_from_flags(&mut lab, ranges)?;
     outside.map_or(Ok(()), |is_wanted| lab.set_outside(is_wanted))?;
-    need_docker(&lab)?;
+    require_docker_on_all_nodes(&lab)?;
     api_port.into_iter().for_each(crate::published::warn_if_unpublished);
     front::ensure_api_port(&mut lab, api_port)?;
     if master_nodes {
@@ -81,7 +81,7 @@ fn kubeconfig_advice(lab: &Lab) -> String {
     }
 }
 
-pub(super) fn need_docker(lab: &Lab) -> anyhow::Result<()> {
+pub(super) fn require_docker_on_all_nodes(lab: &Lab) -> anyhow::Result<()> {
     let sockets: BTreeSet<_> = lab.nodes().map(|node| lab.plan.docker_socket(node)).collect();
     sockets.iter().try_for_each(|socket| preflight::require_docker(socket, &lab.plan.dir))
 }

@@ -13,7 +13,7 @@ use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use skiff_client::Api;
 
-use super::grants::{AllRoleBindings, RoleHolder};
+use super::grants::{AllRoleBindings, UserInRoleBindings};
 use super::objects::{self, ACCOUNTS, LABEL, LISTED_QUOTA_RESOURCES, OBJECT_NAME};
 use crate::skiff::access::ignore_status_code;
 use crate::skiffctl::shared::discover::percent_encode;
@@ -49,15 +49,19 @@ pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyh
 }
 
 /// Creates the objects that all users share.
-pub(super) async fn ensure_shared(client: &Client) -> anyhow::Result<()> {
-    for object in &objects::shared_objects() {
+pub(super) async fn ensure_objects_shared_by_users(client: &Client) -> anyhow::Result<()> {
+    for object in &objects::objects_shared_by_all_users() {
         create_if_missing(client, object).await?;
     }
     Ok(())
 }
 
 /// Creates the objects that a user does not have yet, and applies the `changes`.
-pub(super) async fn add(client: &Client, user: &str, changes: &UserChanges) -> anyhow::Result<()> {
+pub(super) async fn create_or_update_user(
+    client: &Client,
+    user: &str,
+    changes: &UserChanges,
+) -> anyhow::Result<()> {
     if changes.revoke {
         ignore_status_code(
             404,
@@ -151,13 +155,13 @@ pub(super) async fn remove(
     )?;
     let namespace = namespace_api(client).get_opt(user).await?;
     let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_user_namespace(namespace));
-    let holder = RoleHolder { user, owns_namespace: !is_foreign };
+    let holder = UserInRoleBindings { user, owns_namespace: !is_foreign };
     if purge {
         // Change the bindings before deleting the namespace. As long as the namespace exists, the
         // user is still known, so a failed purge can be repeated.
-        grants.remove_holder(client, holder).await?;
+        grants.remove_user_from_all_bindings(client, holder).await?;
     } else {
-        grants.warn_after_removal(holder);
+        grants.warn_of_roles_left_by_removed_user(holder);
     }
     let Some(namespace) = namespace.filter(is_user_namespace) else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
@@ -166,14 +170,14 @@ pub(super) async fn remove(
             namespace_api(client).delete(user, &DeleteParams::default()).await,
         )?;
     }
-    empty_bindings(client, user).await
+    clear_role_binding_subjects(client, user).await
 }
 
 /// Removes all subjects from the RoleBindings in the user's namespace. This revokes rights that the
 /// user has passed on, for example to a ServiceAccount whose token the user has.
 ///
 /// Deleting the bindings would not be enough, because a binding with a finalizer stays in effect.
-async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
+async fn clear_role_binding_subjects(client: &Client, user: &str) -> anyhow::Result<()> {
     let api = role_binding_api(client, user);
     let nobody = Patch::Merge(json!({"subjects": null}));
     for _ in 0..MAX_EMPTYING_PASSES {
@@ -209,7 +213,7 @@ async fn empty_bindings(client: &Client, user: &str) -> anyhow::Result<()> {
 }
 
 /// Prints a table of all users, which shows how much of its quota each user has used.
-pub(super) async fn list(client: &Client) -> anyhow::Result<()> {
+pub(super) async fn print_user_table(client: &Client) -> anyhow::Result<()> {
     let mut rows =
         vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
     let mut users = user_namespaces(client).await?;

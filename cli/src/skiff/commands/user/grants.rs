@@ -18,13 +18,13 @@ const MAX_PATCH_ATTEMPTS: usize = 20;
 
 /// The user whose roles are looked up or removed.
 #[derive(Clone, Copy)]
-pub(super) struct RoleHolder<'a> {
+pub(super) struct UserInRoleBindings<'a> {
     pub(super) user: &'a str,
     /// False if a namespace with the user's name exists, but belongs to somebody else.
     pub(super) owns_namespace: bool,
 }
 
-impl RoleHolder<'_> {
+impl UserInRoleBindings<'_> {
     /// Returns whether `subject` is the user, or a ServiceAccount in the user's namespace. Bindings
     /// inside that namespace are ignored, because removing the user empties all of them anyway.
     fn matches_subject(self, binding: &Binding, subject: &Subject) -> bool {
@@ -53,16 +53,16 @@ impl AllRoleBindings {
     }
 
     /// Warns about each role that the user will have, although `skiff user add` does not grant it.
-    pub(super) fn warn_at_addition(&self, user: &str) {
+    pub(super) fn warn_of_extra_roles_of_new_user(&self, user: &str) {
         for (subject, binding) in
-            self.describe_matching_subjects(RoleHolder { user, owns_namespace: true })
+            self.describe_matching_subjects(UserInRoleBindings { user, owns_namespace: true })
         {
             eprintln!("warning: {user} has further rights, because {binding} refers to {subject}");
         }
     }
 
     /// Warns about each role that remains bound after a user is removed without a purge.
-    pub(super) fn warn_after_removal(&self, holder: RoleHolder<'_>) {
+    pub(super) fn warn_of_roles_left_by_removed_user(&self, holder: UserInRoleBindings<'_>) {
         for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
                 "warning: {binding} still refers to {subject}; the next user {} gets these \
@@ -73,10 +73,10 @@ impl AllRoleBindings {
     }
 
     /// Removes `holder` from all bindings. The other subjects of the bindings are kept.
-    pub(super) async fn remove_holder(
+    pub(super) async fn remove_user_from_all_bindings(
         &self,
         client: &Client,
-        holder: RoleHolder<'_>,
+        holder: UserInRoleBindings<'_>,
     ) -> anyhow::Result<()> {
         for (resource, binding) in &self.0 {
             if binding.subjects.iter().any(|subject| holder.matches_subject(binding, subject)) {
@@ -92,7 +92,7 @@ impl AllRoleBindings {
 
     /// Finds the subjects that match `holder`. Returns a description of each subject, and of the
     /// binding that contains it.
-    fn describe_matching_subjects(&self, holder: RoleHolder<'_>) -> Vec<(String, String)> {
+    fn describe_matching_subjects(&self, holder: UserInRoleBindings<'_>) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (_, binding) in &self.0 {
             for subject in &binding.subjects {
@@ -111,7 +111,7 @@ impl AllRoleBindings {
 async fn remove_from_binding(
     api: &Api<Value>,
     name: &str,
-    holder: RoleHolder<'_>,
+    holder: UserInRoleBindings<'_>,
 ) -> anyhow::Result<()> {
     let name = percent_encode(name);
     for _ in 0..MAX_PATCH_ATTEMPTS {

@@ -50,7 +50,7 @@ pub(crate) struct UserArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add users and write NAME.kubeconfig; for existing users, renew the file and change the quota
-    Add(Box<AddArgs>),
+    Add(Box<AddUsersArgs>),
     /// List the users, and how much of their quotas they use
     List,
     /// Revoke the access of users, but keep their namespaces
@@ -69,7 +69,7 @@ enum Action {
 }
 
 #[derive(Debug, Args)]
-struct AddArgs {
+struct AddUsersArgs {
     /// Names of the users; each user gets a namespace with the same name
     #[arg(required = true, value_parser = parse_user_name)]
     names: Vec<String>,
@@ -119,18 +119,18 @@ pub(crate) async fn run(args: UserArgs) -> anyhow::Result<()> {
 async fn run_action(dir: &Path, action: Action) -> anyhow::Result<()> {
     let client = access::admin_client(dir)?;
     match action {
-        Action::Add(args) => add(dir, &client, *args).await,
+        Action::Add(args) => add_users(dir, &client, *args).await,
         Action::List => {
             eprintln!("skiff: these are the users of the cluster in {}", dir.display());
-            account::list(&client).await
+            account::print_user_table(&client).await
         }
         Action::Remove { names, count, purge } => {
-            remove(dir, &client, &expand_user_names(&names, count)?, purge).await
+            remove_users(dir, &client, &expand_user_names(&names, count)?, purge).await
         }
     }
 }
 
-async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
+async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::Result<()> {
     let ca_pem = access::read_admin_credentials(dir)?.ca_pem;
     let users = expand_user_names(&args.names, args.count)?;
     // Check all names before anything in the cluster is changed.
@@ -164,8 +164,8 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     let days = args.days;
 
     let grants = AllRoleBindings::read(client).await?;
-    users.iter().for_each(|user| grants.warn_at_addition(user));
-    account::ensure_shared(client).await?;
+    users.iter().for_each(|user| grants.warn_of_extra_roles_of_new_user(user));
+    account::ensure_objects_shared_by_users(client).await?;
     // Several users are added concurrently, but all revocations go into one record, so a lock
     // protects that record.
     let record_lock = &tokio::sync::Mutex::new(());
@@ -174,7 +174,9 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
             let _guard = record_lock.lock().await;
             record_revocation(dir, client, user, revoked::Action::RevokeKubeconfigs).await?;
         }
-        account::add(client, user, changes).await.with_context(|| format!("cannot add {user}"))?;
+        account::create_or_update_user(client, user, changes)
+            .await
+            .with_context(|| format!("cannot add {user}"))?;
         account::issue_token(client, user, days).await
     });
     let mut tokens =
@@ -185,13 +187,13 @@ async fn add(dir: &Path, client: &Client, args: AddArgs) -> anyhow::Result<()> {
     }
     eprintln!(
         "skiff: {}",
-        summarize_additions(dir, users.len() - existing_count, existing_count, changes)
+        summarize_added_users(dir, users.len() - existing_count, existing_count, changes)
     );
     Ok(())
 }
 
 /// Describes what `add` has done for the `new` users and for the users that already existed.
-fn summarize_additions(dir: &Path, new: usize, existing: usize, changes: &UserChanges) -> String {
+fn summarize_added_users(dir: &Path, new: usize, existing: usize, changes: &UserChanges) -> String {
     let users =
         |number: usize| if number == 1 { "1 user".to_owned() } else { format!("{number} users") };
     let cluster = format!("the cluster in {}", dir.display());
@@ -227,7 +229,12 @@ fn expand_user_names(names: &[String], count: Option<u32>) -> anyhow::Result<Vec
     Ok(users)
 }
 
-async fn remove(dir: &Path, client: &Client, names: &[String], purge: bool) -> anyhow::Result<()> {
+async fn remove_users(
+    dir: &Path,
+    client: &Client,
+    names: &[String],
+    purge: bool,
+) -> anyhow::Result<()> {
     for user in names {
         account::check_user_exists(client, user)
             .await

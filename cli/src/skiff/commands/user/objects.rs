@@ -56,7 +56,7 @@ const RBAC_API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
 /// Builds the objects that all users share: the namespace of their ServiceAccounts, and a role that
 /// lets them read nodes, namespaces and classes such as StorageClasses.
-pub(super) fn shared_objects() -> [Value; 3] {
+pub(super) fn objects_shared_by_all_users() -> [Value; 3] {
     let read = |group: &str, resources: &[&str]| {
         let verbs = ["get", "list", "watch"];
         json!({"apiGroups": [group], "resources": resources, "verbs": verbs})

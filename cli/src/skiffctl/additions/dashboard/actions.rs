@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::ports::ForwardedPorts;
 use super::{FIELD_MANAGER, save};
 use crate::skiffctl::advanced::apply::{self, ApplyArgs};
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::deploy::rollout;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::manifest::Manifest;
@@ -40,7 +40,7 @@ enum Action {
 }
 
 /// Performs the action in the request's `body`, and returns the JSON result for the page.
-pub(super) async fn perform_page_action(
+pub(super) async fn run_dashboard_command(
     base_session: &Session,
     ports: &ForwardedPorts,
     cluster: &Value,
@@ -70,8 +70,10 @@ pub(super) async fn perform_page_action(
             let session = base_session.new_session_with_same_client("", DryRun::None);
             let mut found = resolve_kind_and_namespace(&session, object).await?;
             found.object = session.get(&found.path()).await?;
-            let write =
-                WriteArgs { field_manager: Some(FIELD_MANAGER.into()), ..WriteArgs::default() };
+            let write = WriteObjectArgs {
+                field_manager: Some(FIELD_MANAGER.into()),
+                ..WriteObjectArgs::default()
+            };
             let (_, done) = rollout::roll_back_workload(&session, &found, &write, revision).await?;
             Ok(json!({"message": format!("{} {done}", found.type_and_name())}))
         }
@@ -143,7 +145,7 @@ async fn apply_object(session: &Session, object: Value) -> anyhow::Result<(&'sta
     let args = if on_server {
         ApplyArgs::forced_server_side(FIELD_MANAGER)
     } else {
-        ApplyArgs::without_flags()
+        ApplyArgs::with_default_flags()
     };
     apply::apply_object(session, &args, &found.kind, &found.namespace, found.object).await
 }

@@ -204,7 +204,10 @@ impl DashboardProxy {
         if parts.method == Method::POST && parts.uri.path() == "/skiffctl" {
             // Run the action in a separate task, so that an apply continues if the user closes the
             // browser tab.
-            return Ok(tokio::task::spawn_local(Rc::clone(self).perform_action(content)).await?);
+            return Ok(tokio::task::spawn_local(
+                Rc::clone(self).respond_to_dashboard_command(content),
+            )
+            .await?);
         }
         let request = build_forwarded_request(&parts).body(content.into())?;
         let mut response = self.session.client()?.send(request).await?;
@@ -239,8 +242,8 @@ impl DashboardProxy {
         Ok(response)
     }
 
-    async fn perform_action(self: Rc<Self>, body: Vec<u8>) -> Response<Body> {
-        match actions::perform_page_action(&self.session, &self.ports, &self.cluster_name, &body)
+    async fn respond_to_dashboard_command(self: Rc<Self>, body: Vec<u8>) -> Response<Body> {
+        match actions::run_dashboard_command(&self.session, &self.ports, &self.cluster_name, &body)
             .await
         {
             Ok(result) => build_response(StatusCode::OK, "application/json", result.to_string()),

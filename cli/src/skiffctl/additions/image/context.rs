@@ -71,7 +71,7 @@ fn append_directory_contents(
             if !ignored {
                 archive.append_dir(&name, entry.path())?;
             }
-            if !ignored || rules.may_have_exception_inside(&name) {
+            if !ignored || rules.may_reinclude_files_inside(&name) {
                 append_directory_contents(archive, &entry.path(), &format!("{name}/"), rules)?;
             }
         } else if !ignored && (kind.is_file() || kind.is_symlink()) {
@@ -117,7 +117,7 @@ impl IgnoreRules {
 
     /// Whether a `!` pattern may match a path inside `dir`. If not, an ignored directory is never
     /// opened, because it may be huge or belong to another user.
-    fn may_have_exception_inside(&self, dir: &str) -> bool {
+    fn may_reinclude_files_inside(&self, dir: &str) -> bool {
         self.exception_prefixes.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }
 }
@@ -214,7 +214,7 @@ mod tests {
         assert!(IgnoreRules::parse("a[").is_err());
         let rules = IgnoreRules::parse("*\n!src/*/a").unwrap();
         assert_eq!(
-            ["src", "src/b", "data"].map(|dir| rules.may_have_exception_inside(dir)),
+            ["src", "src/b", "data"].map(|dir| rules.may_reinclude_files_inside(dir)),
             [true, true, false]
         );
     }

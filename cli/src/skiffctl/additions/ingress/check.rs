@@ -78,7 +78,7 @@ async fn check_and_print_report(
     let report = if args.files.is_empty() {
         input.namespace = (!args.all_namespaces).then(|| session.namespace.clone());
         read_objects_from_cluster(session, &mut input).await?;
-        check_with_referenced_objects(session, &mut input).await?
+        check_ingresses_and_fetch_references(session, &mut input).await?
     } else {
         args.files.skips_other_documents = true;
         for Manifest { source, mut object, .. } in manifest::load(session, &args.files).await? {
@@ -176,7 +176,7 @@ async fn list_with_namespace_fallback(
 
 /// Runs the check, fetches the objects that it reports as absent, and repeats this until no new
 /// object is needed. So the command reads only the Secrets that the checked objects refer to.
-async fn check_with_referenced_objects(
+async fn check_ingresses_and_fetch_references(
     session: &Session,
     input: &mut Input,
 ) -> anyhow::Result<Report> {

@@ -19,9 +19,9 @@ pub(crate) struct MeshArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Label a namespace for the mesh, and wait until its pods have joined
-    Enable(switch::SwitchArgs),
+    Enable(switch::MeshEnableOrDisableArgs),
     /// Take a namespace out of the mesh, and wait until its pods have left
-    Disable(switch::SwitchArgs),
+    Disable(switch::MeshEnableOrDisableArgs),
     /// Install the CRDs of the Istio kinds that the mesh supports; fails if Istio has already
     /// installed these CRDs
     Istio,
@@ -31,7 +31,7 @@ enum Action {
     Edges(stat::TableArgs),
     /// Print requests as they happen, with their credentials hidden; needs a role such as
     /// skiff:mesh-tap
-    Tap(tap::TapArgs),
+    Tap(tap::WatchMeshTrafficArgs),
 }
 
 pub(crate) async fn run(session: &Session, args: MeshArgs) -> anyhow::Result<()> {
@@ -42,7 +42,7 @@ pub(crate) async fn run(session: &Session, args: MeshArgs) -> anyhow::Result<()>
         Action::Disable(args) => switch::set_mesh_label_and_wait(session, args, None).await,
         Action::Istio => istio::install_istio_crds(session).await,
         Action::Stat(args) => stat::print_traffic_stats(session, args).await,
-        Action::Edges(args) => stat::print_traffic_edges(session, args).await,
+        Action::Edges(args) => stat::print_traffic_between_workloads(session, args).await,
         Action::Tap(args) => tap::run(session, args).await,
     }
 }

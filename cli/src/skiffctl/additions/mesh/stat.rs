@@ -58,7 +58,10 @@ pub(super) async fn print_traffic_stats(session: &Session, args: StatArgs) -> an
     }
 }
 
-pub(super) async fn print_traffic_edges(session: &Session, args: TableArgs) -> anyhow::Result<()> {
+pub(super) async fn print_traffic_between_workloads(
+    session: &Session,
+    args: TableArgs,
+) -> anyhow::Result<()> {
     print_traffic_table(
         session,
         &args,
@@ -70,7 +73,7 @@ pub(super) async fn print_traffic_edges(session: &Session, args: TableArgs) -> a
 
 /// Replaces the type in a target by its kind, so that `deploy/web` becomes `Deployment/web`. A name
 /// without a type is returned unchanged.
-pub(super) async fn target_with_full_kind(
+pub(super) async fn replace_type_alias_with_kind(
     session: &Session,
     target: Option<&str>,
 ) -> anyhow::Result<String> {
@@ -118,7 +121,7 @@ async fn print_traffic_table(
     mut rows: Vec<Row>,
 ) -> anyhow::Result<()> {
     if let Some(target) = &args.target {
-        let pattern = target_with_full_kind(session, Some(target)).await?;
+        let pattern = replace_type_alias_with_kind(session, Some(target)).await?;
         let kind = session.kinds().await?.find(target).ok();
         let is_of_kind = |name: &Name| kind.as_ref().is_some_and(|kind| kind.kind == name.kind);
         rows.retain(|row| {

@@ -17,7 +17,7 @@ use crate::skiffctl::shared::request::check_name;
 use crate::skiffctl::shared::{duration, target};
 
 #[derive(Debug, Args)]
-pub(super) struct SwitchArgs {
+pub(super) struct MeshEnableOrDisableArgs {
     /// Name of the namespace
     #[arg(value_name = "NAMESPACE")]
     name: String,
@@ -30,7 +30,7 @@ pub(super) struct SwitchArgs {
 /// waits for the pods.
 pub(super) async fn set_mesh_label_and_wait(
     session: &Session,
-    SwitchArgs { name, timeout }: SwitchArgs,
+    MeshEnableOrDisableArgs { name, timeout }: MeshEnableOrDisableArgs,
     label: Option<&str>,
 ) -> anyhow::Result<()> {
     check_name(&name)?;
@@ -51,7 +51,7 @@ pub(super) async fn set_mesh_label_and_wait(
     )
     .await?;
     for pod in pods.iter().filter(|pod| mesh::is_member(pod) != label.is_some()) {
-        warn(&format!("pod {} {}", pod.name_any(), membership_exception_reason(pod)));
+        warn(&format!("pod {} {}", pod.name_any(), explain_why_pod_ignores_mesh_label(pod)));
     }
     let members = pods.iter().filter(|pod| mesh::is_member(pod)).count();
     println!("{done}; {members} of {} running pods are members", pods.len());
@@ -115,7 +115,7 @@ fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
 }
 
 /// Explains why a pod's mesh membership differs from the label of its namespace.
-fn membership_exception_reason(pod: &Pod) -> String {
+fn explain_why_pod_ignores_mesh_label(pod: &Pod) -> String {
     match pod.labels().get(LABEL).map(String::as_str) {
         Some(mesh::DISABLED) => {
             format!("stays outside the mesh, because the pod itself has the label {LABEL}")

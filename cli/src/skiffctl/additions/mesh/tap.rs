@@ -11,7 +11,7 @@ use skiff_observability::mesh::tap::{Event, Line};
 use skiff_observability::mesh::{Name, Side};
 
 use super::stat::{
-    VERSION_MISMATCH, format_latency, qualify_with_namespace, target_with_full_kind,
+    VERSION_MISMATCH, format_latency, qualify_with_namespace, replace_type_alias_with_kind,
 };
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
@@ -22,7 +22,7 @@ use crate::skiffctl::shared::errors::is_not_found;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-pub(super) struct TapArgs {
+pub(super) struct WatchMeshTrafficArgs {
     /// NAME or TYPE/NAME of a workload or pod [default: the whole namespace]
     target: Option<String>,
     /// Look in all namespaces
@@ -51,7 +51,7 @@ pub(super) struct TapArgs {
     output: Option<String>,
 }
 
-pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> {
+pub(super) async fn run(session: &Session, args: WatchMeshTrafficArgs) -> anyhow::Result<()> {
     let selected_namespace = if args.all_namespaces { "" } else { &session.namespace };
     let mut path = format!(
         "/skiff/mesh/tap?namespace={}&errors={}",
@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, args: TapArgs) -> anyhow::Result<()> 
     for (key, value) in [("target", &args.target), ("from", &args.from), ("to", &args.to)] {
         path += &format!(
             "&{key}={}",
-            percent_encode(&target_with_full_kind(session, value.as_deref()).await?)
+            percent_encode(&replace_type_alias_with_kind(session, value.as_deref()).await?)
         );
     }
     for (key, value) in [("method", &args.method), ("path", &args.path)] {

@@ -42,7 +42,9 @@ pub(in crate::skiffctl) fn parse_http_request(
     words: &[String],
     headers: &[String],
 ) -> anyhow::Result<Option<(String, Parts)>> {
-    let Some(question) = routes::parse_request_question(words, headers)? else { return Ok(None) };
+    let Some(question) = routes::parse_http_request_to_explain(words, headers)? else {
+        return Ok(None);
+    };
     let url = &question.url;
     ensure!(
         url.starts_with("http:"),

@@ -21,9 +21,10 @@ use skiff_files::output::Output;
 use skiff_files::room::Thresholds;
 
 use super::mark::{
-    attempt, check_volume_unused, is_running, pods_of, run_until_ctrl_c, with_transfer_annotation,
+    attempt, check_volume_unused, is_running, pods_of, run_until_ctrl_c,
+    run_while_volume_is_blocked_for_pods,
 };
-use super::on_disk::{is_directory_lost, name_in_backups, ready_home_node};
+use super::on_disk::{is_directory_lost, name_in_backups, require_volume_node_is_ready};
 use super::preview::{Archive, ArchivePreview};
 use super::whole_backup;
 use super::{bound_volume_name, find_volume, resolve_volume_name, strip_claim_prefix};
@@ -86,13 +87,13 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
         dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
         _ => Thresholds::default(),
     };
-    let saved = run_until_ctrl_c(export_to_file(&agent, &args.file, &thresholds)).await;
+    let saved = run_until_ctrl_c(export_volume_to_file(&agent, &args.file, &thresholds)).await;
     let bytes = saved.with_context(|| format!("cannot write {}", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
 }
 
-async fn export_to_file(
+async fn export_volume_to_file(
     agent: &Agent,
     path: &Path,
     thresholds: &Thresholds,
@@ -177,8 +178,13 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         let error = endangered.rescue(client).await;
         return Err(error.context(format!("cannot import into {}", shown(&volume))));
     }
-    let home =
-        ready_home_node(client, &volume, &nodes, args.node.as_deref().unwrap_or("NODE")).await?;
+    let home = require_volume_node_is_ready(
+        client,
+        &volume,
+        &nodes,
+        args.node.as_deref().unwrap_or("NODE"),
+    )
+    .await?;
     let shown = shown(&volume);
     let node = home.name_any();
     let is_on_requested_node = args.node.as_ref().is_none_or(|requested| *requested == node);
@@ -197,7 +203,7 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         facts.archive_has_files = preview.has_files();
         // If the user mistypes a path, `tar` writes an archive without any member. Such an archive
         // must never erase the volume's files.
-        facts.overwrite &= preview.has_members();
+        facts.overwrite &= preview.has_any_tar_entry();
         // An older agent cannot report whether the volume has files. That is safe, because the
         // agent keeps existing files unless it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
@@ -225,7 +231,7 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         sent.context(files_kept_error)?;
         update(client, &volume.name_any(), |latest| unmark(latest, &transfer)).await
     };
-    let imported = with_transfer_annotation(client, &volume, &transfer, work).await;
+    let imported = run_while_volume_is_blocked_for_pods(client, &volume, &transfer, work).await;
     imported.with_context(|| format!("cannot import into {shown}"))?;
     println!("{shown} imported on node/{node}");
     Ok(())

@@ -39,7 +39,7 @@ pub(super) async fn run_until_ctrl_c<T>(
 /// `work` must check for pods as its first step, and remove the annotation as its last step. After
 /// a failure or Ctrl-C, this function removes the annotation, so that pods can use the volume as
 /// before.
-pub(super) async fn with_transfer_annotation<T>(
+pub(super) async fn run_while_volume_is_blocked_for_pods<T>(
     client: &Client,
     volume: &PersistentVolume,
     transfer: &Transfer,
@@ -48,7 +48,8 @@ pub(super) async fn with_transfer_annotation<T>(
     let name = volume.name_any();
     let annotate_and_work = async {
         wait_for_removed_pods(client, volume).await?;
-        update(client, &name, |latest| set_transfer_annotation(latest, volume, transfer)).await?;
+        update(client, &name, |latest| mark_volume_as_being_transferred(latest, volume, transfer))
+            .await?;
         work.await
     };
     let result = run_until_ctrl_c(Box::pin(annotate_and_work)).await;
@@ -63,7 +64,7 @@ pub(super) async fn with_transfer_annotation<T>(
 
 /// Sets the transfer annotation on `latest`. Fails if the volume has moved since `original` was
 /// read, or if it waits for a clone or a restore.
-fn set_transfer_annotation(
+fn mark_volume_as_being_transferred(
     latest: &mut PersistentVolume,
     original: &PersistentVolume,
     transfer: &Transfer,
@@ -124,16 +125,16 @@ mod tests {
         let mut volume = PersistentVolume::default();
         let attempts = [to("a", "1"), to("b", "2"), to("b", "3")];
         for attempt in &attempts {
-            set_transfer_annotation(&mut volume, &seen, attempt).unwrap();
+            mark_volume_as_being_transferred(&mut volume, &seen, attempt).unwrap();
         }
         assert_eq!(
             attempts.map(|transfer| unmark(&mut volume, &transfer).is_ok()),
             [false, false, true]
         );
         assert_eq!(copies(&volume), ["a", "b"]);
-        set_transfer_annotation(&mut volume, &seen, &Transfer::Restore).unwrap();
+        mark_volume_as_being_transferred(&mut volume, &seen, &Transfer::Restore).unwrap();
         assert!(
-            set_transfer_annotation(&mut volume, &seen, &to("a", "4")).is_err(),
+            mark_volume_as_being_transferred(&mut volume, &seen, &to("a", "4")).is_err(),
             "its data is not there yet"
         );
     }

@@ -41,7 +41,7 @@ enum Action {
     /// Fill a volume with the files of a tar or tar.gz archive
     Import(archive::ImportArgs),
     /// Move volumes with their data to another node
-    Move(moving::MoveArgs),
+    Move(moving::MoveVolumesArgs),
     /// Cancel an unfinished move, import or restore, so that pods can use the volume in its current
     /// state
     Cancel {

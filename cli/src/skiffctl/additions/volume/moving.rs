@@ -15,11 +15,11 @@ use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer, copies};
 
 use super::mark::{
     Interrupted, attempt, check_volume_unused, pods_of, record_spare_copy, run_until_ctrl_c,
-    with_transfer_annotation,
+    run_while_volume_is_blocked_for_pods,
 };
 use super::on_disk::{
-    adopt_command, is_directory_lost, name_in_backups, nodes_with_volume_directory,
-    ready_home_node, warn_about_orphaned_directories,
+    command_to_use_files_on_node, is_directory_lost, name_in_backups, nodes_with_volume_directory,
+    require_volume_node_is_ready, warn_about_orphaned_directories,
 };
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::errors::Failures;
@@ -30,7 +30,7 @@ use crate::volumes::{
 use skiff_files::progress::{Progress, size};
 
 #[derive(Debug, Args)]
-pub(super) struct MoveArgs {
+pub(super) struct MoveVolumesArgs {
     /// Names of the volumes' claims, or pv/NAME
     #[arg(value_name = "CLAIM", required_unless_present = "from", requires = "to")]
     claims: Vec<String>,
@@ -46,7 +46,7 @@ pub(super) struct MoveArgs {
     adopt: bool,
 }
 
-pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()> {
+pub(super) async fn run(session: &Session, args: MoveVolumesArgs) -> anyhow::Result<()> {
     let client = session.client()?;
     let nodes = volumes::nodes(client).await?;
     let mut moving = Vec::<PersistentVolume>::new();
@@ -70,7 +70,7 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
             if node.map_or(home(&volume) == Some(from), |node| is_home(&volume, node)) {
                 moving.push(volume);
             } else if copies(&volume).contains(&from.as_str())
-                && let Err(error) = remove_spare_copies(client, &volume, &nodes).await
+                && let Err(error) = remove_leftover_volume_copies(client, &volume, &nodes).await
             {
                 failures.add(error);
             }
@@ -86,11 +86,12 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<()>
     };
     for volume in &moving {
         if args.adopt {
-            adopt_existing_files(client, volume, target).await?;
+            point_volume_to_files_on_node(client, volume, target).await?;
             continue;
         }
-        let moved = move_volume(client, volume, target, &nodes, args.from.is_none()).await;
-        let removed = run_until_ctrl_c(Box::pin(remove_spare_copies(client, volume, &nodes))).await;
+        let moved = move_volume_to_node(client, volume, target, &nodes, args.from.is_none()).await;
+        let removed =
+            run_until_ctrl_c(Box::pin(remove_leftover_volume_copies(client, volume, &nodes))).await;
         match (moved, removed) {
             (Err(error), _) | (_, Err(error)) if error.is::<Interrupted>() => return Err(error),
             (Err(error), _) => failures.add(anyhow!("cannot move {}: {error:#}", shown(volume))),
@@ -144,7 +145,7 @@ fn pod_uses_volume(pod: &Pod, volume: &PersistentVolume) -> bool {
 
 /// Moves one volume to the node `target`. `is_named` is true if the user specified this volume
 /// itself, and false if `--from` selected it.
-async fn move_volume(
+async fn move_volume_to_node(
     client: &Client,
     volume: &PersistentVolume,
     target: &Node,
@@ -165,14 +166,14 @@ async fn move_volume(
                 "node {other} has files of the volume that may be newer than the backup; keep \
                  these files with {}, or use the backup's files with \
                  `skiffctl volume move pv/{name} --to {to}`",
-                adopt_command(volume, &other)
+                command_to_use_files_on_node(volume, &other)
             );
             warn(&format!(
                 "the volume's files on node {other} remain there unused, although they may be \
                  newer than the backup"
             ));
         }
-        redirect_restore(client, &name, target, is_named).await?;
+        change_node_of_pending_restore(client, &name, target, is_named).await?;
         println!("{} will be restored on node/{to}", shown(volume));
         return Ok(());
     }
@@ -183,7 +184,7 @@ async fn move_volume(
         println!("{} is on node/{to}", shown(volume));
         return Ok(());
     }
-    let home = ready_home_node(client, volume, nodes, &to).await?;
+    let home = require_volume_node_is_ready(client, volume, nodes, &to).await?;
     let source_agent = Agent::new(client, home, volume)?;
     let target_agent = Agent::new(client, target, volume)?;
     let inspection = futures::future::try_join3(
@@ -197,7 +198,10 @@ async fn move_volume(
         "node {to} has other data in volumes/{name} of its data directory; choose another node, \
          or pass --adopt to use that data as the volume"
     );
-    ensure!(source_has_files || !target_has_files, only_copy_error_message(&name, &to));
+    ensure!(
+        source_has_files || !target_has_files,
+        error_message_for_last_remaining_copy(&name, &to)
+    );
     // Measuring the usage fails if the volume's files are lost, and that stops the move.
     let total = run_until_ctrl_c(Box::pin(source_agent.usage())).await?;
     check_room(client, target, &name, size_limit(volume).unwrap_or(total)).await?;
@@ -235,14 +239,14 @@ async fn move_volume(
         }
         update(client, &name, switch).await
     };
-    with_transfer_annotation(client, volume, &transfer, work).await?;
+    run_while_volume_is_blocked_for_pods(client, volume, &transfer, work).await?;
     println!("{} moved to node/{to}", shown(volume));
     Ok(())
 }
 
 /// Makes `target` the node of a volume that waits for a restore. If `target` already has files of
 /// the volume, these files are kept.
-async fn redirect_restore(
+async fn change_node_of_pending_restore(
     client: &Client,
     name: &str,
     target: &Node,
@@ -264,7 +268,7 @@ async fn redirect_restore(
 
 /// Points the PersistentVolume to a node that already has the files, and copies nothing. This is
 /// needed, for example, after the restore of an older backup.
-async fn adopt_existing_files(
+async fn point_volume_to_files_on_node(
     client: &Client,
     volume: &PersistentVolume,
     target: &Node,
@@ -285,14 +289,14 @@ async fn adopt_existing_files(
         let target_has_files = Agent::new(client, target, volume)?.has_files().await?;
         ensure!(target_has_files, "node {to} has no files of the volume");
         match is_restore {
-            true => redirect_restore(client, &name, target, true).await,
+            true => change_node_of_pending_restore(client, &name, target, true).await,
             false => update(client, &name, switch).await,
         }
     };
     let adopted = if is_restore {
         work.await
     } else {
-        with_transfer_annotation(client, volume, &transfer, work).await
+        run_while_volume_is_blocked_for_pods(client, volume, &transfer, work).await
     };
     adopted.with_context(|| format!("cannot move {}", shown(volume)))?;
     println!("{} uses the files on node/{to}", shown(volume));
@@ -301,7 +305,7 @@ async fn adopt_existing_files(
 
 /// Returns the error message for a copy that must not be destroyed, because the copy has files and
 /// the volume itself has none.
-fn only_copy_error_message(name: &str, node: &str) -> String {
+fn error_message_for_last_remaining_copy(name: &str, node: &str) -> String {
     format!(
         "only node {node} has files of the volume; keep these files with `skiffctl volume move \
          pv/{name} --to {node} --adopt`"
@@ -335,12 +339,12 @@ pub(super) async fn cancel_transfer(
     } else {
         println!("{} is available to pods", shown(volume));
     }
-    remove_spare_copies(client, volume, &nodes).await
+    remove_leftover_volume_copies(client, volume, &nodes).await
 }
 
 /// Deletes the volume's spare copies, except the copy that an unfinished move needs. A copy on a
 /// node that has left the cluster is only removed from the annotation.
-async fn remove_spare_copies(
+async fn remove_leftover_volume_copies(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &[Node],
@@ -361,7 +365,7 @@ async fn remove_spare_copies(
                 let home_agent = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
                 let copy_agent = Agent::new(client, node, &volume)?;
                 let is_spare = home_agent.has_files().await? || !copy_agent.has_files().await?;
-                ensure!(is_spare, only_copy_error_message(&name, holder));
+                ensure!(is_spare, error_message_for_last_remaining_copy(&name, holder));
                 copy_agent.remove_copy().await?;
             }
             update(client, &name, forget).await

@@ -36,7 +36,7 @@ pub(super) async fn nodes_with_volume_directory<'a>(
 
 /// Returns the volume's home node if that node is ready. Otherwise the error explains how to
 /// recover the volume on the node `to`.
-pub(super) async fn ready_home_node<'a>(
+pub(super) async fn require_volume_node_is_ready<'a>(
     client: &Client,
     volume: &PersistentVolume,
     nodes: &'a [Node],
@@ -51,7 +51,7 @@ pub(super) async fn ready_home_node<'a>(
         format!("run `skiff restore BACKUP --volume {} --node {to}`", name_in_backups(volume));
     for other in nodes_with_volume_directory(client, volume, nodes).await {
         if Agent::new(client, other, volume)?.has_files().await.unwrap_or(false) {
-            let adopt = adopt_command(volume, &other.name_any());
+            let adopt = command_to_use_files_on_node(volume, &other.name_any());
             fix = format!("{fix}, or use another node's copy, which may be outdated, with {adopt}");
         }
     }
@@ -63,7 +63,7 @@ pub(super) async fn ready_home_node<'a>(
 }
 
 /// Returns the command, in backticks, that makes the volume use the files on `node`.
-pub(super) fn adopt_command(volume: &PersistentVolume, node: &str) -> String {
+pub(super) fn command_to_use_files_on_node(volume: &PersistentVolume, node: &str) -> String {
     format!("`skiffctl volume move pv/{} --to {node} --adopt`", volume.name_any())
 }
 

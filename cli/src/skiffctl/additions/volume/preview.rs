@@ -53,7 +53,7 @@ impl ArchivePreview {
 
     /// Whether the archive has any member (a file or a directory). An empty tar begins with the
     /// zero bytes that normally end an archive.
-    pub(super) fn has_members(&self) -> bool {
+    pub(super) fn has_any_tar_entry(&self) -> bool {
         self.first_blocks().iter().take(TAR_BLOCK_BYTES).any(|byte| *byte != 0)
     }
 
@@ -105,7 +105,7 @@ mod tests {
             for sent in [plain, compressed] {
                 let mut archive: Archive = Box::new(Cursor::new(sent.clone()));
                 let preview = ArchivePreview::read(&mut archive).await.unwrap();
-                assert_eq!(preview.has_members(), has_members, "{name}");
+                assert_eq!(preview.has_any_tar_entry(), has_members, "{name}");
                 assert_eq!(preview.has_files(), has_files, "{name}");
 
                 let mut passed = Vec::new();

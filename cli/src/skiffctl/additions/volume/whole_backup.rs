@@ -10,7 +10,7 @@ use super::preview::ArchivePreview;
 /// `skiff restore BACKUP --volume`, followed by `flags`.
 pub(super) fn reject_cluster_backup(preview: &ArchivePreview, flags: &str) -> anyhow::Result<()> {
     ensure!(
-        !is_cluster_backup(&preview.first_blocks()),
+        !is_start_of_cluster_backup(&preview.first_blocks()),
         "this is the backup of a whole cluster, not the archive of one volume; {}run \
          `skiff restore BACKUP --volume {flags}` on a master",
         if preview.is_compressed() { "decompress it, and " } else { "" }
@@ -20,7 +20,7 @@ pub(super) fn reject_cluster_backup(preview: &ArchivePreview, flags: &str) -> an
 
 /// Whether the first blocks of an archive belong to a cluster backup. A user's archive that merely
 /// starts with a member called `objects` or `volumes/` does not count.
-fn is_cluster_backup(start: &[u8]) -> bool {
+fn is_start_of_cluster_backup(start: &[u8]) -> bool {
     let has_backup_header_at = |offset: usize| {
         start.get(offset..).is_some_and(|bytes| bytes.starts_with(b"skiff-backup 1\n"))
     };

@@ -34,14 +34,14 @@ pub(crate) struct WhyArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> {
-    super::paused::print_notice(session).await;
+    super::paused::print_notice_if_cluster_paused(session).await;
     if let [verb, words @ ..] = &args.target[..]
         && verb == "connect"
         && !words.is_empty()
     {
         return connect::run(session, words, &args.header, args.output.as_deref()).await;
     }
-    if let Some(question) = routes::parse_request_question(&args.target, &args.header)? {
+    if let Some(question) = routes::parse_http_request_to_explain(&args.target, &args.header)? {
         return routes::print_route_explanation(session, &question, args.output.as_deref()).await;
     }
     let target = args.target.join("/");

@@ -16,7 +16,7 @@ use http::Method;
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, text};
 
-use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
+use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::errors::{FailedOperation, api_status_of, is_conflict, is_not_found};
@@ -40,7 +40,7 @@ pub(crate) struct ApplyArgs {
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     #[command(flatten)]
     validate: ValidateArgs,
     /// Let the server merge the changes and record which manager owns each field
@@ -82,15 +82,16 @@ pub(crate) struct ApplyArgs {
 
 impl ApplyArgs {
     /// Returns the arguments of an `apply` command that has no flags.
-    pub(crate) fn without_flags() -> Self {
+    pub(crate) fn with_default_flags() -> Self {
         Self { overwrite: true, ..Self::default() }
     }
 
     /// Returns the arguments of a server-side apply that takes over fields from other field
     /// managers.
     pub(crate) fn forced_server_side(manager: &str) -> Self {
-        let write = WriteArgs { field_manager: Some(manager.into()), ..WriteArgs::default() };
-        Self { write, server_side: true, force_conflicts: true, ..Self::without_flags() }
+        let write =
+            WriteObjectArgs { field_manager: Some(manager.into()), ..WriteObjectArgs::default() };
+        Self { write, server_side: true, force_conflicts: true, ..Self::with_default_flags() }
     }
 
     /// Returns the arguments with which `diff` computes the result of an apply in a server-side dry
@@ -100,14 +101,17 @@ impl ApplyArgs {
         force_conflicts: bool,
         manager: Option<String>,
     ) -> Self {
-        let write =
-            WriteArgs { dry_run: DryRun::Server, field_manager: manager, ..WriteArgs::default() };
+        let write = WriteObjectArgs {
+            dry_run: DryRun::Server,
+            field_manager: manager,
+            ..WriteObjectArgs::default()
+        };
         Self {
             write,
             server_side,
             force_conflicts,
             keeps_annotation: true,
-            ..Self::without_flags()
+            ..Self::with_default_flags()
         }
     }
 

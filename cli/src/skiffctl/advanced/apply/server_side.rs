@@ -85,7 +85,7 @@ async fn transfer_client_side_fields(
     mut live: Value,
 ) -> anyhow::Result<bool> {
     for attempt in 1.. {
-        let Some(patch) = plan_field_transfer(&live, manager) else { break };
+        let Some(patch) = plan_takeover_of_client_side_fields(&live, manager) else { break };
         match session.patch(path, "application/json-patch+json", &patch).await {
             Err(error) if attempt < MAX_WRITE_ATTEMPTS && is_conflict(&error) => {
                 live = session.get(path).await?
@@ -101,7 +101,7 @@ async fn transfer_client_side_fields(
 ///
 /// A client-side apply is recognized only by the field manager that owns the last-applied
 /// annotation.
-fn plan_field_transfer(live: &Value, manager: &str) -> Option<Value> {
+fn plan_takeover_of_client_side_fields(live: &Value, manager: &str) -> Option<Value> {
     let managed_fields = live["metadata"]["managedFields"].as_array()?;
     let annotation = format!("f:{LAST_APPLIED}");
     let is_update = |entry: &Value| {
@@ -166,7 +166,7 @@ mod tests {
 
     fn entries_after_transfer(list: Value) -> Option<Value> {
         let live = json!({"metadata": {"resourceVersion": "7", "managedFields": list}});
-        let mut patch = plan_field_transfer(&live, "me")?;
+        let mut patch = plan_takeover_of_client_side_fields(&live, "me")?;
         assert_eq!(patch[1]["value"], "7", "only this state is changed");
         Some(patch[0]["value"].take())
     }

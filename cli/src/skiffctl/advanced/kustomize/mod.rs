@@ -74,7 +74,7 @@ fn build_objects(directory: &Path) -> anyhow::Result<Vec<Value>> {
 pub(crate) fn build_with_origins(
     directory: &Path,
 ) -> anyhow::Result<Vec<(Value, ManifestLocation)>> {
-    let mut resources = accumulate(directory, None, 0)?;
+    let mut resources = load_and_transform_resources(directory, None, 0)?;
     for resource in resources.iter_mut().filter(|resource| resource.needs_hash_suffix) {
         resource.remember_name_and_namespace();
         append_hash(&mut resource.object, false)?;
@@ -134,7 +134,7 @@ fn non_empty_string(value: &Value) -> Option<&str> {
 /// Collects and transforms the resources of the kustomization in `directory`. If the directory is a
 /// component, `parent` contains the resources of the including kustomization, and the component
 /// starts with these resources.
-fn accumulate(
+fn load_and_transform_resources(
     directory: &Path,
     parent: Option<Vec<Resource>>,
     depth: usize,
@@ -215,7 +215,11 @@ fn apply_kustomization(
     check_unique_names(&resources)?;
     generators::generate_config_maps_and_secrets(directory, kustomization, &mut resources)?;
     for component in list("components") {
-        resources = accumulate(&directory.join(text(component)), Some(resources), depth + 1)?;
+        resources = load_and_transform_resources(
+            &directory.join(text(component)),
+            Some(resources),
+            depth + 1,
+        )?;
     }
     patches::apply_patches(directory, kustomization, "patchesStrategicMerge", &mut resources)?;
     patches::apply_patches(directory, kustomization, "patches", &mut resources)?;
@@ -249,7 +253,7 @@ fn load_resources_entry(
 ) -> anyhow::Result<Vec<Resource>> {
     let path = directory.join(name);
     if path.is_dir() {
-        return accumulate(&path, None, depth + 1);
+        return load_and_transform_resources(&path, None, depth + 1);
     }
     if !path.is_file() {
         bail!(

@@ -16,7 +16,7 @@ use http::Method;
 use serde_json::{Map, Value};
 use skiff_api::untyped::{Place as _, text};
 
-use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteArgs};
+use crate::skiffctl::args::{DryRun, FileArgs, ValidateArgs, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::{FailedOperation, Failures};
@@ -35,7 +35,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     #[command(flatten)]
     validate: ValidateArgs,
     /// Save the manifest in an annotation, for a later `apply`
@@ -103,7 +103,7 @@ struct GeneratorArgs<T: Args> {
     #[command(flatten)]
     flags: T,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Save the manifest in an annotation, for a later `apply`
     #[arg(long, hide_short_help = true)]
     save_config: bool,
@@ -157,7 +157,7 @@ async fn generate_and_create<T: Args + ObjectGenerator>(
 /// [`generate_and_create`], so that it is compiled once instead of once for each generator.
 async fn create_object_and_print_result(
     session: &Session,
-    args: &WriteArgs,
+    args: &WriteObjectArgs,
     save_config: bool,
     mut object: Value,
 ) -> anyhow::Result<()> {

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::WriteArgs;
+use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::select::SelectArgs;
@@ -51,7 +51,7 @@ struct CommonSetArgs {
     #[command(flatten)]
     select: SelectArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
     /// Change the objects from the files without contacting a server
     ///
     /// Use -o to print the result.

@@ -11,7 +11,7 @@ use skiff_api::untyped::Place as _;
 
 use super::WorkloadKind;
 use crate::skiffctl::advanced::apply::LAST_APPLIED;
-use crate::skiffctl::args::{DryRun, WriteArgs};
+use crate::skiffctl::args::{DryRun, WriteObjectArgs};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors::Failures;
 use crate::skiffctl::shared::tabs;
@@ -113,7 +113,7 @@ pub(super) async fn run(
 pub(super) async fn roll_back_workloads_and_report(
     session: &Session,
     objects: &[FoundObject],
-    write: &WriteArgs,
+    write: &WriteObjectArgs,
     to_revision: i64,
 ) -> anyhow::Result<()> {
     let report = ResultPrinter::new(write)?;
@@ -132,7 +132,7 @@ pub(super) async fn roll_back_workloads_and_report(
 pub(crate) async fn roll_back_workload(
     session: &Session,
     found: &FoundObject,
-    write: &WriteArgs,
+    write: &WriteObjectArgs,
     to_revision: i64,
 ) -> anyhow::Result<(Value, String)> {
     let object = &found.object;

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
 
-use crate::skiffctl::args::WriteArgs;
+use crate::skiffctl::args::WriteObjectArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::Kind;
 use crate::skiffctl::shared::errors::Failures;
@@ -54,7 +54,7 @@ enum RolloutCommand {
         #[command(flatten)]
         objects: WorkloadArgs,
         #[command(flatten)]
-        write: WriteArgs,
+        write: WriteObjectArgs,
         /// The revision to roll back to; 0 means the previous revision
         #[arg(long, default_value_t = 0, value_name = "N")]
         to_revision: i64,
@@ -80,7 +80,7 @@ struct ChangeWorkloadArgs {
     #[command(flatten)]
     objects: WorkloadArgs,
     #[command(flatten)]
-    write: WriteArgs,
+    write: WriteObjectArgs,
 }
 
 pub(crate) async fn run(session: &Session, args: RolloutArgs) -> anyhow::Result<()> {

@@ -76,7 +76,7 @@ impl ConnectionExplainer<'_> {
 
     /// Checks the connection to one server against the client's egress rules, the server's ingress
     /// rules and the mesh.
-    pub(super) fn check_endpoint(
+    pub(super) fn check_policies_for_endpoint(
         &self,
         address: SocketAddr,
         protocol: Protocol,

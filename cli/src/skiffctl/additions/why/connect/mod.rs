@@ -159,7 +159,8 @@ impl<'a> ConnectionExplainer<'a> {
             tokio::join!(join_all(sockets), self.fetch_packet_counters(&servers, to.protocol));
         self.check_dns_query(pod, lookup, &counters, &mut answer);
         for (address, socket) in servers.into_iter().zip(sockets) {
-            let endpoint = self.check_endpoint(address, to.protocol, socket, &counters)?;
+            let endpoint =
+                self.check_policies_for_endpoint(address, to.protocol, socket, &counters)?;
             self.advice_for_endpoint(&endpoint, to)
                 .into_iter()
                 .for_each(|advice| answer.add_advice(advice));
