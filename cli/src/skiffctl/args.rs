@@ -275,8 +275,8 @@ pub(crate) fn normalize_kubectl_style_arguments(
                 let value = words.next_if(is_value).unwrap_or_else(|| "true".into());
                 normalized.push(format!("{flag}={}", value.display()).into());
             }
-            // This flag requires a value. So the next word is that value, even if a verb has the
-            // same name.
+            // The current word is a flag that requires a value. Take the next word as that value
+            // here, so that a value such as `get` is not mistaken for a subcommand.
             (Some(arg), _) if flag == text && needs_value(arg) => {
                 // Attach a value such as `-1` with `=`, because clap would otherwise read the value
                 // as a flag.
@@ -295,8 +295,10 @@ pub(crate) fn normalize_kubectl_style_arguments(
     normalized
 }
 
-/// Whether `word` is a value that starts with a hyphen, such as `-1`. A flag never counts as a
-/// value, because `-n $UNSET --dry-run` must fail if the shell variable is empty.
+/// Whether `word` starts with a hyphen but is a value, such as `-1`, and not a flag.
+///
+/// A flag is never taken as a value. For example, if `$NS` is empty, `-n $NS --dry-run` must fail,
+/// instead of using `--dry-run` as the namespace.
 fn starts_with_hyphen_but_is_no_flag(word: &std::ffi::OsStr, command: &clap::Command) -> bool {
     let start: String = word.to_string_lossy().chars().take(2).collect();
     start.starts_with('-')

@@ -45,7 +45,8 @@ macro_rules! verbs {
             /// Runs the verb.
             pub(super) async fn run(self, session: &Session) -> anyhow::Result<ExitCode> {
                 match self {
-                    // The futures are large and only one of them runs, so it is boxed.
+                    // Put the verb's future on the heap. The futures of the verbs are large, and
+                    // only one verb runs.
                     $(Self::$name(args) => Box::pin($run(session, args)).await.map(IntoExitCode::code),)*
                 }
             }
@@ -54,7 +55,7 @@ macro_rules! verbs {
 }
 
 verbs! {
-    // The verbs that a beginner needs first.
+    // The following group has the verbs that a beginner needs first.
     /// List objects, such as pods, deployments and services
     Get(get::GetArgs) => get::run,
     /// Show objects in detail, with their events
@@ -70,7 +71,7 @@ verbs! {
     /// Delete objects
     Delete(delete::DeleteArgs) => delete::run,
 
-    // Verbs that work with running pods.
+    // The following group has the verbs that work with running pods.
     /// Print the output of containers
     Logs(logs::LogsArgs) => logs::run,
     /// Run a command in a container
@@ -84,7 +85,7 @@ verbs! {
     /// Debug a pod or a node with an additional container
     Debug(debug::DebugArgs) => debug::run,
 
-    // Verbs that change existing objects.
+    // The following group has the verbs that change existing objects.
     /// Edit objects in your editor
     Edit(edit::EditArgs) => edit::run,
     /// Change fields of an object
@@ -104,7 +105,7 @@ verbs! {
     /// Watch and control rollouts
     Rollout(rollout::RolloutArgs) => rollout::run,
 
-    // Verbs that observe and explain the cluster.
+    // The following group has the verbs that observe and explain the cluster.
     /// Show what an apply would change
     Diff(diff::DiffArgs) => diff::run,
     /// Wait until objects reach a condition
@@ -126,7 +127,7 @@ verbs! {
     /// Describe the fields of a resource type
     Explain(explain::ExplainArgs) => explain::run,
 
-    // Verbs for nodes, images, volumes and Services.
+    // The following group has the verbs for nodes, images, volumes and Services.
     /// Stop scheduling new pods on a node
     Cordon(cordon::CordonArgs) => cordon::cordon,
     /// Allow new pods to be scheduled on a node again
@@ -142,7 +143,7 @@ verbs! {
     /// List services and print their URLs
     Service(service::ServiceArgs) => service::run,
 
-    // Verbs for the whole cluster, and for `skiffctl` itself.
+    // The following group has the verbs for the whole cluster, and for `skiffctl` itself.
     /// Check permissions, and show who you are
     Auth(auth::AuthArgs) => auth::run,
     /// Approve or deny certificate signing requests

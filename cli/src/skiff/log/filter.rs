@@ -6,8 +6,8 @@ use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{ParseError, Targets};
 
-/// The modules that log and have moved. Each pair has the path in a released version, and the
-/// current path.
+/// Rust modules whose path has changed since an earlier release. Each pair has the old path and the
+/// current path. Only modules that write log lines are listed.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_agent::network", "skiff_pod_network"),
     ("skiff_agent::pod::worker::mesh", "skiff_agent::mesh::companion"),
@@ -29,8 +29,9 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("skiff_proxy::dns::forward", "skiff_proxy::dns::upstream"),
 ];
 
-/// The modules that log and have moved one level down, into a new parent module. Each pair has the
-/// new parent's path, and the names of the modules in it.
+/// Rust modules that were moved into a new parent module, so that `a::x` became `a::parent::x`.
+/// Each pair has the new parent's path, and the names of the moved modules. Only modules that write
+/// log lines are listed.
 const REGROUPED_MODULES: &[(&str, &str)] = &[
     ("skiff_apiserver::additions", "key_rotation mesh_certificates observability scheduling"),
     ("skiff_apiserver::extensions", "aggregation conversion_webhook resource_metrics"),
@@ -64,8 +65,10 @@ const SHARED_MODULES: &[&str] = &[
     "skiff_panics",
 ];
 
-/// Parses a log filter such as `info,skiff_proxy=debug`, and extends it to moved and shared
-/// modules.
+/// Parses a log filter such as `info,skiff_proxy=debug`, and adds two kinds of entries to it:
+///
+/// - If the filter names the old path of a Rust module, the module's current path is added.
+/// - Helper modules that log for many components get the most verbose level of any component.
 pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
     let given: Targets = filter.parse()?;
     let mut extended = given.clone();
@@ -73,8 +76,9 @@ pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
         if given.iter().any(|(target, _)| target == new) {
             continue;
         }
-        // A moved module gets the level that the filter gives to its old path. The same applies to
-        // its submodules.
+        // The Rust module `old` is now called `new`. If the filter sets a log level for the old
+        // path, set the same level for the new path. The loop below does the same for its
+        // submodules.
         if given.iter().any(|(target, _)| old.starts_with(target) && !new.starts_with(target)) {
             extended = extended.with_target(&new, most_verbose_enabled_level(&given, &old));
         }
@@ -86,8 +90,9 @@ pub(crate) fn parse_log_filter(filter: &str) -> Result<Targets, ParseError> {
     }
     let components = given.iter().filter(|(target, _)| target.starts_with("skiff_"));
     let most_verbose = components.map(|(_, level)| level).max().unwrap_or(LevelFilter::OFF);
-    // Filters match by prefix, so `skiff_cli` would also match `skiff_client`. The user does not
-    // mean that, so ignore `skiff_cli` here.
+    // A filter matches module paths by prefix, so an entry for the crate `skiff_cli` would also
+    // match the crate `skiff_client` by accident. Leave that entry out when computing the levels of
+    // the shared modules.
     let others: Targets =
         given.clone().into_iter().filter(|(name, _)| name != "skiff_cli").collect();
     let others = others.with_default(given.default_level().unwrap_or(LevelFilter::OFF));

@@ -14,9 +14,10 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// Time after which a start counts as slow.
+/// If `skiff up` is not ready after this time, it tells the user what it is waiting for.
 const SLOW_START_THRESHOLD: Duration = Duration::from_secs(5);
-/// A line is not shown again until this time has passed.
+/// After a warning or error was printed to the terminal, identical log lines are hidden for this
+/// long.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
 /// The maximum number of routine warnings that are held back during the start. Later warnings are
 /// dropped.
@@ -37,8 +38,9 @@ const MODULES_WITH_ROUTINE_WARNINGS: &[&str] = &[
     "skiff_store::stats",
 ];
 
-/// The modules whose warnings are routine only during the start. Later, their warnings report a
-/// lost quorum, or a certificate that is not renewed.
+/// The modules whose warnings are normal while Skiff starts, and are therefore hidden at first.
+/// After the start, their warnings are shown, because they then report a lost quorum or a
+/// certificate that is not renewed.
 const MODULES_ROUTINE_AT_START: &[&str] = &["skiff_agent::server", "skiff_apiserver::error"];
 
 /// The state of the terminal log. It is set only if `ProblemsLayer` is installed.
@@ -76,19 +78,22 @@ impl<S: Subscriber> Layer<S> for TerminalWarningsLayer {
     }
 }
 
-/// Whether the full log is replaced by this module's list of problems.
+/// Whether this process prints only warnings and errors to the terminal, instead of its whole log.
+/// `skiff up` does that when it runs in a terminal.
 pub(crate) fn is_installed() -> bool {
     TERMINAL_LOG.get().is_some()
 }
 
-/// Records what the start is now waiting for, so that a slow start can tell the user.
+/// Records what `skiff up` is currently waiting for while it starts. If the start takes long, this
+/// text is shown to the user.
 pub(crate) fn record_waiting_for(what: &'static str) {
     if let Some(log) = TERMINAL_LOG.get() {
         log.lock().awaited = Some(what);
     }
 }
 
-/// Records that the start has succeeded, and drops the warnings that were held back.
+/// Records that `skiff up` is ready. Harmless warnings were collected during its start, to be
+/// printed if the start failed. They are now discarded.
 pub(crate) fn record_start_succeeded() {
     if let Some(log) = TERMINAL_LOG.get() {
         log.lock().enter_phase(StartPhase::Ready);
@@ -141,13 +146,17 @@ struct TerminalLog {
     phase: StartPhase,
     awaited: Option<&'static str>,
     held: Vec<String>,
-    /// The recent lines, each with the time when it first appeared.
+    /// The warnings and errors that were logged recently, each with the time when it first
+    /// appeared. They are used to hide repeated log lines.
     seen: HashMap<String, Instant>,
 }
 
 impl TerminalLog {
-    /// Returns the line if it should be shown now. Returns `None` if the line is a repetition, is
-    /// dropped as routine, or is held back.
+    /// Returns the log line if it should be printed now. Returns `None` if the same line appeared
+    /// recently.
+    ///
+    /// `is_harmless_log_line` marks a warning that also occurs in a healthy cluster. While Skiff starts, such
+    /// a line is saved in case the start fails or is slow. Once Skiff is ready, it is dropped.
     fn filter_line(&mut self, line: String, is_routine: bool, now: Instant) -> Option<String> {
         self.seen.retain(|_, first_seen| now.duration_since(*first_seen) < REPEAT_AFTER);
         if is_routine && self.phase == StartPhase::Ready || self.seen.contains_key(&line) {
@@ -162,7 +171,8 @@ impl TerminalLog {
         Some(line)
     }
 
-    /// Changes the phase, and returns the lines that were held back.
+    /// Records that Skiff's start has reached a new `phase`. Returns the warnings that were saved
+    /// instead of printed so far, and forgets them.
     fn enter_phase(&mut self, phase: StartPhase) -> Vec<String> {
         self.phase = phase;
         std::mem::take(&mut self.held)

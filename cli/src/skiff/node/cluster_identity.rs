@@ -43,16 +43,16 @@ pub(crate) struct NodeClusterMembership {
 
 struct MembershipState {
     recorded: Option<Record>,
-    /// The id of the foreign cluster that was logged most recently, so that the error is not logged
-    /// again for every request.
+    /// If a master of a different cluster answers this node, an error is logged. This is the id of
+    /// the last such cluster, so that the error is not logged again for every request.
     reported: String,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Record {
     id: String,
-    /// The hash of the cluster's CA. The record no longer applies after the node joins with a token
-    /// of another CA.
+    /// The hash of the cluster's CA certificate. If the node later joins a cluster with another CA,
+    /// the hash differs, and the saved cluster `id` is ignored.
     ca: String,
 }
 
@@ -96,7 +96,8 @@ impl NodeClusterMembership {
         });
     }
 
-    /// Waits until a master responds that belongs to the cluster given to `skiff move-node`.
+    /// Waits until this node has been moved to another cluster. That is the case when the user has
+    /// run `skiff move-node`, and a master of the new cluster has answered a request.
     async fn wait_until_node_changes_cluster(&self) -> NodeMovedToOtherCluster {
         self.moved.notified().await;
         tracing::warn!("{NodeMovedToOtherCluster}, restarting");
@@ -119,8 +120,9 @@ impl NodeClusterMembership {
             // the namespace `kube-system`, so read that namespace.
             None => {
                 let system = Api::<Namespace>::all(client).get("kube-system").await;
-                // Convert the error to text. Otherwise the caller would mistake a 404 for the
-                // response to its own request.
+                // If reading `kube-system` fails, return the error as plain text. An API error such
+                // as 404 would make the caller think that the object in its own request was not
+                // found.
                 let system = system.map_err(|error| {
                     format!("cannot find out which cluster the master serves: {error}")
                 })?;
@@ -136,13 +138,14 @@ impl NodeClusterMembership {
         Ok(response)
     }
 
-    /// Accepts the cluster that sent a response if it is the node's cluster. If the node has no
-    /// cluster yet, it remembers this one. Fails for any other cluster.
+    /// Checks that a master belongs to this node's cluster, and fails if it does not. `found`
+    /// identifies the master's cluster. If the node does not belong to any cluster yet, it saves
+    /// `found` as its cluster.
     fn accept_cluster(&self, found: Record) -> anyhow::Result<()> {
         let mut state = self.state.lock();
         let Some(own_id) = state.cluster_id_for_ca(&found.ca) else {
-            // Only warn. A node must be able to start on a full disk, because the running node
-            // frees disk space.
+            // If the cluster's id cannot be saved to disk, log a warning and continue. A node must
+            // be able to start on a full disk, because only a running node can free disk space.
             if let Err(error) = found.save(&self.data_dir) {
                 tracing::warn!(
                     "cannot save the cluster's id, so the next start will not know the node's \
@@ -228,8 +231,9 @@ fn parse_cluster_id(text: &str) -> anyhow::Result<String> {
     is_uid.then(|| text.to_lowercase()).context("expected the UID of the namespace kube-system")
 }
 
-/// Saves the id of the node's new cluster. A running agent reads the saved id when a master of
-/// another cluster responds to it.
+/// Implements `skiff move-node`: saves the id of the node's new cluster in the data directory. A
+/// running agent is not notified. It checks the saved id whenever a master of an unexpected cluster
+/// answers, and restarts if that master's cluster has this id.
 pub(crate) fn move_node_to_other_cluster(
     MoveArgs { id, data_dir }: MoveArgs,
 ) -> anyhow::Result<()> {

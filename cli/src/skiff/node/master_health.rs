@@ -50,8 +50,9 @@ async fn request_readyz(
     name: &str,
     cluster: Arc<NodeClusterMembership>,
 ) -> anyhow::Result<()> {
-    // Behind NAT, the master's certificate lacks the address that the node uses. So this check
-    // connects through a loopback address, like the node's other requests.
+    // Connect through a local proxy on a loopback address, as the node's other requests do. The
+    // master's certificate is valid for the loopback address. Behind NAT, it is not valid for the
+    // address at which this node reaches the master.
     let frontend = LoadBalancer::new(vec![master]).listen().await?;
     let url = format!("https://{}", frontend.address);
     let ask = async {

@@ -145,7 +145,9 @@ impl LockedDataDir {
             .with_context(|| format!("cannot open {}", path.join(LOCK_FILE).display()))?;
         match fcntl(&lock, FcntlArg::F_SETLK(&write_lock_on_whole_file())) {
             Ok(_) => {
-                // Only warn, because a full disk must not prevent a start or a purge.
+                // If this binary's path cannot be written to the lock file, log a warning and
+                // continue. A full disk must not prevent Skiff from starting, or from erasing its
+                // data.
                 if let Err(error) = record_binary_path(&lock) {
                     tracing::warn!(%error, "cannot record the path of this binary in {LOCK_FILE}");
                 }
@@ -161,7 +163,9 @@ impl LockedDataDir {
 }
 
 /// Adds the path of the running binary to the lock file, unless the file already lists it.
-/// `make down` reads this list, and erases a cluster only if no binary other than the demo's has
+///
+/// The Makefile's `make down` reads this list so that it does not erase a real cluster. It erases a
+/// cluster only if no binary other than the one that the Makefile builds for its demo cluster has
 /// run it.
 fn record_binary_path(mut lock: &File) -> io::Result<()> {
     let binary_path = std::env::current_exe()?.display().to_string();

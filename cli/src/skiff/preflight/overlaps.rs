@@ -20,7 +20,8 @@ use crate::skiff::args::ClusterArgs;
 /// uses.
 #[derive(Debug)]
 pub(crate) struct AddressRangeOverlap<'a> {
-    /// The flag that sets the range.
+    /// The flag that sets the cluster's overlapping address range: `--cluster-cidr` or
+    /// `--service-cidr`.
     pub(crate) flag: &'static str,
     range: IpNet,
     used: &'a Used,
@@ -29,8 +30,9 @@ pub(crate) struct AddressRangeOverlap<'a> {
 const POD_RANGE_FLAG: &str = "--cluster-cidr";
 
 impl AddressRangeOverlap<'_> {
-    /// Whether the used network lies completely inside the cluster's range. A wider route, such as
-    /// a route to 10.0.0.0/8, does not prove that the range is in use.
+    /// Whether the machine's own network or address (`self.used`) lies completely inside the
+    /// cluster's address range. If the machine only has a wider route, such as one to 10.0.0.0/8,
+    /// the cluster's range may still be free.
     fn is_inside_cluster_range(&self) -> bool {
         self.range.contains(&self.used.net())
     }
@@ -47,8 +49,9 @@ pub(crate) async fn ranges_used_by_machine() -> anyhow::Result<Vec<Used>> {
     survey::used().await.context("cannot read this machine's routes")
 }
 
-/// Returns the overlaps with the machine's networks. Single peer addresses are left out, because in
-/// a running cluster they may be the cluster's own Services.
+/// Finds the cluster's pod and Service address `ranges` that overlap one of this machine's
+/// networks. Single addresses of the machine's peers are ignored, because in a running cluster they
+/// may be the cluster's own Services.
 pub(crate) fn overlaps_with_networks(
     ranges: Ranges,
     used: &[Used],
@@ -74,7 +77,8 @@ pub(crate) async fn check_new_cluster_ranges(
     data_dir: &Path,
     cluster: &ClusterArgs,
 ) -> anyhow::Result<()> {
-    // Only a new cluster is checked. An external etcd may already contain a cluster.
+    // Check the address ranges for overlaps only if a new cluster is about to be created. Skip the
+    // check with an external etcd, because that etcd may already contain a cluster.
     if cluster.store.store.is_some() || disk::has_cluster(data_dir) || disk::has_joined(data_dir) {
         return Ok(());
     }
@@ -88,15 +92,18 @@ pub(crate) async fn check_new_cluster_ranges(
     Ok(())
 }
 
-/// Refuses the first start of a node if the machine uses addresses in the pods' range. An overlap
-/// with the Services' range is allowed, because the proxy lets the machine's own traffic pass.
+/// Fails if a node starts for the first time, and its machine already uses IP addresses in the
+/// cluster's pod range. At later starts, this is only a warning.
+///
+/// An overlap with the Service range is always only a warning, because Skiff's rules for Services
+/// let the machine's own traffic pass.
 pub(crate) fn check_new_node_ranges(
     data_dir: &Path,
     ranges: Ranges,
     used: &[Used],
 ) -> anyhow::Result<()> {
-    // The proxy and the pod network create this directory, so it is missing only before the node's
-    // first start.
+    // The Service proxy and the pod network create the directory `network` in the data directory.
+    // If it is missing, this node has never started.
     let is_first = !data_dir.join("network").exists();
     let found = find_overlaps(ranges, used)
         .into_iter()

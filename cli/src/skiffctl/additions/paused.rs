@@ -1,4 +1,4 @@
-//! Tells the user when a lab's slow motion has paused components of the cluster.
+//! Tells the user if `skiff lab pause` has paused the cluster's scheduler, controllers or agents.
 //!
 //! `trace`, `why` and the verbs that wait print this notice, because a paused cluster makes no
 //! progress.
@@ -10,20 +10,22 @@ use skiff_observability::slow::{Mode, PATH};
 
 use crate::skiffctl::shared::connect::Session;
 
-/// The timeout of the request for the slow-motion state. It is short, so that a mere notice does
-/// not use up the time of a waiting command if the server is busy.
+/// The timeout for asking the API server whether `skiff lab pause` has paused any components. It is
+/// short, because the answer is only used for a hint, and a busy server should not delay the actual
+/// command.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Prints a notice if slow motion has paused any components. Prints nothing if the server does not
-/// support slow motion.
+/// Prints a notice if `skiff lab pause` has paused components of the cluster, such as the
+/// scheduler. Prints nothing if the server does not support pausing.
 pub(crate) async fn print_notice_if_cluster_paused(session: &Session) {
     if let Some(notice) = fetch_notice(session).await {
         eprintln!("{notice}\n");
     }
 }
 
-/// Prints the slow-motion notice before a command starts to wait. Only the first call queries the
-/// server, because a command may wait for many objects.
+/// Prints a notice if `skiff lab pause` has paused components of the cluster. Commands call this
+/// before they wait for an object. Only the first call queries the server, because a command may
+/// wait for many objects.
 pub(crate) async fn print_notice_once_if_cluster_paused(session: &Session) {
     static HAS_ASKED: AtomicBool = AtomicBool::new(false);
     if !HAS_ASKED.swap(true, Ordering::Relaxed)

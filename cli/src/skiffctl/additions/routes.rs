@@ -164,7 +164,8 @@ pub(crate) fn parse_http_request_to_explain(
     }))
 }
 
-/// Prints how the gateway would handle the request in `question`.
+/// Prints how the gateway would route an HTTP request. `question` has the request's method, URL and
+/// headers.
 pub(crate) async fn print_route_explanation(
     session: &Session,
     question: &Question,

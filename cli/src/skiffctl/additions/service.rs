@@ -90,10 +90,11 @@ pub(crate) async fn run(session: &Session, args: ServiceArgs) -> anyhow::Result<
 
 /// The way in which this machine can reach the cluster's Services.
 enum ServiceAccess {
-    /// The cluster is a lab. The host has no route into a lab, so the lab's front proxy opens
-    /// loopback ports instead.
+    /// The cluster is a lab (a test cluster on this computer), to which the host has no route. The
+    /// field is a client of the lab's proxy, which forwards loopback ports of the host to Services.
     Lab(FrontProxyClient),
-    /// Services are reached through a node, which has these addresses.
+    /// Services are reached through one of the cluster's nodes. The field lists the IP addresses of
+    /// that node.
     Node(Vec<String>),
 }
 
@@ -150,8 +151,9 @@ async fn open_lab_loopback_port(
     Some(format!("127.0.0.1:{port}"))
 }
 
-/// Returns the address at which the host of Skiff's container reaches the Service's port. Returns
-/// `None` unless Docker publishes that port.
+/// Skiff itself may run in a Docker container. Returns the loopback address at which a Service's
+/// port can be reached from outside that container. Returns `None` unless Docker publishes the
+/// port.
 fn published_address(service: &Value, port: &Value, node: &[String]) -> Option<String> {
     let mut entries = items(&service["status"]["loadBalancer"]["ingress"]).iter();
     let is_balanced =

@@ -7,8 +7,8 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
 use crate::skiffctl::shared::{errors, target};
 
-/// The resources to search for an object of the same name. Users often leave out the type of these
-/// resources, or confuse them with each other.
+/// If an object is not found, `skiffctl` looks for an object with the same name among these
+/// resources. Users often give the wrong one of these types, or give no type at all.
 const OFTEN_CONFUSED_RESOURCES: [&str; 7] =
     ["deployments", "statefulsets", "daemonsets", "jobs", "cronjobs", "services", "pods"];
 /// The `Accept` header that requests only the metadata of the listed objects.

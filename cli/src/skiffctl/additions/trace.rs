@@ -23,8 +23,9 @@ use crate::skiffctl::shared::output::escape_controls;
 
 /// The delay before `trace --watch` reconnects after its stream has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// `trace --watch` prints a new waiting step only if no update arrives within this time. That hides
-/// brief waits.
+/// A trace shows the steps from an object's creation to its traffic. If a step has not finished
+/// yet, `trace --watch` prints it only after this much time without an update. That hides very
+/// short waits.
 const BRIEF_WAIT: Duration = Duration::from_secs(1);
 /// The extra width of the `OBJECT` column, in addition to the traced name. It leaves room for the
 /// kind and the name suffix of objects that appear later.
@@ -90,8 +91,9 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     printer.print(&diagnosis)?;
     let trace = diagnosis.trace;
     if printer.output.is_none() {
-        // Report a failure explicitly, because the summary can show ready pods although the network
-        // path to them is broken.
+        // The trace's last line summarizes the object's state. Start it with a note if any step has
+        // failed, because the line may report ready pods although the network path to them is
+        // broken.
         let verdict = if trace.state == State::Failed { "A step has failed. " } else { "" };
         println!("\n{verdict}{}", escape_controls(&trace.summary));
     }
@@ -149,7 +151,8 @@ struct TracePrinter {
     output: Option<String>,
     /// The width of the `OBJECT` column.
     object_column_width: usize,
-    /// The steps of the previous update, by step ID.
+    /// The steps of the trace as the API server last reported them, by step ID. `trace --watch`
+    /// compares each new report with them, and prints only what has changed.
     previous_steps: BTreeMap<String, Step>,
     /// The log excerpts of the previous update, by step ID.
     previous_logs: BTreeMap<String, Excerpt>,
@@ -167,8 +170,9 @@ impl TracePrinter {
         Ok(())
     }
 
-    /// Returns a copy of the diagnosis without the waiting steps that were not printed yet. JSON
-    /// and YAML output keeps all steps.
+    /// Returns a copy of a trace report for printing. Steps that are still in the state `Waiting`
+    /// are removed from the copy, unless they were already printed. For JSON and YAML output,
+    /// nothing is removed.
     fn without_unprinted_pending_trace_steps(&self, diagnosis: &Diagnosis) -> Diagnosis {
         let mut diagnosis = diagnosis.clone();
         if self.output.is_none() {
@@ -210,8 +214,9 @@ impl TracePrinter {
         let mut steps = trace.steps.iter().filter(is_new).peekable();
         while let Some(step) = steps.next() {
             text += &complete(&self.format_step(step));
-            // Replicas often have the same log and the same advice. So print each only after the
-            // last of the consecutive steps that share it.
+            // The rows for the replicas of a workload often have the same log excerpt and the same
+            // advice. If neighbouring rows share such a text, print it only once, below the last of
+            // these rows.
             if let Some(log) = logs.get(&step.id)
                 && steps.peek().is_none_or(|next| logs.get(&next.id) != Some(log))
             {

@@ -97,8 +97,9 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
                 }
             })?
         };
-        // After a real write to the main resource, an unchanged `resourceVersion` also shows
-        // that the patch had no effect.
+        // Find out whether the patch has changed anything. It has not if the object is the same as
+        // before. If the patch was really stored (no dry run, `--local` or subresource), an
+        // unchanged `resourceVersion` means the same.
         let was_written =
             args.subresource.is_none() && args.write.dry_run == DryRun::None && !args.local;
         let has_same_version = !after["metadata"]["resourceVersion"].is_null()

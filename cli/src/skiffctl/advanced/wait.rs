@@ -155,7 +155,8 @@ fn parse_wait_goal(text: &str) -> anyhow::Result<WaitGoal> {
             Some((path, value)) => (path, Some(value.trim_matches(['"', '\'']).to_owned())),
             None => (path, None),
         };
-        // Only `=` is supported, not comparisons such as `!=`, `>=` or `==`.
+        // In `--for=jsonpath=PATH=VALUE`, only a single `=` may separate the path from the value.
+        // Reject comparisons such as `!=`, `>=` or `==`.
         let has_invalid_path =
             path.ends_with(['!', '<', '>', ' ']) || path.contains('}') != path.ends_with('}');
         let has_invalid_value =
@@ -336,8 +337,8 @@ async fn list_and_watch(
     }
 }
 
-/// Waits until the workload or Service `type_and_name` (TYPE/NAME) has at least one pod. It is not
-/// an error if `limit` passes first.
+/// Waits until the workload or Service `type_and_name` (TYPE/NAME) has at least one pod. If the
+/// time `limit` passes first, returns without an error.
 pub(crate) async fn wait_for_first_pod(
     session: &Session,
     type_and_name: &str,

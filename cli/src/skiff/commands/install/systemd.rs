@@ -78,8 +78,9 @@ pub(super) async fn binary_prefix_of(service: Service) -> Option<PathBuf> {
     Some(command.split_once("/bin/skiff ")?.0.into())
 }
 
-/// Executes one step. After a start or restart, waits at most `limit` for the service to become
-/// ready. Returns a message about the outcome, which includes the service's own status text.
+/// Enables, starts or restarts a systemd service, as `step` says. After a start or restart, waits
+/// at most `limit` for the service to become ready. Returns a message about the outcome, which
+/// includes the service's own status text.
 pub(super) async fn apply_step(
     service: Service,
     step: ServiceStep,

@@ -1,7 +1,9 @@
-//! `skiff uninstall`: removes the services, everything that they created, and the installed files.
+//! `skiff uninstall`: removes Skiff's systemd services, everything that they created, and the
+//! installed files.
 //!
-//! A machine may have two copies of Skiff, such as one from `make install` and one from a package.
-//! If the user selects one copy to remove, the services are left to the other copy.
+//! A machine may have two installations of Skiff, such as one from `make install` and one from a
+//! package. If the user removes only one of them, the services are kept if they can run the other
+//! installation.
 
 use std::path::Path;
 
@@ -19,8 +21,9 @@ use crate::skiff::preflight;
 /// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let prefix = choose_installation_prefix(args.prefix.clone(), &current_binary()?);
-    // The files below `/usr` belong to a package, unless Skiff has its own record of installed
-    // paths there.
+    // Do not remove files below `/usr`, because they belong to a package. The exception is if
+    // `skiff install` has put them there, in which case it has also left a list of the installed
+    // paths.
     let prefix = prefix.filter(|dir| {
         !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_list_of_installed_paths(dir)
     });
@@ -104,8 +107,8 @@ async fn remove_service(service: Service, keep_data: bool) -> anyhow::Result<()>
         .with_context(|| format!("cannot read {}", path.display()))?;
     let data_dir = settings::data_dir(&text, DATA_DIR)?;
     let socket = settings::variable_value(&text, "SKIFF_DOCKER_SOCKET");
-    // Stop the service here only if its data is kept. A purge stops the service itself, after the
-    // master has left its Raft group.
+    // With `--keep-data`, stop the systemd service now. Otherwise leave it running, so that a
+    // master can first leave its Raft group. The purge below then stops the service.
     if systemd::is_running() && keep_data {
         systemd::stop_and_disable(service).await?;
     }

@@ -166,10 +166,11 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     Ok(())
 }
 
-/// Keeps the masters' current recovery key if the missing `file` may be the file of that key, which
-/// the user has moved away. Returns true in that case.
+/// Decides what to do if the key file `file` does not exist. Users move that file to a safe place,
+/// so a missing file does not always mean that they want a new recovery key.
 ///
-/// Returns false if the file's name is new, or if the masters have no key to keep.
+/// If `file` may have contained the masters' current key, keeps that key and returns true. Returns
+/// false if the file's name was never used before, or if the masters have no key.
 fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Result<bool> {
     let shown = file.display();
     let replace = format!("`skiff key recovery {} --replace`", quote(file));
@@ -190,7 +191,8 @@ fn keep_key_if_file_was_moved(masters: &[PathBuf], file: &Path) -> anyhow::Resul
         return Ok(false);
     }
 
-    // A master that was added to a lab later has no recovery key yet, so give it the kept key.
+    // Copy the current recovery key to every master that has none, such as a master that was added
+    // to the lab later.
     for (master, copy) in masters.iter().zip(&copies) {
         if !matches!(copy, Ok(Some(_))) {
             key.save(master)?;

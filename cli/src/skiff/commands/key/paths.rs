@@ -1,11 +1,13 @@
-//! Records the key files that were passed to `skiff key recovery` on this master. The record is
-//! stored in `DATA/recovery.paths`.
+//! Remembers the paths of the key files that were passed to `skiff key recovery` on this master.
+//! The paths are stored in `DATA/recovery.paths`.
 //!
-//! The user moves the key file off the machine, so the file no longer exists when the command runs
-//! again. Only this record can then distinguish two cases. A repeated command must keep the key,
-//! but a command with a new file name replaces the key.
+//! Users move the key file off the machine, so the file is missing when the command runs again. The
+//! remembered paths tell what a missing file means:
 //!
-//! The record also keeps the paths of former keys, so that an old setup script that runs again does
+//! - If the path is known, the user is repeating an earlier command, and the key is kept.
+//! - If the path is new, the user wants a new key, which replaces the current key.
+//!
+//! The paths of earlier keys are remembered too, so that an old setup script that runs again does
 //! not replace a newer key.
 
 use std::io::ErrorKind;
@@ -18,21 +20,23 @@ use skiff_files::Access;
 
 const RECORD_FILE: &str = "recovery.paths";
 
-/// The maximum number of paths that the record keeps. One command adds up to three.
+/// The maximum number of key file paths that a master remembers. Each run of `skiff key recovery`
+/// adds up to three spellings of one path.
 const MAX_PATHS: usize = 100;
 
 /// The paths that were passed to `skiff key recovery` on one master.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Paths {
-    /// The fingerprint of the recovery key that the most recent command has set.
+    /// The fingerprint of the recovery key that `skiff key recovery` has set most recently.
     key: String,
-    /// The recorded paths, oldest first.
+    /// The paths of the key files that were passed to `skiff key recovery`, oldest first.
     paths: Vec<String>,
 }
 
 impl Paths {
-    /// Reads the record in `data_dir`. A missing or damaged record is treated as empty.
+    /// Reads the file `recovery.paths` in `data_dir`, which lists the key files that were passed to
+    /// `skiff key recovery`. A missing or damaged file is treated as an empty list.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Self> {
         let file = data_dir.join(RECORD_FILE);
         match std::fs::read(&file) {
@@ -47,14 +51,16 @@ impl Paths {
         path_spellings(file).iter().any(|spelling| self.paths.contains(spelling))
     }
 
-    /// Returns whether the record includes a path of `key`. It does not if the key was set by an
-    /// earlier release of Skiff, or by a restore.
+    /// Returns whether Skiff knows the path of the file in which the user got the recovery key
+    /// `key`. The path is unknown if the key was set by an earlier release of Skiff, or by a
+    /// restore.
     pub(super) fn is_key_file_path_known(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }
 
-    /// Records that `file` was passed to the command. `new_key` is the recovery key that the
-    /// command has set, if any.
+    /// Adds `file` to the list of key files that were passed to `skiff key recovery`, and saves the
+    /// list in `data_dir`. `new_key` is the recovery key that this run of the command has set, if
+    /// any.
     pub(super) fn remember_key_file_path(
         data_dir: &Path,
         file: &Path,

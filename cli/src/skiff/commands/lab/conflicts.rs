@@ -1,5 +1,5 @@
-//! Finds Ingresses that have lost a path to another Ingress. The check uses the same translation of
-//! Ingresses as the gateway itself.
+//! Finds Ingresses that get no traffic for a host and path, because another Ingress uses the same
+//! host and path. This module uses the gateway's own code to decide which Ingress wins.
 //!
 //! Ingresses are not compared with the routes of Gateways.
 
@@ -11,8 +11,9 @@ use skiff_gateway_control::check::{Input, Name, check};
 /// The reason of the warning Event that the gateway records for a path conflict.
 pub(super) const PATH_CONFLICT_REASON: &str = "PathConflict";
 
-/// Returns each Ingress that has lost a path, with a message that explains the conflict. `objects`
-/// are all Ingresses and IngressClasses. `events` are the Events that report path conflicts.
+/// If several Ingresses use the same host and path, only one of them gets the traffic. Returns each
+/// of the other Ingresses, with a message that explains the conflict. `objects` are all Ingresses
+/// and IngressClasses. `events` are the Events that report path conflicts.
 ///
 /// The Events alone are not enough, because they expire after an hour, and they remain after a
 /// conflict is resolved.
@@ -20,15 +21,17 @@ pub(super) fn find_path_conflicts(
     mut objects: Vec<Value>,
     events: &[Value],
 ) -> Vec<(Name, String)> {
-    // The gateway remembers which Ingress used a host first. Creation times have only whole seconds
-    // and do not always show that, so sort Ingresses with a conflict Event last.
+    // In a conflict, the gateway prefers the Ingress that used the host first, so sort the oldest
+    // first. Creation times have only whole seconds, and do not always show which Ingress was
+    // first. An Ingress with an Event about a conflict is known to have lost, so sort it last.
     objects.sort_by_cached_key(|object| {
         let has_lost =
             events.iter().any(|event| event["involvedObject"]["uid"] == meta::uid(object));
         (has_lost, meta::text(object, "creationTimestamp").to_owned())
     });
     for object in &mut objects {
-        // Without timestamps, the check treats objects that come earlier in the list as older.
+        // Remove the creation time, so that `check` below uses the sorted order. It then treats
+        // objects that come earlier in the list as older.
         object.put(&["metadata", "creationTimestamp"], Value::Null);
     }
     let mut input = Input::default();

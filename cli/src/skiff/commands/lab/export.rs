@@ -26,8 +26,8 @@ const PROVISION_SCRIPT: &str = include_str!("../../../../../packaging/provision"
 
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// The API paths of the collections that contain users' objects, in the order in which the new
-/// cluster creates the objects.
+/// The API paths from which `skiff lab export` reads the objects that users have created. The
+/// cluster that Vagrant builds from the export creates the objects in this order.
 const USER_COLLECTION_PATHS: [&str; 34] = [
     "/api/v1/namespaces",
     CRDS_PATH,
@@ -65,8 +65,9 @@ const USER_COLLECTION_PATHS: [&str; 34] = [
     "/apis/networking.k8s.io/v1/networkpolicies",
 ];
 
-/// The API paths of admission policies, webhooks and API services. They are created last, because
-/// their servers do not run yet in the new cluster, so they would block other objects.
+/// The API paths that list admission policies, webhooks and APIServices. When an exported lab is
+/// rebuilt, these objects are created after all others. Their servers do not run yet at that time,
+/// so they would block the creation of other objects.
 const EXTENSION_COLLECTION_PATHS: [&str; 7] = [
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies",
     "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings",

@@ -37,8 +37,8 @@ pub(super) fn plan_port_forwards_for_ingress(ingress: &Value) -> Vec<PortForward
     unique_hosts_or_fallback(hosts, "").into_iter().map(forward).collect()
 }
 
-/// Plans the forwards for the listeners of a Gateway. `routes` are the HTTPRoutes of all
-/// namespaces.
+/// Lists the addresses of a Gateway's listeners to which loopback ports of the host should be
+/// forwarded. `routes` are the HTTPRoutes of all namespaces.
 pub(super) fn plan_port_forwards_for_gateway(
     gateway: &Value,
     routes: &[Value],
@@ -89,8 +89,9 @@ pub(super) fn plan_port_forwards_for_gateway(
     forwards
 }
 
-/// Builds the forward for an HTTP or HTTPS `host`. An empty `host` means all hosts. A wildcard in
-/// the name is replaced by the word `any`.
+/// Describes the port forwarding from the host's loopback address to one HTTP or HTTPS host name of
+/// an Ingress or Gateway. An empty `host` means all host names. A wildcard `*` in the name is
+/// replaced by the word `any`.
 fn http_forward(namespace: &str, service: &str, port: u16, host: &str, tls: bool) -> PortForward {
     let site = (!host.is_empty()).then(|| Site { host: host.replace('*', "any"), tls });
     PortForward {

@@ -1,4 +1,5 @@
-//! `skiff lab hollow`: the process that simulates a lab's hollow nodes. `skiff lab up` starts it.
+//! `skiff lab hollow`: the process that simulates hollow nodes in a test cluster. A hollow node
+//! reports its pods as running, but runs no containers. `skiff lab up` starts this process.
 
 use std::collections::BTreeSet;
 
@@ -13,19 +14,21 @@ use tokio_util::sync::CancellationToken;
 use super::masters::master_load_balancer;
 use crate::skiff::access;
 
-/// The taints that are removed from a node soon after it becomes ready. Taints that users have set
-/// are kept, so they are not waited for.
+/// The taints that Kubernetes removes from a node soon after it becomes ready. `wait_until_ready`
+/// waits for only these taints to disappear, because taints that users have set may stay forever.
 const TEMPORARY_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// Runs the hollow nodes with the administrator's credentials.
+/// Runs the lab's hollow nodes, which are simulated nodes that run no containers. They use the
+/// administrator's credentials.
 ///
-/// The lab's API URL points to a port of the host, which is not reachable from the machine's
-/// network namespace. So the nodes reach the masters through a load balancer in that namespace.
+/// This process runs in its own network namespace, from which the lab's API port on the host is not
+/// reachable. So the nodes reach the masters through a load balancer inside that namespace.
 pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
     let frontend = master_load_balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
     let server = format!("https://{}", frontend.address);
-    // In slow motion, the API server recognizes the writes of agents by the client name `kubelet`.
+    // Use the client name `kubelet`. When `skiff lab pause` has paused the agents, the API server
+    // recognizes their writes by this name.
     let client = access::client_for_user(
         &access::read_admin_credentials(&lab.plan.dir)?,
         &server,

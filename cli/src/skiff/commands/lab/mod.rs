@@ -61,8 +61,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
     if AdditionalLabCommand::has_subcommand(command) {
         let lab = Lab::open(&std::path::absolute(dir)?, &program)?;
-        // A reset opens copies of stores that were running, so their Raft logs have no clean end.
-        // Hide the warnings about that.
+        // Hide the store's warnings. `skiff lab reset` opens stores that were copied while their
+        // masters were running. The Raft log of such a store looks as it does after a crash, which
+        // would cause warnings.
         let log = "warn,raft_engine=error,skiff_store=error";
         run_with_text_log(
             log,
@@ -192,7 +193,8 @@ async fn run_more_command(
             );
             states::reset(&lab, lock?, &state.name).await
         }
-        // Nothing is left to do, because taking the lab's lock has already thawed the lab.
+        // `skiff lab thaw` resumes the machines that an interrupted `skiff lab save` has left
+        // paused. `power::lock_lab` has already done that, so nothing is left to do here.
         AdditionalLabCommand::Thaw => Ok(()),
         AdditionalLabCommand::Clean { node } => tear_down_node(&lab, lab.machine(&node)?).await,
     }

@@ -16,8 +16,8 @@ use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::lab::OpenArgs;
 use crate::skiffctl::shared::output::align_columns;
 
-/// The kinds that can be opened. Each entry has the names that a user may type, and the API path
-/// that lists the objects.
+/// The kinds of objects that `skiff lab open` can make reachable on a loopback port. Each entry has
+/// the names that a user may type, and the API path that lists the objects.
 const OPENABLE_KINDS: [([&str; 3], &str); 3] = [
     (["service", "services", "svc"], "/api/v1/services"),
     (["ingress", "ingresses", "ing"], "/apis/networking.k8s.io/v1/ingresses"),
@@ -74,8 +74,9 @@ pub(super) async fn open(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
 pub(super) async fn close(lab: &Lab) -> anyhow::Result<()> {
     lab.stop_on_host("dashboard")?;
     if !front::is_running(lab) {
-        // The front proxy is not running. Do not send a request to its port, because another lab
-        // may use that port by now.
+        // The process that forwards the host's ports into the lab is not running, so only delete
+        // its saved list of ports. Do not send it a request, because another lab may use its port
+        // by now.
         let file = lab.plan.dir.join(front::PORTS_FILE);
         return skiff_files::remove_tree(&file)
             .with_context(|| format!("cannot remove {}", file.display()));

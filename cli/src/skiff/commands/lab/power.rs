@@ -43,8 +43,8 @@ pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result
     machines.iter().try_for_each(|machine| lab.set_power(machine, false))?;
     machines.iter().try_for_each(|machine| lab.kill(machine))?;
     for node in machines.iter().filter(|machine| lab.is_node(machine)) {
-        // Docker still completes the starts that the agent has requested, so repeat until no
-        // container is running.
+        // The agent may have asked Docker to start a container just before the agent was killed,
+        // and Docker still starts that container. So keep killing containers until none is running.
         loop {
             let killed = for_each_running_container(lab, node, async |docker, container| {
                 docker.kill(&container.id, "SIGKILL").await
@@ -59,8 +59,9 @@ pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result
     Ok(())
 }
 
-/// Runs `work` while the lab is frozen, so that nothing writes to the machines' data. The caller
-/// must hold the lab's lock.
+/// Pauses the processes of all machines of the lab, runs `work`, and resumes them. If the lab has
+/// volumes, its containers are paused too. So nothing writes to the machines' data during `work`.
+/// The caller must hold the lab's lock.
 pub(super) async fn run_while_machines_are_paused<T>(
     lab: &Lab,
     work: impl FnOnce() -> T,
@@ -78,7 +79,9 @@ pub(super) async fn run_while_machines_are_paused<T>(
 async fn pause_machines_and_containers(lab: &Lab) -> anyhow::Result<()> {
     File::create(lab.plan.dir.join(FROZEN_MARKER_FILE))
         .context("cannot write in the lab's directory")?;
-    // Agents are frozen before their containers, and thawed after them, so that no probe fails.
+    // Pause the machines' Skiff processes first, and their containers afterwards. An agent that was
+    // still running would see the probes of the paused containers fail. Resuming uses the opposite
+    // order.
     lab.plan.machines.iter().try_for_each(|machine| lab.set_frozen(machine, true))?;
     set_containers_paused(lab, true).await
 }

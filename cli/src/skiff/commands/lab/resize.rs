@@ -179,8 +179,9 @@ async fn removable_member_id(lab: &Lab, master: &Machine) -> anyhow::Result<Opti
     Ok(Some(member.id))
 }
 
-/// Makes the front proxy and the hollow nodes use the current list of masters, which they read only
-/// from the lab's plan. Then waits until the masters have a leader.
+/// Makes two of the lab's helper processes use the current list of masters: the proxy that forwards
+/// API connections from the host, and the process that simulates nodes without containers. Neither
+/// notices a change of `lab.json` by itself. Then waits until the masters have a leader.
 async fn propagate_master_list(lab: &Lab) -> anyhow::Result<()> {
     front::ensure_running(lab).await?;
     if let Some(hollow) = lab.plan.machine("hollow").filter(|hollow| lab.pid(hollow).is_some()) {
@@ -211,8 +212,8 @@ async fn drain(lab: &Lab, client: &Client, machine: &Machine) -> anyhow::Result<
             "{name} is not drained, and stays cordoned; --force removes it anyway, and erases \
              any volumes on it"
         );
-        // Check again, because this node may have received a volume while other machines were
-        // drained.
+        // Check again that this node stores no volumes. Pods that were evicted from other machines
+        // may have moved here, and created a volume on this node.
         fail_if_machine_stores_volumes(lab, machine)
             .with_context(|| format!("{name} stays cordoned"))?;
     }

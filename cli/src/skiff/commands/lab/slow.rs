@@ -1,4 +1,7 @@
-//! `skiff lab pause`, `step` and `resume`: control a lab's slow motion, and print its steps.
+//! `skiff lab pause`, `step` and `resume`: let a learner watch a test cluster work in slow motion.
+//!
+//! While the scheduler, the controllers or the agents are paused, they wait before each action,
+//! such as creating a pod. A step lets one waiting action run, and prints an explanation of it.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
@@ -15,14 +18,17 @@ use super::masters::STATUS_TIMEOUT;
 use super::step_text::ActionPrintOptions;
 use crate::skiff::access;
 
-/// Time-out for one slow-motion request. It is long, because a step first waits for an action, and
-/// then for that action to finish.
+/// The time-out for one request of `skiff lab pause`, `step` or `resume`. It is long, because
+/// `step` waits until a paused component wants to do something, and then until the component has
+/// done it.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the components may react to a step before their next actions are listed.
+/// After `skiff lab step`, the scheduler, controllers and agents get this long to react to the
+/// change. Then the command lists what they want to do next.
 const REACTION_DELAY: Duration = Duration::from_millis(150);
 
-/// Pauses or resumes `parts` of the lab, or all parts if the list is empty. `operation` is `pause`
-/// or `resume`.
+/// Pauses or resumes components of the lab's cluster, such as the scheduler or the controllers.
+/// `parts` has their names, and an empty list means all components. `operation` is `pause` or
+/// `resume`.
 pub(super) async fn pause_or_resume(
     lab: &Lab,
     operation: &str,
@@ -35,8 +41,8 @@ pub(super) async fn pause_or_resume(
     Ok(())
 }
 
-/// Takes up to `count` steps of slow motion, and prints each step. Stops early if no action is
-/// waiting.
+/// Lets the components that `skiff lab pause` has paused run up to `count` actions, such as
+/// creating a pod. Prints an explanation of each action. Stops early if no action is waiting.
 pub(super) async fn run_next_paused_actions(
     lab: &Lab,
     count: u32,
@@ -60,7 +66,8 @@ pub(super) async fn run_next_paused_actions(
         let text =
             if as_json { json!(step).to_string() } else { layout.format_step(&step).join("\n") };
         used_lines = text.lines().count();
-        // If stdout is closed, stop taking steps, because nobody would see them.
+        // If stdout is closed, let no more paused actions run, because nobody would see their
+        // explanations.
         if writeln!(stdout(), "{text}").is_err() {
             return Ok(());
         }
@@ -77,8 +84,8 @@ pub(super) async fn run_next_paused_actions(
     Ok(())
 }
 
-/// Requests which parts of the lab are paused. If no master responds, the result lists no paused
-/// parts.
+/// Asks a master which components (scheduler, controllers or agents) `skiff lab pause` has paused.
+/// If no master responds, the result says that none is paused.
 pub(super) async fn fetch_slow_motion_mode(lab: &Lab) -> Mode {
     let ask = async {
         let request = http::Request::get(PATH).body(Vec::new()).ok()?;

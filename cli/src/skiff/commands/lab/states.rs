@@ -28,8 +28,8 @@ use crate::skiff::certificates::format_time_between;
 use crate::skiff::revocations;
 use crate::skiffctl::shared::output::align_columns;
 
-/// How long a reset waits for the nodes to return, and for the pods that were ready to become ready
-/// again.
+/// How long `skiff lab reset` waits for the restarted nodes to send a heartbeat, and for the pods
+/// that were ready in the saved state to become ready again.
 const PODS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Result<()> {
@@ -91,7 +91,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     states.finish_reset()?;
     let restarted = Timestamp::now();
     if lab.plan.masters().any(|master| lab.is_node(master)) {
-        // Restart the masters, because so far they have run without their agents.
+        // During a reset, the masters are first started without their node agents, so that no agent
+        // sees the pods before they are Pending again. That is done now, so restart the masters
+        // with their agents.
         lab.plan.masters().try_for_each(|master| lab.stop(master))?;
         client = up::start_masters(lab, &lab.plan.machines).await?;
     }
@@ -124,9 +126,12 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// Prepares the saved stores in the same way as `skiff restore`. Access that was revoked since the
-/// save stays revoked. The revisions are advanced, so that clients that have seen the discarded
-/// changes must list their objects again.
+/// Updates the masters' stores after `skiff lab reset` has restored them from a saved copy. It
+/// makes the same two changes as `skiff restore`:
+///
+/// - Credentials that were revoked after the copy was saved are revoked again. `later_revocations` lists them.
+/// - The revisions are advanced, so that clients that have seen the discarded changes must list
+///   their objects again.
 fn prepare_restored_stores(lab: &Lab, later_revocations: &Later) -> anyhow::Result<Plan> {
     let mut stores = Vec::new();
     for dir in
@@ -179,8 +184,9 @@ async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTree
     Ok(pods.iter().filter(|pod| is_ready(pod)).map(pod_key).collect())
 }
 
-/// Waits until all nodes in `silent` have renewed their Leases, and removes each node from the set
-/// when it has. The nodes' conditions cannot be used, because they come from the saved state.
+/// Waits until every node in `silent` has renewed its Lease at or after `since`. Removes each such
+/// node from the set. The nodes' Ready conditions cannot be used instead, because `skiff lab reset`
+/// has just restored their old values.
 async fn wait_for_heartbeats(client: Client, silent: &mut BTreeSet<String>, since: Timestamp) {
     let mut leases =
         Reflector::new(Api::<Lease>::namespaced(client, "kube-node-lease"), Default::default());

@@ -1,11 +1,15 @@
-//! Shortens the diff of a slow-motion step to the fields that matter most to a learner.
+//! `skiff lab step` lets a paused component make one change to an object, and prints the diff. This
+//! module shortens that diff to the fields that matter most to a learner.
 //!
 //! The input is the diff that the API server sends. Each line has a sign (`+`, `-` or a space), a
 //! space, and a line of YAML.
 
-/// The fields that appear in the summary of a new object. Each entry has a label, the path of a
-/// YAML mapping, and the keys to show. The key `*` shows all entries as `key=value`. An empty key
-/// selects the items of a list.
+/// The fields that are shown in the short summary of a newly created object. Each tuple has:
+///
+/// 1. The label to print.
+/// 2. The path of a YAML mapping or list in the object.
+/// 3. The keys to show from there, separated by spaces. `*` shows all keys as `key=value`. An empty
+///    string shows the items of a list.
 const NEW_OBJECT_SUMMARY_FIELDS: [(&str, &str, &str); 21] = [
     ("owner", "metadata.ownerReferences", "kind name"),
     ("replicas", "spec", "replicas"),
@@ -47,8 +51,8 @@ struct DiffLine<'a> {
     section: &'a str,
     key: &'a str,
     value: &'a str,
-    /// The number of list items that begin at or before this line. Lines of the same item have the
-    /// same number.
+    /// Identifies the YAML list item to which this line belongs. The number increases at each line
+    /// that starts with `- `, so all lines of one item have the same number.
     item: usize,
 }
 
@@ -71,8 +75,9 @@ pub(super) fn summarize_status_change(diff: &[String]) -> Option<String> {
         let condition = lines.iter().find(|other| other.item == line.item && other.key == "type");
         let name = condition.filter(|_| is_condition).map_or(line.key, |type_line| type_line.value);
         let is_field = matches!(line.parent.as_str(), "status" | "metadata.annotations");
-        // Nearly every status update changes `observedGeneration`, so list it only if nothing else
-        // has changed.
+        // Rank the changed fields for the one-line summary. Nearly every status update changes
+        // `observedGeneration`, so the summary mentions that field only if nothing else has
+        // changed.
         let rank = PREFERRED_STATUS_FIELDS
             .iter()
             .position(|field| *field == name)
@@ -102,8 +107,9 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     let mut lines = parse_diff_lines(diff);
     let mut short = summarize_new_object(&lines);
     if short.is_empty() {
-        // For a changed object, move the metadata to the end. Otherwise its annotations and
-        // generation would push the important change out of view.
+        // Only the first lines of the diff will be printed. If an existing object was changed, move
+        // the metadata lines to the end, so that its annotations and generation do not take the
+        // place of the important change.
         let is_change = lines.iter().all(|line| line.section != "kind");
         lines.sort_by_key(|line| is_change && line.section == "metadata");
         short = lines.iter().map(|line| line.text.to_owned()).collect();
@@ -134,7 +140,8 @@ fn summarize_new_object(lines: &[DiffLine<'_>]) -> Vec<String> {
     for (label, parent, keys) in NEW_OBJECT_SUMMARY_FIELDS {
         let entries = lines.iter().filter(|line| line.parent == parent && !line.value.is_empty());
         let values = Vec::from_iter(entries.filter_map(|line| match keys {
-            // The text of a block follows in other lines.
+            // A value that starts with `|` or `>` is a multi-line YAML string, whose text is in the
+            // following lines. Show only its key.
             "*" if line.value.starts_with(['|', '>']) => Some(line.key.to_owned()),
             "*" => Some(format!("{}={}", line.key, line.value)),
             _ => keys.split(' ').any(|key| key == line.key).then(|| line.value.to_owned()),

@@ -1,4 +1,6 @@
-//! Formats a step of slow motion and the list of waiting actions, so that both fit on one screen.
+//! Formats the output of `skiff lab step` so that it fits on one screen. The output explains the
+//! action that a paused component has just run (a step), and lists the actions that are still
+//! waiting to run.
 
 use skiff_observability::slow::{Progress, SCHEDULER, Step};
 
@@ -8,14 +10,16 @@ use super::step_diff;
 const SCREEN_WIDTH: usize = 80;
 /// The height of the screen in lines, without the lines of the typed command and the next prompt.
 const SCREEN_HEIGHT: usize = 22;
-/// The maximum number of lines for one step. The rest of the screen is for the waiting actions.
+/// The maximum number of lines in which `skiff lab step` explains the action that has just run. The
+/// rest of the screen lists the actions that come next.
 const MAX_STEP_LINES: usize = 17;
 /// The maximum number of lines for the `saw` section, which shows the state that a component
 /// observed.
 const MAX_SAW_LINES: usize = 6;
-/// The maximum number of lines for the `diff` section of a step.
+/// The maximum number of lines in which `skiff lab step` shows the diff of a changed object.
 const MAX_DIFF_LINES: usize = 9;
-/// The number of columns that a label such as `saw` takes, including its indentation.
+/// The width of the left column in the output of `skiff lab step`, including its indentation. This
+/// column has the sections' labels, such as `rule` and `diff`.
 const LABEL_WIDTH: usize = 9;
 
 /// This constant and the next three are ANSI escape codes for text styles in a terminal.
@@ -24,23 +28,26 @@ const BOLD: u8 = 1;
 const RED: u8 = 31;
 const GREEN: u8 = 32;
 
-/// The options that control how a step is printed.
+/// The options that control how `skiff lab step` prints its explanation of a component's action.
 #[derive(Clone, Copy)]
 pub(super) struct ActionPrintOptions {
     /// Whether all text is printed in full, without shortening or wrapping.
     pub(super) is_full: bool,
-    /// Whether status updates and new objects are summarized. The summary replaces their lines, or
-    /// comes before them if `is_full` is set.
+    /// Whether status updates and new objects get a short summary. Normally the summary is printed
+    /// instead of the full diff. If `is_full` is true, the summary is printed first, and the full
+    /// diff follows.
     pub(super) has_summaries: bool,
     pub(super) has_colour: bool,
 }
 
 impl ActionPrintOptions {
-    /// Formats a step as lines of text: first the explanation of the action, and then its diff.
+    /// Formats one action that `skiff lab step` has let a paused component run. The lines first
+    /// explain the action, and then show the diff of the changed object.
     pub(super) fn format_step(self, step: &Step) -> Vec<String> {
         let mut title = format!("Step {}: {} {}", step.number, step.actor, step.action);
-        // Never summarize a status update of the scheduler. It means that no node fits the pod, and
-        // the learner needs to see the reasons.
+        // A routine status update is shortened to a single line. Never do this if the scheduler has
+        // updated a pod's status. That means that no node fits the pod, and the user needs to see
+        // the reasons.
         let is_routine = step.finished && step.error.is_none() && step.part != SCHEDULER;
         let report = step_diff::summarize_status_change(&step.diff)
             .filter(|_| is_routine && self.has_summaries);
@@ -73,8 +80,8 @@ impl ActionPrintOptions {
         lines
     }
 
-    /// Formats the list of waiting actions for the rest of the screen. The step above it has taken
-    /// `used` lines.
+    /// Formats the list of actions that the paused components want to run next. The list must fit
+    /// on the screen below the `used` lines that are already printed.
     pub(super) fn format_next_actions_of_components(
         self,
         progress: &Progress,

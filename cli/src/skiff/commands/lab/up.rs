@@ -27,8 +27,8 @@ const DEFAULT_NODES: u32 = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the lab's join tokens are valid. They are needed only while the machines start.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// How long to wait for a join token if all nodes have joined before. These nodes need the token
-/// only if their certificates no longer work.
+/// How long to wait for the master to create a join token, if all nodes have joined before. The
+/// wait is short, because these nodes need a token only if their certificates no longer work.
 const SPARE_TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
@@ -86,8 +86,8 @@ pub(super) fn require_docker_on_all_nodes(lab: &Lab) -> anyhow::Result<()> {
     sockets.iter().try_for_each(|socket| preflight::require_docker(socket, &lab.plan.dir))
 }
 
-/// Returns the size that the flags request. If the lab already exists, adds the missing machines to
-/// its plan.
+/// Returns the numbers of masters and nodes that the flags of `skiff lab up` request. If the lab
+/// already exists and has fewer machines, adds the missing machines to its file `lab.json`.
 pub(super) fn grow_to_requested_size(
     dir: &Path,
     program: &Path,
@@ -116,8 +116,9 @@ pub(super) fn grow_to_requested_size(
     let has_grown =
         lab.plan.hollow > current_size.hollow || lab.plan.size().masters > current_size.masters;
     if has_grown && lab.plan.hollow > 0 {
-        // Stop the process of the hollow nodes, because it reads the number of nodes and the list
-        // of masters only when it starts.
+        // One process simulates all hollow nodes (nodes that run no containers). It reads their
+        // number and the list of masters only when it starts. So stop it now, and it will be
+        // started again with the new values.
         lab.kill(lab.machine("hollow")?)?;
     }
     lab.save()?;
@@ -164,16 +165,17 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     known.iter().try_for_each(|master| lab.start(master, None))?;
     let serve = async {
         if is_in_use && new.is_empty() {
-            // Ignore an error here. A front proxy of an older release does not answer this request,
-            // and replacing the proxy would break the requests that are in progress.
+            // Ask the proxy that forwards API connections from the host to reload its list of
+            // masters. Ignore an error, because a proxy of an older release does not support this.
+            // Replacing that proxy would break the API requests that are in progress.
             let _ = FrontProxyClient(lab.plan.port).send_request(&Request::Reload).await;
         } else {
             front::ensure_running(lab).await?;
         }
         let client = wait_for_first_response(lab, &known).await?;
         ensure_kubeconfig(lab)?;
-        // Wait until the master is healthy, because it responds before it has created the RBAC
-        // roles that a join needs.
+        // Before new masters join, wait until the running master reports that it is healthy. It
+        // answers requests even before it has created the RBAC roles that joining masters need.
         while !new.is_empty() && !is_healthy(&client).await {
             need_masters_running(lab, &known)?;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -209,9 +211,10 @@ pub(super) async fn start_nodes(
     let have_all_joined = machines.iter().any(|machine| lab.is_node(machine))
         && with(Role::Node).all(|node| lab.has_joined(node));
     let all = async {
-        // An admission webhook may block the creation of the token's Secret while the webhook's
-        // pods wait for these nodes. So nodes that have already joined wait only briefly for a
-        // token.
+        // Creating a join token means creating a Secret, which an admission webhook may have to
+        // approve. If the webhook's pods run on the nodes that are not started yet, that approval
+        // never comes. So if all nodes have joined before, wait only briefly, and then start them
+        // without a token.
         let token = create_join_token(lab, client, Purpose::Node);
         let token = match have_all_joined {
             true => timeout(SPARE_TOKEN_TIMEOUT, token).await.ok().transpose()?,
@@ -243,7 +246,9 @@ pub(super) async fn start_nodes(
     })?
 }
 
-/// Waits until a master has created its keys and responds. Returns a client for the lab.
+/// Waits until a master of the test cluster `lab` has written its CA and the administrator's
+/// certificate, and answers API requests. Returns an API client with the administrator's
+/// credentials.
 async fn wait_for_first_response(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
     loop {
         need_masters_running(lab, started)?;

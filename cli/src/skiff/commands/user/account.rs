@@ -48,7 +48,8 @@ pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyh
     Ok(true)
 }
 
-/// Creates the objects that all users share.
+/// Creates the objects that all accounts from `skiff user add` share, unless they exist: the
+/// namespace for their ServiceAccounts, and a read-only ClusterRole with its binding.
 pub(super) async fn ensure_objects_shared_by_users(client: &Client) -> anyhow::Result<()> {
     for object in &objects::objects_shared_by_all_users() {
         create_if_missing(client, object).await?;
@@ -78,8 +79,8 @@ pub(super) async fn create_or_update_user(
         hard = objects::plan_raised_limits(&json!(quota.spec.and_then(|spec| spec.hard)), pods);
     }
     hard.extend(changes.hard.clone());
-    // An account from an earlier release has no default limit for disk space. Add one, because the
-    // quota counts only pods that have a limit.
+    // A quota on disk space counts only pods that have a disk limit. So add a default disk limit to
+    // the user's LimitRange, which lacks one if an earlier release of Skiff has created the user.
     if changes.hard.contains_key(objects::DISK_QUOTA_RESOURCE) {
         let ranges = Api::<LimitRange>::namespaced(client.clone(), user);
         let limits = json!(ranges.get(OBJECT_NAME).await?.spec.map(|spec| spec.limits));
@@ -90,9 +91,11 @@ pub(super) async fn create_or_update_user(
         let quota = Patch::Merge(json!({"spec": {"hard": hard}}));
         quota_api(client, user).patch(OBJECT_NAME, &params, &quota).await?;
     }
-    // Restore the user's RoleBinding, because the user may have edited it, or `remove` may have
-    // emptied it. Try a patch first, because a full quota rejects a create request even if the
-    // binding already exists.
+    // Reset the user's RoleBinding to its original content. The user may have edited it, and
+    // `skiff user remove` deletes its subjects.
+    //
+    // Try a patch before a create request. If the quota is full, a create request is rejected even
+    // if the binding already exists.
     let binding = objects::admin_role_binding(user);
     match role_binding_api(client, user)
         .patch(OBJECT_NAME, &params, &Patch::Merge(binding.clone()))
@@ -157,8 +160,9 @@ pub(super) async fn remove(
     let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_user_namespace(namespace));
     let holder = UserInRoleBindings { user, owns_namespace: !is_foreign };
     if purge {
-        // Change the bindings before deleting the namespace. As long as the namespace exists, the
-        // user is still known, so a failed purge can be repeated.
+        // With `--purge`, remove the user from all RoleBindings and ClusterRoleBindings, and only
+        // afterwards delete the user's namespace. While the namespace exists, Skiff still knows the
+        // user, so the command can be repeated if this step fails.
         grants.remove_user_from_all_bindings(client, holder).await?;
     } else {
         grants.warn_of_roles_left_by_removed_user(holder);
@@ -240,7 +244,8 @@ pub(super) async fn print_user_table(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the namespaces of all users, including users whose access was removed.
+/// Returns the names of the namespaces that `skiff user add` has created for users. This includes
+/// users whose access was removed later.
 pub(crate) async fn user_namespaces(client: &Client) -> kube::Result<BTreeSet<String>> {
     let labelled = namespace_api(client).list(&ListParams::default().labels(LABEL)).await?;
     Ok(labelled

@@ -35,8 +35,9 @@ impl<'a> UserKubeconfig<'a> {
         Ok(Self { path, user, ca_pem })
     }
 
-    /// Renames an existing file that belongs to another cluster. Its token must not be lost, and
-    /// must not be given out with the new file.
+    /// If a kubeconfig for another cluster already exists at `self.path`, renames that file.
+    /// Otherwise the token in it would be lost, or would be handed to the user together with the
+    /// new kubeconfig.
     fn rename_file_of_other_cluster(&self) -> io::Result<()> {
         let file = kubeconfig::read(&self.path)?;
         let cluster = CLUSTERS.get(&file, &format!("skiff-user-{}", self.user));

@@ -1,4 +1,5 @@
-//! Finds the roles that a user has outside the user's own namespace, and removes them in a purge.
+//! Finds the roles that a user has outside the user's own namespace. `skiff user remove --purge`
+//! takes these roles away.
 //!
 //! A binding refers to a user by name. If the binding were kept, the next user with the same name
 //! would inherit the role.
@@ -13,20 +14,23 @@ use skiff_lifecycle::access::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 
 use crate::skiffctl::shared::discover::percent_encode;
 
-/// The maximum number of attempts to change a binding that another client keeps changing.
+/// The maximum number of attempts to remove a user from a RoleBinding or ClusterRoleBinding. An
+/// attempt fails if another client changes the binding at the same time.
 const MAX_PATCH_ATTEMPTS: usize = 20;
 
 /// The user whose roles are looked up or removed.
 #[derive(Clone, Copy)]
 pub(super) struct UserInRoleBindings<'a> {
     pub(super) user: &'a str,
-    /// False if a namespace with the user's name exists, but belongs to somebody else.
+    /// `skiff user add` gives each user a namespace with the user's name. This field is false if a
+    /// namespace of that name exists, but was not created for this user.
     pub(super) owns_namespace: bool,
 }
 
 impl UserInRoleBindings<'_> {
-    /// Returns whether `subject` is the user, or a ServiceAccount in the user's namespace. Bindings
-    /// inside that namespace are ignored, because removing the user empties all of them anyway.
+    /// Returns whether the `subject` of `binding` is this user, or a ServiceAccount in the user's
+    /// namespace. Bindings inside that namespace never match, because `skiff user remove` deletes
+    /// all their subjects in a separate step.
     fn matches_subject(self, binding: &Binding, subject: &Subject) -> bool {
         let is_account = binding.is_account(subject, self.user);
         if !self.owns_namespace {
@@ -37,8 +41,9 @@ impl UserInRoleBindings<'_> {
     }
 }
 
-/// All RoleBindings and ClusterRoleBindings of the cluster, each with the name of its resource.
-/// They are listed only once for all users of a command.
+/// All RoleBindings and ClusterRoleBindings of the cluster. Each is paired with its resource name,
+/// `rolebindings` or `clusterrolebindings`. A `skiff user` command lists them only once, even if it
+/// handles many users.
 pub(super) struct AllRoleBindings(Vec<(&'static str, Binding)>);
 
 impl AllRoleBindings {
@@ -52,7 +57,8 @@ impl AllRoleBindings {
         Ok(Self(bindings))
     }
 
-    /// Warns about each role that the user will have, although `skiff user add` does not grant it.
+    /// Prints a warning for each existing binding that already refers to the name of a user who is
+    /// being added. Such a binding gives the user more rights than `skiff user add` grants.
     pub(super) fn warn_of_extra_roles_of_new_user(&self, user: &str) {
         for (subject, binding) in
             self.describe_matching_subjects(UserInRoleBindings { user, owns_namespace: true })
@@ -61,7 +67,8 @@ impl AllRoleBindings {
         }
     }
 
-    /// Warns about each role that remains bound after a user is removed without a purge.
+    /// Prints a warning for each binding that still refers to a removed user. Such bindings remain
+    /// if `skiff user remove` runs without `--purge`.
     pub(super) fn warn_of_roles_left_by_removed_user(&self, holder: UserInRoleBindings<'_>) {
         for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
@@ -72,7 +79,8 @@ impl AllRoleBindings {
         }
     }
 
-    /// Removes `holder` from all bindings. The other subjects of the bindings are kept.
+    /// Removes the user `holder` from all RoleBindings and ClusterRoleBindings. The other subjects
+    /// of the bindings are kept.
     pub(super) async fn remove_user_from_all_bindings(
         &self,
         client: &Client,
@@ -90,8 +98,9 @@ impl AllRoleBindings {
         Ok(())
     }
 
-    /// Finds the subjects that match `holder`. Returns a description of each subject, and of the
-    /// binding that contains it.
+    /// Finds the subjects of role bindings that refer to the user `holder`, or to a ServiceAccount
+    /// in that user's namespace. Returns a description of each subject, and of the binding that
+    /// contains it.
     fn describe_matching_subjects(&self, holder: UserInRoleBindings<'_>) -> Vec<(String, String)> {
         let mut found = Vec::new();
         for (_, binding) in &self.0 {
@@ -106,8 +115,8 @@ impl AllRoleBindings {
     }
 }
 
-/// Removes `holder` from one binding. Reads the binding again first, because the purge of another
-/// user may have changed it since it was listed.
+/// Removes the user `holder` from the RoleBinding or ClusterRoleBinding `name`. Reads the binding
+/// again first, because the removal of another user may have changed it since it was listed.
 async fn remove_from_binding(
     api: &Api<Value>,
     name: &str,

@@ -110,8 +110,9 @@ struct AddUsersArgs {
 }
 
 pub(crate) async fn run(args: UserArgs) -> anyhow::Result<()> {
-    // KUBECONFIG takes priority here. Scripts for a class rely on that, so that a purge does not
-    // hit this machine's own master by mistake.
+    // Prefer the cluster that KUBECONFIG selects to this machine's own master. Teachers' scripts
+    // rely on this. Otherwise `skiff user remove --purge` could delete namespaces in the wrong
+    // cluster.
     let dir = args.data_dir.unwrap_or_else(cluster_dir::find_cluster_dir_preferring_env);
     run_action(&dir, args.action).await
 }
@@ -133,7 +134,8 @@ async fn run_action(dir: &Path, action: Action) -> anyhow::Result<()> {
 async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::Result<()> {
     let ca_pem = access::read_admin_credentials(dir)?.ca_pem;
     let users = expand_user_names(&args.names, args.count)?;
-    // Check all names before anything in the cluster is changed.
+    // Check that every user name and its kubeconfig path can be used, before anything in the
+    // cluster is changed.
     let mut files = Vec::new();
     let mut existing_count = 0;
     std::fs::create_dir_all(&args.output)
@@ -166,8 +168,9 @@ async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::R
     let grants = AllRoleBindings::read(client).await?;
     users.iter().for_each(|user| grants.warn_of_extra_roles_of_new_user(user));
     account::ensure_objects_shared_by_users(client).await?;
-    // Several users are added concurrently, but all revocations go into one record, so a lock
-    // protects that record.
+    // With `--revoke`, each user's earlier kubeconfigs are added to the cluster's single list of
+    // revoked credentials. Several users are handled concurrently, so this lock lets only one of
+    // them update the list at a time.
     let record_lock = &tokio::sync::Mutex::new(());
     let added = stream::iter(&users).map(|user| async move {
         if changes.revoke {
@@ -257,8 +260,9 @@ async fn remove_users(
     Ok(())
 }
 
-/// Records that the account of `user` is about to be revoked. Each user is recorded separately, so
-/// that an interrupted command records no user that it has not reached.
+/// Adds `user` to the cluster's list of revoked credentials. Call this for one user at a time, just
+/// before revoking that user's access. If the command is interrupted, the remaining users are then
+/// not wrongly listed as revoked.
 async fn record_revocation(
     dir: &Path,
     client: &Client,

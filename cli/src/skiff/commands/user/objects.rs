@@ -16,8 +16,9 @@ pub(super) const LISTED_QUOTA_RESOURCES: [&str; 4] =
 /// column in `skiff user list`.
 pub(super) const DISK_QUOTA_RESOURCE: &str = "limits.ephemeral-storage";
 
-/// The default disk space of a container that specifies none, for each field of a LimitRange. There
-/// is a limit, but the request is zero, so that the pods of a whole class fit on a small disk.
+/// The default ephemeral storage of a container in a user's namespace, as fields of a LimitRange: a
+/// limit of 1Gi and a request of zero. With a request of zero, the pods of many students can be
+/// scheduled on a node with a small disk.
 const DISK_DEFAULTS: [(&str, &str); 2] = [("default", "1Gi"), ("defaultRequest", "0")];
 
 /// The number of pods that the quota of a new user allows.
@@ -28,7 +29,7 @@ const DEFAULT_POD_LIMIT: u32 = 16;
 /// The limits cover everything that the role `admin` may create, except Events. Events expire
 /// anyway, and a full quota would block the Events that explain the problem.
 const OBJECT_COUNT_LIMITS: [(&str, u64, &str); 15] = [
-    // This limit also counts pods that have finished.
+    // The quota `count/pods` also counts pods that have finished.
     ("", 300, "pods"),
     // Helm keeps ten Secrets for each release.
     ("", 100, "configmaps secrets"),
@@ -154,8 +155,8 @@ fn limits_for_pod_count(pods: u32) -> Map<String, Value> {
             hard.insert(format!("count/{plural}{group}"), (count * times).to_string().into());
         }
     }
-    // This allows two containers with the default disk limit in each pod. Many Helm charts need
-    // that much.
+    // The quota for disk space is 2Gi per pod, which is enough for two containers with the default
+    // limit of 1Gi. Many Helm charts need that much.
     hard.insert(DISK_QUOTA_RESOURCE.to_owned(), format!("{}Gi", 32 * times).into());
     hard.insert("requests.ephemeral-storage".to_owned(), format!("{}Gi", 8 * times).into());
     hard

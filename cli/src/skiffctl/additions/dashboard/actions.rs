@@ -1,5 +1,6 @@
-//! Performs the dashboard's actions that need the logic of a client. The page requests one with
-//! `POST /skiffctl` and an [`Action`].
+//! Some buttons of the dashboard need code that runs in `skiffctl` and not in the API server, such
+//! as computing a patch. The web page asks for such work with `POST /skiffctl` and an [`Action`],
+//! and this module does it.
 //!
 //! The actions run the code of `apply`, `edit`, `rollout undo` and `port-forward`. So the page
 //! accepts the same manifests and writes the same patches as the command line.
@@ -35,11 +36,12 @@ enum Action {
     Undo { object: Value, revision: i64 },
     /// Forwards a local port to an entry of a Service's `spec.ports`.
     Open { namespace: String, name: String, port: Value },
-    /// Returns the cluster's name.
+    /// Asks for the name of the cluster to which the dashboard is connected.
     Name,
 }
 
-/// Performs the action in the request's `body`, and returns the JSON result for the page.
+/// Runs a command that the dashboard's web page has sent, such as applying manifests. `body` is an
+/// [`Action`] as JSON. Returns the result as JSON for the browser.
 pub(super) async fn run_dashboard_command(
     base_session: &Session,
     ports: &ForwardedPorts,
@@ -158,7 +160,8 @@ fn was_applied_on_server(live: &Value) -> bool {
     entries.any(|entry| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply")
 }
 
-/// Checks the identity of a manifest, and finds its resource type and its namespace.
+/// Checks that a manifest has a valid name and namespace. Then finds its resource type, and the
+/// namespace in which the object belongs.
 async fn resolve_kind_and_namespace(
     session: &Session,
     mut object: Value,

@@ -78,8 +78,8 @@ fn patch_between(original: &FoundObject, later: &Value) -> (Value, &'static str)
         if let Some(metadata) = object.place(&["metadata"]).as_object_mut() {
             metadata.retain(|field, _| !SERVER_METADATA_FIELDS.contains(&field.as_str()));
         }
-        // If the later object has no status, ignore the status. Leaving it out is not a request to
-        // remove it.
+        // `later` is the changed version of the object. If it has no `status`, remove the status
+        // from both versions, so that the patch does not try to delete the status.
         if later["status"].is_null()
             && let Some(fields) = object.as_object_mut()
         {

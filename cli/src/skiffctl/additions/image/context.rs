@@ -33,8 +33,9 @@ pub(super) fn pack_build_context(
     // Store sparse files as regular files, because Docker rejects the tar entry type for sparse
     // files.
     archive.sparse(false);
-    // Add the Dockerfile and `.dockerignore` first. Docker hides each of them from `COPY` if
-    // `.dockerignore` lists it.
+    // Add the Dockerfile and `.dockerignore` to the archive, before the other files. Also list the
+    // Dockerfile in `.dockerignore`. Docker still reads these two files if they are listed there,
+    // but `COPY` does not put them into the image.
     let ignore = format!("{ignore}\n{DOCKERFILE}\n").into_bytes();
     for (name, content) in [(DOCKERFILE, dockerfile), (DOCKERIGNORE, ignore)] {
         let mut header = tar::Header::new_gnu();
@@ -66,8 +67,8 @@ fn append_directory_contents(
         let kind = entry.file_type()?;
         let ignored = name == DOCKERIGNORE || rules.ignores(&name);
         if kind.is_dir() {
-            // An ignored directory gets no entry. But it may still be searched, because a later `!`
-            // pattern can include a file inside it.
+            // An ignored directory is not added to the tar archive. But its contents may still be
+            // searched, because a `!` pattern in `.dockerignore` can include a file inside it.
             if !ignored {
                 archive.append_dir(&name, entry.path())?;
             }
@@ -115,8 +116,9 @@ impl IgnoreRules {
         decisive.is_some_and(|(_, excludes)| *excludes)
     }
 
-    /// Whether a `!` pattern may match a path inside `dir`. If not, an ignored directory is never
-    /// opened, because it may be huge or belong to another user.
+    /// In `.dockerignore`, a pattern that starts with `!` includes files again that other patterns
+    /// exclude. Returns whether such a pattern may match a path inside `dir`. If not, an ignored
+    /// directory is never opened, because it may be huge or belong to another user.
     fn may_reinclude_files_inside(&self, dir: &str) -> bool {
         self.exception_prefixes.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }

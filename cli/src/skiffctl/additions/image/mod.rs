@@ -116,8 +116,8 @@ struct NodeFailures(Vec<String>);
 
 impl NodeFailures {
     fn add(&mut self, failed_action: String, error: &anyhow::Error) {
-        // A node responds with plain text, which the client library wraps in a `Status` for an
-        // unreadable response. Only the message of that `Status` is useful.
+        // A node sends its errors as plain text. The client library cannot parse that text, so it
+        // puts the text into the message of a `Status` error. Show only that message.
         let cause = match error.downcast_ref() {
             Some(kube::Error::Api(status)) => status.message.trim().to_owned(),
             _ => format!("{error:#}"),
@@ -159,8 +159,8 @@ async fn load_archives(
     failures.into_result()
 }
 
-/// Whether the image has the tag `latest`, or no tag. By default, pods pull such an image at every
-/// start.
+/// Whether the image name has the tag `latest`, or no tag. For such an image, a pod's
+/// `imagePullPolicy` defaults to `Always`, so the image is pulled at every start.
 fn has_latest_tag(image: &str) -> bool {
     !image.rsplit('/').next().unwrap_or(image).contains(':') || image.ends_with(":latest")
 }
@@ -197,8 +197,8 @@ async fn load_archive_on_node(
     parse_load_result(text.lines().last().unwrap_or_default())
 }
 
-/// Parses the last line of a node's response to a load. Returns the names of the loaded images, or
-/// the node's error.
+/// Parses the last line of the response that a node sends after it has received an image archive.
+/// Returns the names of the loaded images, or the node's error.
 fn parse_load_result(line: &str) -> anyhow::Result<Vec<String>> {
     let reply: Value = serde_json::from_str(line).context("the node did not report a result")?;
     if let Some(error) = reply["error"].as_str() {

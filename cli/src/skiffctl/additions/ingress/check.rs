@@ -26,9 +26,9 @@ use crate::skiffctl::shared::manifest::{self, Manifest};
 /// differences.
 const EXIT_CHECK_FAILED: u8 = 2;
 
-/// The resources that the check lists in addition to the Ingresses, as API path and resource.
-/// Deployments and DaemonSets are listed because they contain the command-line flags of
-/// ingress-nginx.
+/// The resources that `skiffctl ingress check` reads in addition to the Ingresses. Each pair has an
+/// API path and a resource name. Deployments and DaemonSets are read because they contain the
+/// command-line flags of ingress-nginx.
 const RELATED_RESOURCES: [(&str, &str); 7] = [
     ("apis/networking.k8s.io/v1", "ingressclasses"),
     ("api/v1", "services"),
@@ -131,8 +131,8 @@ async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyh
             listed => input.objects.extend(listed?),
         }
     }
-    // If the cluster is not a Skiff cluster, the check assumes that its Ingresses will move to a
-    // new Skiff cluster.
+    // Find out whether the cluster runs Skiff. If it does not, the user probably plans a migration,
+    // so the Ingresses are checked against the settings of a newly created Skiff cluster.
     input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
     if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {
@@ -174,8 +174,9 @@ async fn list_with_namespace_fallback(
     }
 }
 
-/// Runs the check, fetches the objects that it reports as absent, and repeats this until no new
-/// object is needed. So the command reads only the Secrets that the checked objects refer to.
+/// Checks where Skiff would treat the Ingresses in `input` differently from ingress-nginx. If they
+/// refer to objects that were not read yet, such as Secrets, fetches those objects and checks
+/// again. This way, the command reads only the Secrets that it needs.
 async fn check_ingresses_and_fetch_references(
     session: &Session,
     input: &mut Input,

@@ -27,7 +27,7 @@ pub(super) struct MeshEnableOrDisableArgs {
 }
 
 /// Sets the namespace's mesh label to `label`, or removes the label if `label` is `None`. Then
-/// waits for the pods.
+/// waits until the namespace's pods have joined or left the mesh.
 pub(super) async fn set_mesh_label_and_wait(
     session: &Session,
     MeshEnableOrDisableArgs { name, timeout }: MeshEnableOrDisableArgs,
@@ -93,9 +93,9 @@ async fn wait_until_pods_follow_label(
     }
 }
 
-/// Decodes a pod if it has an IP address, and has neither finished nor begun to terminate. There is
-/// no need to wait for a pod without an address, because it joins the mesh before its containers
-/// start.
+/// Decodes a pod if it has an IP address, and has neither finished nor begun to terminate.
+/// `mesh enable` waits only for such pods to join the mesh. A pod without an address will join
+/// anyway, before its containers start.
 fn decode_if_running(pod: &Value) -> Option<Pod> {
     let has_ended = pod["metadata"]["deletionTimestamp"].is_string()
         || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));

@@ -17,8 +17,8 @@ use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_not_found;
 
-/// The delay before a tap reconnects. The server closes each tap regularly, so that it can check
-/// the user's permission again.
+/// The delay before `mesh tap` reconnects to the API server's stream of traffic events. The server
+/// closes the stream regularly, so that it can check the user's permission again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
@@ -67,8 +67,8 @@ pub(super) async fn run(session: &Session, args: WatchMeshTrafficArgs) -> anyhow
     for (key, value) in [("method", &args.method), ("path", &args.path)] {
         path += &format!("&{key}={}", percent_encode(value.as_deref().unwrap_or_default()));
     }
-    // A missing target causes only a warning, because the object may be created later, or may be a
-    // route in another namespace.
+    // Warn if the workload or pod that the user wants to watch does not exist. This is not an
+    // error, because the object may be created later, or may be a route in another namespace.
     if let Some((type_name, name)) = args.target.as_ref().and_then(|target| target.split_once('/'))
         && !args.all_namespaces
         && let Err(error) = session

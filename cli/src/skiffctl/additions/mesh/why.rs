@@ -1,5 +1,6 @@
-//! Supplies the mesh's part of `why connect`. It reads the mesh's objects, and parses the HTTP
-//! request to check.
+//! Helpers for `skiffctl why connect`, which explains whether a pod can reach a destination. They
+//! read the objects that configure the service mesh, and parse the HTTP request that the user asks
+//! about.
 
 use anyhow::{Context, ensure};
 use http::header::HOST;

@@ -1,5 +1,5 @@
-//! Implements `volume export` and `volume import`, which copy a volume's files to and from a tar
-//! archive.
+//! Implements `skiffctl volume export` and `skiffctl volume import`. They copy the files of a
+//! PersistentVolume to and from a tar archive.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -163,12 +163,12 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         provision_claim(session, name, requested_node, &nodes).await?;
     }
     let volume = find_volume(session, &args.claim).await?;
-    // First look for files that would be erased if the volume's pods stopped, because the later
-    // checks may advise the user to stop a pod.
+    // Some of the volume's files may exist only as long as its pods run. Look for such files first,
+    // because the later checks may advise the user to stop a pod, which would erase them.
     let endangered = Endangered::find(client, &volume).await?;
     let mut facts = Facts {
-        // These two values are the safe assumptions until the archive and the volume have been
-        // inspected.
+        // The archive and the volume have not been inspected yet. Until then, assume the case in
+        // which an import would do the most harm: the archive is empty, and the volume has files.
         archive_has_files: false,
         volume_has_files: true,
         overwrite: args.overwrite,
@@ -201,11 +201,13 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         whole_backup::reject_cluster_backup(&preview, &(name_in_backups(&volume) + overwrite))?;
 
         facts.archive_has_files = preview.has_files();
-        // If the user mistypes a path, `tar` writes an archive without any member. Such an archive
-        // must never erase the volume's files.
+        // Ignore `--overwrite` if the archive contains no file or directory at all. `tar` writes
+        // such an archive if the user mistypes a path, and it must never erase the files of the
+        // volume.
         facts.overwrite &= preview.has_any_tar_entry();
-        // An older agent cannot report whether the volume has files. That is safe, because the
-        // agent keeps existing files unless it is told to overwrite them.
+        // An older agent cannot report whether the volume has files. Without `--overwrite`, the
+        // volume is then assumed to be empty. If that is wrong, no data is lost, because the agent
+        // itself refuses to replace files unless it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
         let files_kept_error = format!(
             "the volume already has files; {}",
@@ -217,8 +219,9 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         }
 
         check_room(client, home, &volume.name_any(), total).await?;
-        // Pods of the volume prevent an import, unless the volume's files are lost and none of the
-        // pods is running. Such pods keep waiting, and start after the import.
+        // Refuse the import if pods use the volume. There is one exception: the volume's files are
+        // lost, and none of these pods is running. Such pods keep waiting, and start after the
+        // import.
         if let Err(in_use) = check_volume_unused(client, &volume).await
             && (pods_of(client, &volume).await?.iter().any(is_running)
                 || !is_directory_lost(client, &volume, &nodes).await)

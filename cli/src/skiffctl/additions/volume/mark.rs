@@ -1,8 +1,11 @@
-//! Keeps pods from starting on a volume while its data is transferred.
+//! Keeps pods from starting with a volume while its files are moved or imported.
 //!
-//! A command first sets the transfer annotation on the PersistentVolume, and then looks for pods
-//! that use the volume. An agent reads the PersistentVolume after a pod is bound to its node. So
-//! either the agent sees the annotation, or the command sees the pod.
+//! A command first sets an annotation on the PersistentVolume that marks it as being transferred.
+//! Then the command looks for pods that use the volume, and fails if it finds one.
+//!
+//! A node's agent reads the PersistentVolume after a pod is bound to its node, and does not start
+//! the pod if the annotation is set. Because of this order, no pod is missed: either the agent sees
+//! the annotation, or the command sees the pod.
 
 use anyhow::{anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -62,8 +65,9 @@ pub(super) async fn run_while_volume_is_blocked_for_pods<T>(
     result
 }
 
-/// Sets the transfer annotation on `latest`. Fails if the volume has moved since `original` was
-/// read, or if it waits for a clone or a restore.
+/// Sets the annotation that marks a volume as being moved or imported, so that no pod starts with
+/// it. `latest` is the current PersistentVolume, and `original` is the version that the command
+/// read earlier. Fails if the volume has moved since then, or if it waits for a clone or a restore.
 fn mark_volume_as_being_transferred(
     latest: &mut PersistentVolume,
     original: &PersistentVolume,
@@ -80,7 +84,9 @@ fn mark_volume_as_being_transferred(
     Ok(())
 }
 
-/// Records in the volume's annotation whether `node` may have a spare copy of the volume.
+/// While a volume is moved, its files can exist on more than one node. An annotation of the volume
+/// lists the nodes with such an extra copy. This adds `node` to that list if `has_copy` is true,
+/// and removes it otherwise.
 pub(super) fn record_spare_copy(volume: &mut PersistentVolume, node: &str, has_copy: bool) {
     let others = copies(volume).into_iter().filter(|other| *other != node);
     let listed = others.chain(has_copy.then_some(node)).collect::<Vec<_>>().join(",");

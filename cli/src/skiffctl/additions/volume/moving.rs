@@ -244,8 +244,8 @@ async fn move_volume_to_node(
     Ok(())
 }
 
-/// Makes `target` the node of a volume that waits for a restore. If `target` already has files of
-/// the volume, these files are kept.
+/// The volume `name` waits to be restored from a backup. This changes the node on which it will be
+/// restored to `target`. If `target` already has files of the volume, these files are kept.
 async fn change_node_of_pending_restore(
     client: &Client,
     name: &str,
@@ -255,8 +255,9 @@ async fn change_node_of_pending_restore(
     let redirect = |latest: &mut PersistentVolume| {
         let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
         ensure!(is_waiting_for_restore, "the volume was restored in the meantime; try again");
-        // This annotation lets the restore ignore files on other nodes. So set it only if the user
-        // specified this volume itself, or chose the volume's current node.
+        // With the annotation `RESTORE_ON`, the restore goes ahead even if other nodes have files
+        // of the volume. Set it only in two cases: the user has named this volume explicitly
+        // instead of using `--from`, or `target` is already the volume's node.
         if is_named || is_home(latest, target) {
             latest.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
@@ -275,8 +276,8 @@ async fn point_volume_to_files_on_node(
 ) -> anyhow::Result<()> {
     let name = volume.name_any();
     let to = target.name_any();
-    // Annotate the volume as an import, because a move would record the files on `target` as a
-    // spare copy.
+    // While the volume's node is changed, mark the volume as being imported, not as being moved. A
+    // move would list the files on `target` as an extra copy, which may be deleted later.
     let transfer = Transfer::Import { attempt: attempt() };
     let switch = |latest: &mut PersistentVolume| {
         unmark(latest, &transfer)?;
@@ -303,8 +304,8 @@ async fn point_volume_to_files_on_node(
     Ok(())
 }
 
-/// Returns the error message for a copy that must not be destroyed, because the copy has files and
-/// the volume itself has none.
+/// A move can leave a copy of a volume's files on a second node. Returns the error message for the
+/// case that only this copy on `node` has files, so that it must not be deleted or overwritten.
 fn error_message_for_last_remaining_copy(name: &str, node: &str) -> String {
     format!(
         "only node {node} has files of the volume; keep these files with `skiffctl volume move \
@@ -312,8 +313,9 @@ fn error_message_for_last_remaining_copy(name: &str, node: &str) -> String {
     )
 }
 
-/// Cancels an unfinished transfer. Removes the volume's transfer annotation, and deletes the
-/// volume's spare copies.
+/// Cancels an unfinished move, import or restore of a volume. Removes the annotation that keeps
+/// pods from using the volume, and deletes the extra copies of its files that a move has left on
+/// other nodes.
 pub(super) async fn cancel_transfer(
     client: &Client,
     volume: &PersistentVolume,
@@ -342,8 +344,9 @@ pub(super) async fn cancel_transfer(
     remove_leftover_volume_copies(client, volume, &nodes).await
 }
 
-/// Deletes the volume's spare copies, except the copy that an unfinished move needs. A copy on a
-/// node that has left the cluster is only removed from the annotation.
+/// Deletes the extra copies of a volume's files that a move has left on other nodes. A copy that an
+/// unfinished move still needs is kept. If a copy's node has left the cluster, that node is only
+/// removed from the volume's list of copies.
 async fn remove_leftover_volume_copies(
     client: &Client,
     volume: &PersistentVolume,
@@ -360,8 +363,9 @@ async fn remove_leftover_volume_copies(
         };
         let removed = async {
             if let Ok(node) = node_named(nodes, holder) {
-                // Do not delete the only copy that has files. The volume's home node may be lost,
-                // or an older backup may have restored an outdated home node.
+                // Delete this copy only if it is empty, or if the volume's own node has the files.
+                // That node may have lost them. Or, after the restore of an older backup, the
+                // PersistentVolume may point to a node from which the files were moved away.
                 let home_agent = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
                 let copy_agent = Agent::new(client, node, &volume)?;
                 let is_spare = home_agent.has_files().await? || !copy_agent.has_files().await?;

@@ -14,8 +14,8 @@ use crate::volumes::replacement::tar_has_files;
 /// A stream with a tar archive, which may be compressed with gzip.
 pub(super) type Archive = Box<dyn AsyncRead + Unpin>;
 
-/// The maximum number of bytes in a preview. An archive that is longer than this is always assumed
-/// to contain files.
+/// The number of bytes at the start of an archive that `volume import` inspects before it sends the
+/// archive. A longer archive is always assumed to contain files.
 const MAX_PREVIEW_BYTES: u64 = 256 << 10;
 /// The size of each block in a tar archive. A member's header is one block.
 const TAR_BLOCK_BYTES: usize = 512;
@@ -45,8 +45,8 @@ impl ArchivePreview {
     /// and the block after that header.
     pub(super) fn first_blocks(&self) -> Vec<u8> {
         let mut blocks = Vec::new();
-        // A read error only shortens the result here, because the node reports a damaged archive
-        // later.
+        // Ignore a read error, and return the bytes that were read before it. If the archive is
+        // damaged, the node reports that later during the import.
         let _ = self.uncompressed().take(2 * TAR_BLOCK_BYTES as u64).read_to_end(&mut blocks);
         blocks
     }

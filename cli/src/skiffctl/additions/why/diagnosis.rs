@@ -1,5 +1,8 @@
-//! Fetches and formats the diagnosis that `why` prints. The diagnosis lists the steps of a trace
-//! that are not done, with the root cause first.
+//! Fetches and formats the list of an object's problems that `skiffctl why` prints.
+//!
+//! The API server follows the object through the steps from its creation to its traffic, such as
+//! scheduling and starting containers. The result is called a trace. `why` prints the steps that
+//! have not succeeded, with the root cause first.
 
 use std::collections::BTreeSet;
 
@@ -59,8 +62,8 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
         if let Some(advice) = &step.advice {
             text += &format!("  → {}\n", complete_remedy(&escape_controls(advice)));
         }
-        // Take the log from any step with the same message, because the node of the first replica
-        // may not have responded.
+        // Several replicas may have failed with this message. Print the container log of any one of
+        // them, because the first replica has no log if its node did not respond.
         let mut alike = trace.steps.iter().rev().filter(|other| other.message == step.message);
         if let Some(log) = alike.find_map(|other| logs.get(&other.id)) {
             for line in &log.lines {

@@ -1,5 +1,5 @@
-//! Implements `why`, which explains the scheduler's decision for a pod, and what else is wrong with
-//! an object.
+//! Implements `skiffctl why`. The command explains why the scheduler chose a node for a pod, or why
+//! it found none. It also lists other problems of the object.
 
 pub(crate) mod connect;
 pub(crate) mod diagnosis;
@@ -76,8 +76,8 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
                 "cannot parse the server's response, because the server has another version; \
                  try -o json",
             )?;
-        // If a step has failed, hide the nodes' scores, because they would distract from the
-        // failure.
+        // If the object's trace has found a failure, hide the table with the scheduler's scores for
+        // the nodes. The table would distract from the failure.
         if trace.as_ref().is_ok_and(|found| found.trace.state == State::Failed) {
             explanation.ranking.clear();
         }

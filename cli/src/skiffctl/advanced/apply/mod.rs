@@ -459,8 +459,8 @@ pub(crate) fn encode_json_like_go(value: &Value) -> anyhow::Result<String> {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     let text = serde_json::to_string(&sorted)?;
-    // In JSON, these characters occur only inside strings, so they can be replaced in the whole
-    // text.
+    // Escape `<`, `>`, `&` and the Unicode line and paragraph separators, as Go does. In JSON they
+    // can occur only inside strings, so it is safe to replace them in the whole text.
     Ok(text
         .replace('<', "\\u003c")
         .replace('>', "\\u003e")

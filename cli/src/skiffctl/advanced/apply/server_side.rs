@@ -126,8 +126,9 @@ fn plan_takeover_of_client_side_fields(live: &Value, manager: &str) -> Option<Va
     let (client_side_entries, mut new_entries): (Vec<Value>, Vec<Value>) =
         managed_fields.iter().cloned().partition(is_client_side_apply);
     let newest = client_side_entries.last()?.clone();
-    // Extend the manager's existing entry. Without such an entry, start from the newest
-    // client-side entry.
+    // Choose the entry of `managedFields` that receives the transferred fields. This is the entry
+    // of `manager` if there is one. Otherwise start from the newest entry that a client-side apply
+    // has written.
     let mut entry = match new_entries.iter().position(is_apply_by_manager) {
         Some(index) => new_entries.remove(index),
         None => newest,
@@ -138,9 +139,9 @@ fn plan_takeover_of_client_side_fields(live: &Value, manager: &str) -> Option<Va
         // A set of fields is stored as nested JSON objects, so merging two sets gives their union.
         apply_merge(entry.place(&["fieldsV1"]), &client_side_entry["fieldsV1"]);
     }
-    // Give the last-applied annotation a separate field manager, so that the next apply does not
-    // remove the annotation. `--prune` needs the annotation, and the server keeps it up to date for
-    // the default field manager.
+    // Make a separate field manager the owner of the last-applied annotation. Otherwise the next
+    // apply would remove the annotation, which `--prune` needs. Do this only for the default field
+    // manager, because the server keeps the annotation up to date only for that manager.
     if manager == DEFAULT_MANAGER && live["metadata"]["annotations"][LAST_APPLIED].is_string() {
         let mut annotation_entry = entry.clone();
         annotation_entry.put(&["manager"], json!(ANNOTATION_MANAGER));

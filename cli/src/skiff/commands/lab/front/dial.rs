@@ -1,8 +1,9 @@
-//! Connects to a Service of a lab along the same path as a real client.
+//! Connects to a Service in a lab (a test cluster on this computer) along the same path as a real
+//! client.
 //!
-//! A connection goes from the lab's switch to a node port. If the Service has no node port, it goes
-//! from a node to the cluster IP. So the nodes' rules balance, refuse and drop the connection as
-//! they would for any client.
+//! A connection goes from the bridge between the lab's machines to a node port. If the Service has
+//! no node port, it goes from a node to the cluster IP. So the nodes' rules balance, refuse and
+//! drop the connection as they would for any client.
 //!
 //! Each connection reads the Service from the API again. While the API is down, the last result is
 //! used, because Services keep working without the API.
@@ -44,8 +45,8 @@ const API_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct ServiceDialler {
     lab: Lab,
     api: SocketAddr,
-    /// The API client. It is created on first use, because the front proxy starts before the
-    /// kubeconfig exists.
+    /// The client for the lab's API server. It is created on first use, because this process starts
+    /// before the lab's kubeconfig exists.
     client: OnceCell<Client>,
     cache: Mutex<HashMap<Target, ResolvedServicePort>>,
 }

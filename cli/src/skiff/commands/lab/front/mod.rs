@@ -50,8 +50,9 @@ pub(super) fn run(lab: &Lab) -> anyhow::Result<()> {
     Ok(served?)
 }
 
-/// Starts the front proxy, or makes a running proxy reload the list of masters. A proxy of an older
-/// release is replaced.
+/// Starts the lab's front proxy, which is the process that forwards loopback ports of the host into
+/// the lab. If the proxy is already running, makes it reload the list of masters. A proxy of an
+/// older release is replaced.
 pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient> {
     let front = FrontProxyClient(lab.plan.port);
     if front.send_request(&Request::Reload).await.is_err() {
@@ -66,11 +67,14 @@ pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient
     Ok(front)
 }
 
-/// Chooses the host port for the lab's API, and saves it. Uses the `wanted` port if one is given.
+/// Chooses the loopback port at which the lab serves its API, and saves it. Uses the `wanted` port
+/// if one is given.
 ///
-/// Otherwise, the port changes only if the front proxy is down and the port is unusable. A port is
-/// unusable if it is taken, or if the host of Skiff's container cannot reach it. Clients find the
-/// proxy by this port, so a taken port could lead them to another lab.
+/// Otherwise the lab keeps its port, unless its proxy is not running and one of these is true:
+///
+/// - Another process has taken the port. Clients find the lab's proxy by this port, so they could
+///   reach another lab.
+/// - Skiff runs in a container, and the port cannot be reached from outside that container.
 pub(super) fn ensure_api_port(lab: &mut Lab, wanted: Option<u16>) -> anyhow::Result<()> {
     let former = lab.plan.port;
     let is_usable = || {
@@ -160,8 +164,8 @@ where
 type OpenPort = (u16, AbortOnDropHandle<()>);
 
 struct ForwardedPorts {
-    /// The host's network namespace, in which ports are opened. This process itself runs in the
-    /// namespace of the lab's switch.
+    /// The host's network namespace, in which the listening ports are opened. This process itself
+    /// runs in another namespace, which contains the bridge that connects the lab's machines.
     host: File,
     masters: LoadBalancer,
     dialler: Arc<ServiceDialler>,

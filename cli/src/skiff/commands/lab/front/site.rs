@@ -59,7 +59,8 @@ async fn relay_request(
     }
     let stream = dialler.connect(target).await?;
     let stream: Box<dyn Stream> = match site.tls {
-        // The certificate is not verified, because the connection never leaves the lab.
+        // Connect to the gateway with TLS, but do not verify its certificate. This is safe, because
+        // the connection stays inside the test cluster on this computer.
         true => Box::new(connect_tls(unchecked(), server_name(&host)?, stream).await?),
         false => Box::new(stream),
     };
@@ -81,8 +82,11 @@ async fn relay_request(
     Ok(response)
 }
 
-/// Returns the host name to forward for the `Host` header that the client `sent`. A loopback name
-/// means `site`. `NAME.localhost`, which browsers resolve to the loopback address, means `NAME`.
+/// Chooses the `Host` header for a forwarded request. `sent` is the header that the client has
+/// sent, and `site` is the host name of the Ingress or Gateway.
+///
+/// If the client used a loopback name such as `127.0.0.1`, the result is `site`. If it used
+/// `NAME.localhost`, which browsers resolve to the loopback address, the result is `NAME`.
 fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> &'a str {
     match sent.rsplit_once(':').map_or(sent, |(name, _)| name) {
         name if [site, "127.0.0.1", "localhost", "[::1]"].contains(&name) => site,

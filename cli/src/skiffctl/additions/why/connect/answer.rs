@@ -26,7 +26,9 @@ pub(super) struct ConnectionReport {
     pub(super) service: Option<String>,
 }
 
-/// One server to which the destination leads, with the checks of the connection to that server.
+/// One IP address and port that the client may reach, such as one pod behind a Service. Also says
+/// whether the NetworkPolicies and the mesh allow the connection, and whether a process listens
+/// there.
 #[derive(Serialize)]
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,

@@ -23,8 +23,9 @@ use crate::skiffctl::shared::errors;
 
 /// The maximum number of endpoints whose sockets are checked.
 const MAX_CHECKED_SOCKETS: usize = 12;
-/// The timeout for fetching a node's packet counters. It is short, because the verdict does not
-/// depend on the counters.
+/// The timeout for fetching a node's counters of the packets that NetworkPolicies have allowed or
+/// denied. It is short, because `why connect` can tell without them whether a connection is
+/// allowed.
 const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The NetworkPolicy packet counters of each node that responded, by node name.
@@ -43,8 +44,9 @@ impl ConnectionExplainer<'_> {
         if lookup == DnsLookup::None {
             return;
         }
-        // If the address of cluster DNS is unknown, use `0.0.0.0`. Then only selectors and an
-        // `ipBlock` for all addresses can allow the query.
+        // Check the client's DNS query against its egress NetworkPolicies. If the IP address of
+        // cluster DNS is unknown, use `0.0.0.0` in its place. A rule can then allow the query only
+        // with selectors, or with an `ipBlock` that covers all addresses.
         let peer_address =
             self.cluster_dns_address().map_or(Ipv4Addr::UNSPECIFIED.into(), |dns| dns.ip());
         let dns = Pod::cluster_dns();
@@ -198,9 +200,11 @@ impl ConnectionExplainer<'_> {
         requests.await.into_iter().flatten().collect()
     }
 
-    /// Requests whether a process listens at `address`. `index` is the endpoint's position, because
-    /// only the first endpoints are checked. If there is no result, the returned value contains the
-    /// reason.
+    /// Asks the API server whether a process in a pod listens at `address`. If that cannot be found
+    /// out, the returned value contains the reason.
+    ///
+    /// `index` is the position of `address` among the destination's endpoints. Only the first
+    /// `MAX_CHECKED_SOCKETS` endpoints are checked.
     pub(super) async fn fetch_socket_state(
         &self,
         address: SocketAddr,
@@ -232,8 +236,9 @@ impl ConnectionExplainer<'_> {
         })
     }
 
-    /// Returns advice for each NetworkPolicy check that denies the connection, and for the server's
-    /// socket.
+    /// Returns suggestions for making the connection to `endpoint` work. There is one for each
+    /// NetworkPolicy check that denies the connection. Another may be added if no process listens
+    /// on the endpoint's port.
     pub(super) fn advice_for_endpoint(
         &self,
         endpoint: &Endpoint,

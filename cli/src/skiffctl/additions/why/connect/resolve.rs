@@ -1,5 +1,5 @@
-//! Finds the servers to which a destination leads, as cluster DNS and the forwarding rules of
-//! Services would.
+//! Finds the IP addresses and ports that a pod reaches when it connects to `HOST:PORT`. This module
+//! resolves names as cluster DNS does, and replaces a Service by its endpoints.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -17,9 +17,11 @@ use crate::skiffctl::shared::connect::Session;
 /// The maximum length of a chain of ExternalName Services that is followed.
 const MAX_ALIASES: usize = 5;
 
-/// The servers to which a destination leads, and the DNS query that finds them.
+/// The result of resolving a `HOST:PORT` for a client pod: the addresses that the pod would reach,
+/// and the kind of DNS query that it would send first.
 pub(super) struct ResolvedDestination {
-    /// The addresses of the servers. The list is empty for a name outside the cluster.
+    /// The addresses that the client would reach, such as those of the pods behind a Service. The
+    /// list is empty for a host name outside the cluster.
     pub(super) servers: Vec<SocketAddr>,
     pub(super) lookup: DnsLookup,
 }
@@ -55,7 +57,8 @@ impl ConnectionExplainer<'_> {
             if cluster_ips.any(|cluster_ip| text(cluster_ip).parse() == Ok(ip)) {
                 return true;
             }
-            // An external address counts only together with one of the Service's ports.
+            // `ip` may be an external address of the Service. In that case, the connection goes to
+            // the Service only if it also uses one of the Service's ports.
             service_addresses(service).any(|address| address == ip)
                 && matching_service_port(service, to).is_some()
         };
