@@ -157,6 +157,9 @@ impl DryRun {
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WriteObjectArgs {
     /// Change nothing: `client` only shows the request, `server` also checks it
+    ///
+    /// With --dry-run=client, the change is not sent to the API server. With --dry-run=server, the
+    /// API server validates the change, but does not store it.
     #[arg(long, value_enum, default_value_t, hide_possible_values = true, value_name = "MODE")]
     pub(super) dry_run: DryRun,
     /// Output format: json, yaml, name, jsonpath=…, go-template=…

@@ -85,8 +85,8 @@ pub(crate) fn user_flags_as_env_variables(
         let name = flag.get_long().unwrap_or(id);
         let Some(variable) = flag.get_env() else {
             bail!(
-                "--{name} is for a single start and cannot be saved in a service; give it to \
-                 `skiff {}`",
+                "--{name} is for a single start and cannot be saved in a service, which would \
+                 use it at every start; give it to `skiff {}`",
                 command.get_name()
             )
         };
@@ -109,7 +109,10 @@ fn value_to_text(value: &OsStr, is_path: bool) -> anyhow::Result<String> {
     };
     match value.into_string() {
         Ok(text) if !text.contains(['\n', '\r', '\0']) => Ok(text),
-        _ => bail!("the value of a service's flag must be one line of UTF-8 text"),
+        _ => bail!(
+            "cannot save this value for the systemd service: the value of a service's flag must \
+             be one line of UTF-8 text"
+        ),
     }
 }
 

@@ -49,9 +49,15 @@ enum KeyCommand {
     /// Put the cluster's keys into this master's backups, encrypted with a recovery key
     Recovery {
         /// File with the recovery key; if the file name is new, a new key is created
+        ///
+        /// A file name is new if the file does not exist, and you have never given this name to
+        /// `skiff key recovery` before.
         #[arg(value_name = "KEY")]
         file: PathBuf,
         /// Create a new key if the file does not exist, even if its name was used before
+        ///
+        /// If you gave the same file name to `skiff key recovery` earlier, Skiff normally assumes
+        /// that you have moved the file to a safe place, and keeps the current key.
         #[arg(long)]
         replace: bool,
     },
@@ -121,8 +127,8 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     };
     ensure!(
         !replace || !masters.iter().any(is_present_key),
-        "{shown} contains the present recovery key, so it cannot replace that key; for a new \
-         key, name a file that does not exist"
+        "--replace needs a different key: {shown} contains the present recovery key, so it \
+         cannot replace that key; for a new key, name a file that does not exist"
     );
     let mut replaced = Vec::new();
     for master in &masters {
@@ -140,9 +146,9 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
     let is_further_master = masters == [dir] && skiff_lifecycle::disk::has_joined(dir);
     if verb == "created" && replaced.is_empty() && is_further_master {
         eprintln!(
-            "warning: if another master already has a recovery key, this master's backups now need \
-             a different key. To use one key for all, copy the other master's key file to {shown}, \
-             and repeat this command"
+            "warning: each master stores its own recovery key. So if another master already has \
+             a recovery key, this master's backups now need a different key. To use one key for \
+             all, copy the other master's key file to {shown}, and repeat this command"
         );
     }
     for former in replaced {
@@ -228,7 +234,8 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
     ensure!(
         encryption_keys.all(|other| skiff_store::key_id(&other) != key.id()),
         "{shown} contains a key of Secrets, which cannot be a recovery key because it must not \
-         decrypt anything new after a rotation; {ADVICE}"
+         decrypt anything new after a rotation. As a recovery key, it would still open new \
+         backups after `skiff key rotate` has replaced it; {ADVICE}"
     );
     Ok(key)
 }
@@ -256,11 +263,18 @@ async fn send_key_request(
         tokio::time::timeout(RESPONSE_TIMEOUT, client.request(request.body(Vec::new())?)).await;
     match response.context(NO_RESPONSE)? {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => {
-            bail!("this master's release cannot rotate the key; upgrade every master first")
+            bail!(
+                "this master's release cannot rotate the key that encrypts Secrets; upgrade \
+                 every master first"
+            )
         }
         // After a server error, the write may still take effect.
         Err(kube::Error::Api(status)) if status.code >= 500 => {
-            bail!("{}; `skiff key status` shows whether the key has changed", status.message)
+            bail!(
+                "{}; `skiff key status` shows whether the key has changed (the key that \
+                 encrypts Secrets)",
+                status.message
+            )
         }
         Err(kube::Error::Api(status)) => bail!("{}", status.message),
         response => response.context(NO_RESPONSE),

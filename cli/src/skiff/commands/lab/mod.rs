@@ -143,7 +143,10 @@ async fn run_more_command(
     command: AdditionalLabCommand,
     lock: Option<File>,
 ) -> anyhow::Result<()> {
-    let lock = lock.as_ref().context("the lab is not locked");
+    let lock = lock.as_ref().context(
+        "this command needs the lock that keeps other commands from changing the lab, but the \
+         lab is not locked",
+    );
     let dir = &lab.plan.dir;
     match command {
         AdditionalLabCommand::Pause { parts } => {

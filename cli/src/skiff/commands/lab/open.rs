@@ -166,8 +166,8 @@ async fn wait_for_served_object(
         );
         ensure!(
             began.elapsed() < START_TIMEOUT,
-            "{name} gets no address for TCP within the time limit; see \
-             `skiffctl describe {named}`"
+            "cannot forward a local port: {name} gets no address for TCP within the time limit, \
+             so the gateway does not seem to serve it; see `skiffctl describe {named}`"
         );
         sleep(POLL_INTERVAL).await;
     }

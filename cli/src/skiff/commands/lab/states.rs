@@ -63,7 +63,8 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         ));
         for machine in lab.plan.machines.iter().filter(|machine| lab.pid(machine).is_none()) {
             eprintln!(
-                "skiff: {} is down now, but it will run after a reset to this state",
+                "skiff: a saved state does not record which machines are stopped: {} is down \
+                 now, but it will run after a reset to this state",
                 machine.name
             );
         }
@@ -80,7 +81,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
     front::ensure_api_port(lab, None)?;
-    let access = prepare_restored_stores(lab, &later).context("cannot prepare the saved stores")?;
+    let access = prepare_restored_stores(lab, &later).context(
+        "cannot prepare the saved stores (the copies of the masters' databases) for the restart",
+    )?;
     for line in access.report_revoked(&lab.plan.dir) {
         eprintln!("skiff: {}", skiff_advice::complete(&line));
     }
@@ -175,7 +178,9 @@ async fn reset_pods_to_pending(lab: &Lab, client: &Client) -> kube::Result<BTree
             api.patch_status(&pod.name_any(), &PatchParams::default(), &status).await
         {
             eprintln!(
-                "warning: cannot reset the status of pod {}, so it counts as restarted: {error}",
+                "warning: cannot reset the status of pod {}, so it counts as restarted: \
+                 {error}. Its containers no longer exist, and the node's agent will treat that \
+                 as a crash",
                 pod_key(pod)
             );
         }

@@ -39,7 +39,8 @@ pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyh
     let Some(namespace) = namespace_api(client).get_opt(user).await? else { return Ok(false) };
     ensure!(
         is_user_namespace(&namespace),
-        "namespace {user} exists and does not belong to a user; choose another name"
+        "each user gets a namespace with the user's name, but namespace {user} exists and does \
+         not belong to a user; choose another name"
     );
     ensure!(
         namespace.meta().deletion_timestamp.is_none(),

@@ -49,7 +49,8 @@ impl<'a> UserKubeconfig<'a> {
         let new_path = self.path.with_extension(format!("kubeconfig.kept-{now}"));
         skiff_files::rename(&self.path, &new_path)?;
         eprintln!(
-            "skiff: the earlier file is not for this cluster, and is now {}",
+            "skiff: a kubeconfig with this name already existed; the earlier file is not for \
+             this cluster, and is now {}",
             new_path.display()
         );
         Ok(())

@@ -63,7 +63,10 @@ impl AllRoleBindings {
         for (subject, binding) in
             self.describe_matching_subjects(UserInRoleBindings { user, owns_namespace: true })
         {
-            eprintln!("warning: {user} has further rights, because {binding} refers to {subject}");
+            eprintln!(
+                "warning: in addition to the rights of a normal user, {user} has further \
+                 rights, because {binding} refers to {subject}"
+            );
         }
     }
 
@@ -72,8 +75,9 @@ impl AllRoleBindings {
     pub(super) fn warn_of_roles_left_by_removed_user(&self, holder: UserInRoleBindings<'_>) {
         for (subject, binding) in self.describe_matching_subjects(holder) {
             eprintln!(
-                "warning: {binding} still refers to {subject}; the next user {} gets these \
-                 rights, unless you change the binding or remove the user with --purge",
+                "warning: {binding} still refers to {subject}; if this name is used again, the \
+                 next user {} gets these rights, unless you change the binding or remove the \
+                 user with --purge",
                 holder.user
             );
         }
@@ -142,7 +146,10 @@ async fn remove_from_binding(
         }
         return Ok(());
     }
-    bail!("another program keeps changing the binding")
+    bail!(
+        "cannot remove the user from a role binding, because another program keeps changing the \
+         binding"
+    )
 }
 
 fn rbac_api(client: &Client, resource: &str, namespace: &str) -> Api<Value> {

@@ -50,6 +50,9 @@ pub(crate) struct UserArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add users and write NAME.kubeconfig; for existing users, renew the file and change the quota
+    ///
+    /// If a user already exists, the command writes a new token to the user's kubeconfig file, and
+    /// applies the quota flags that you give.
     Add(Box<AddUsersArgs>),
     /// List the users, and how much of their quotas they use
     List,
@@ -59,6 +62,8 @@ enum Action {
         #[arg(required = true, value_parser = parse_user_name)]
         names: Vec<String>,
         /// Remove NAME-1 to NAME-N instead of NAME
+        ///
+        /// For example, `student --count 3` removes the users student-1, student-2 and student-3.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: Option<u32>,
         /// Also delete the users' namespaces with pods and volumes, and remove the users from all
@@ -74,6 +79,8 @@ struct AddUsersArgs {
     #[arg(required = true, value_parser = parse_user_name)]
     names: Vec<String>,
     /// Add NAME-1 to NAME-N instead of NAME
+    ///
+    /// For example, `student --count 3` adds the users student-1, student-2 and student-3.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     count: Option<u32>,
     /// Invalidate the users' earlier kubeconfigs, for example if one was lost
@@ -105,6 +112,9 @@ struct AddUsersArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     storage: Option<String>,
     /// Limit for the sum of a user's ephemeral storage limits [default: 32Gi for every 16 pods]
+    ///
+    /// The default grows with --pods: it is 32Gi for up to 16 pods, 64Gi for up to 32 pods, and so
+    /// on.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     ephemeral_storage: Option<String>,
 }
@@ -243,7 +253,11 @@ async fn remove_users(
             .await
             .with_context(|| format!("nobody was removed from the cluster in {}", dir.display()))?;
     }
-    eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
+    eprintln!(
+        "skiff: revoking the access of users: removing {} from the cluster in {}",
+        names.join(", "),
+        dir.display()
+    );
     let action = if purge { revoked::Action::PurgeUser } else { revoked::Action::RemoveUser };
     let grants = AllRoleBindings::read(client).await?;
     for user in names {
@@ -277,12 +291,15 @@ async fn record_revocation(
 fn parse_user_name(text: &str) -> anyhow::Result<String> {
     if !dns1123_label(text).is_empty() {
         bail!(
-            "the name is also used for a namespace: use up to 63 small letters, digits and \
-             inner dashes"
+            "invalid user name; the name is also used for a namespace: use up to 63 small \
+             letters, digits and inner dashes (no dash at the start or end)"
         );
     }
     if text == "default" || text.starts_with("kube-") || text.starts_with("skiff-") {
-        bail!("the cluster keeps this name for itself; choose another");
+        bail!(
+            "a user name cannot be `default`, or start with `kube-` or `skiff-`: the cluster \
+             keeps this name for itself; choose another"
+        );
     }
     Ok(text.to_owned())
 }

@@ -200,7 +200,9 @@ async fn load_archive_on_node(
 /// Parses the last line of the response that a node sends after it has received an image archive.
 /// Returns the names of the loaded images, or the node's error.
 fn parse_load_result(line: &str) -> anyhow::Result<Vec<String>> {
-    let reply: Value = serde_json::from_str(line).context("the node did not report a result")?;
+    let reply: Value = serde_json::from_str(line).context(
+        "cannot tell whether the images were loaded, because the node did not report a result",
+    )?;
     if let Some(error) = reply["error"].as_str() {
         bail!("{error}");
     }

@@ -47,6 +47,8 @@ pub(super) struct CheckArgs {
     #[arg(short = 'A', long)]
     all_namespaces: bool,
     /// The ConfigMap of ingress-nginx, if the check does not find it automatically
+    ///
+    /// `skiffctl ingress check` reads the global settings of ingress-nginx from this ConfigMap.
     #[arg(long, value_name = "NAMESPACE/NAME")]
     configmap: Option<String>,
     /// Assume this value for the gateway's setting ingress-nginx-defaults
@@ -93,7 +95,7 @@ async fn check_and_print_report(
     if let Some(name) = &input.config_map {
         ensure!(
             input.objects.iter().any(|object| Name::of(object) == *name),
-            "{name} of --configmap was not found"
+            "cannot read the settings of ingress-nginx: {name} of --configmap was not found"
         );
     }
     let differences =

@@ -28,9 +28,9 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
         revisions.push(match session.get(&kind.object_path("", name)).await {
             Ok(crd) if is_own(&crd) => Some(crd["metadata"]["resourceVersion"].clone()),
             Ok(_) => bail!(
-                "the CRD {name} belongs to an Istio installation, so nothing is changed; if \
-                 Istio is not running, add the label {}={} to a CRD to make the mesh use the \
-                 objects of that CRD",
+                "the CRD {name} belongs to an Istio installation, so nothing is changed. \
+                 Skiff's mesh can take over such a CRD: if Istio is not running, add the label \
+                 {}={} to a CRD to make the mesh use the objects of that CRD",
                 LABEL.0,
                 LABEL.1
             ),

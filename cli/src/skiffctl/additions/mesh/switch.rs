@@ -22,6 +22,9 @@ pub(super) struct MeshEnableOrDisableArgs {
     #[arg(value_name = "NAMESPACE")]
     name: String,
     /// Maximum time to wait for the pods; with 0, only the label is changed
+    ///
+    /// The command changes the namespace's label that turns the mesh on or off. Then it waits until
+    /// the namespace's pods have joined or left the mesh.
     #[arg(long, default_value = "2m", allow_hyphen_values = true)]
     timeout: String,
 }

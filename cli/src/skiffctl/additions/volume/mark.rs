@@ -107,7 +107,8 @@ pub(super) async fn check_volume_unused(
             let endangered = Endangered::by_scaling_down(client, volume).await?;
             ensure!(
                 endangered.is_empty(),
-                "pod {pod} on node {node} uses the volume, but do not stop that pod yet: {}",
+                "pod {pod} on node {node} uses the volume, but do not stop that pod yet, \
+                 because files could be lost: {}",
                 endangered.warning()
             );
             bail!(

@@ -42,6 +42,9 @@ pub(super) struct MoveVolumesArgs {
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// Use the files that the new node already has, without copying or deleting anything
+    ///
+    /// The new node is the node in --to. Use this flag if that node already has a copy of the
+    /// volume's files, for example after you have restored an older backup.
     #[arg(long, conflicts_with = "from")]
     adopt: bool,
 }
@@ -163,14 +166,15 @@ async fn move_volume_to_node(
             let other = other.name_any();
             ensure!(
                 is_named,
-                "node {other} has files of the volume that may be newer than the backup; keep \
-                 these files with {}, or use the backup's files with \
-                 `skiffctl volume move pv/{name} --to {to}`",
+                "the volume waits to be restored from a backup, but node {other} has files of \
+                 the volume that may be newer than the backup; keep these files with {}, or use \
+                 the backup's files with `skiffctl volume move pv/{name} --to {to}`",
                 command_to_use_files_on_node(volume, &other)
             );
             warn(&format!(
-                "the volume's files on node {other} remain there unused, although they may be \
-                 newer than the backup"
+                "the volume will be restored from the backup on another node. So the volume's \
+                 files on node {other} remain there unused, although they may be newer than the \
+                 backup"
             ));
         }
         change_node_of_pending_restore(client, &name, target, is_named).await?;
@@ -254,7 +258,11 @@ async fn change_node_of_pending_restore(
 ) -> anyhow::Result<PersistentVolume> {
     let redirect = |latest: &mut PersistentVolume| {
         let is_waiting_for_restore = Transfer::of(latest) == Some(Transfer::Restore);
-        ensure!(is_waiting_for_restore, "the volume was restored in the meantime; try again");
+        ensure!(
+            is_waiting_for_restore,
+            "cannot change the node for the volume's restore, because the volume was restored \
+             in the meantime; try again"
+        );
         // With the annotation `RESTORE_ON`, the restore goes ahead even if other nodes have files
         // of the volume. Set it only in two cases: the user has named this volume explicitly
         // instead of using `--from`, or `target` is already the volume's node.
@@ -322,7 +330,12 @@ pub(super) async fn cancel_transfer(
 ) -> anyhow::Result<()> {
     let release = |latest: &mut PersistentVolume| {
         let is_clone = matches!(Transfer::of(latest), Some(Transfer::Clone { .. }));
-        ensure!(!is_clone, "{} is being cloned; to stop that, delete the claim", shown(latest));
+        ensure!(
+            !is_clone,
+            "cannot cancel this transfer, because {} is being cloned; to stop that, delete the \
+             claim",
+            shown(latest)
+        );
         latest.annotations_mut().remove(TRANSFER);
         latest.annotations_mut().remove(RESTORE_ON);
         Ok(())

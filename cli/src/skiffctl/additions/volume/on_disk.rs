@@ -89,9 +89,9 @@ pub(super) async fn warn_about_orphaned_directories(
         });
         if name.starts_with("pvc-") && !is_known {
             warn(&format!(
-                "node {node_name} has {dir}/{name}, which no volume uses, so this directory is \
-                 neither moved nor backed up; to keep its files, pack them into a tar and load \
-                 that with `skiffctl volume import`"
+                "node {node_name} has {dir}/{name}, which no volume uses. Therefore this \
+                 directory is neither moved nor backed up. If you want to keep its files, pack \
+                 them into a tar and load that with `skiffctl volume import`"
             ));
         }
     }

@@ -23,9 +23,16 @@ const MAX_SHOWN_NODES: usize = 50;
 #[derive(Debug, Args)]
 pub(crate) struct WhyArgs {
     /// One of: POD, TYPE/NAME, `connect POD HOST:PORT`, `connect POD METHOD URL`, `METHOD URL`
+    ///
+    /// With POD or TYPE/NAME, the command explains the object's scheduling and its problems. With
+    /// `connect`, it explains whether a pod can reach a destination. With METHOD URL, it explains
+    /// how the gateway routes an HTTP request.
     #[arg(required = true, num_args = 1..=4)]
     target: Vec<String>,
     /// Add a header to the request that is explained, as NAME: VALUE
+    ///
+    /// Use this flag together with METHOD URL, where the command explains how an HTTP request would
+    /// be routed.
     #[arg(short = 'H', long)]
     header: Vec<String>,
     /// Output format; for a pod or workload, the output is the scheduler's decision

@@ -63,7 +63,8 @@ pub(super) async fn apply(
         let cause = format_error(&error);
         warn(&format!(
             "{display_name} is applied, but it keeps the other fields from its earlier \
-             client-side apply, because they could not be removed: {cause}"
+             client-side apply (fields that are no longer in the manifest), because they could \
+             not be removed: {cause}"
         ));
         applied
     }))

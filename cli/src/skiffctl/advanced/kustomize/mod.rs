@@ -172,7 +172,8 @@ fn load_and_transform_resources(
         fields::check_kustomization(kustomization, &content)?;
         if depth > 0 && parent.is_some() != (kustomization["kind"] == "Component") {
             bail!(
-                "the directory is listed in the wrong field; list the kind Component under \
+                "the directory is listed in the wrong field; check the `kind` in its \
+                 kustomization file. In the including file, list the kind Component under \
                  components, and the kind Kustomization under resources"
             );
         }

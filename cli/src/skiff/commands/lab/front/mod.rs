@@ -60,7 +60,11 @@ pub(super) async fn ensure_running(lab: &Lab) -> anyhow::Result<FrontProxyClient
         lab.ensure_front()?;
         while front.send_request(&Request::Reload).await.is_err() {
             let dir = lab.plan.dir.display();
-            ensure!(is_running(lab), "the front proxy exited; its log is {dir}/front.log");
+            ensure!(
+                is_running(lab),
+                "cannot forward ports of the host into the lab, because the front proxy exited; \
+                 its log is {dir}/front.log"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -191,7 +195,8 @@ impl ForwardedPorts {
             matches!(request, Request::Open(Target { site: None, .. }, None));
         ensure!(
             is_root || is_allowed_for_any_user,
-            "this request to the lab's front proxy needs root"
+            "this request to the lab's front proxy needs root; without root, you can only ask \
+             the proxy to forward any free local port to a Service"
         );
         match request {
             Request::Open(target, wanted) => return self.open_port(target, wanted).await,
@@ -216,8 +221,8 @@ impl ForwardedPorts {
         let listen = |open: &BTreeMap<Target, OpenPort>| -> anyhow::Result<OpenPort> {
             ensure!(
                 open.len() < MAX_PORTS,
-                "{MAX_PORTS} ports are open; delete Services, or close all ports with \
-                 `skiff lab close`"
+                "the lab cannot forward more local ports: {MAX_PORTS} ports are open, which is \
+                 the limit; delete Services, or close all ports with `skiff lab close`"
             );
             self.listen(&target, wanted.unwrap_or(0))
         };
