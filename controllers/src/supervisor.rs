@@ -41,7 +41,7 @@ use crate::workloads::autoscaler::Autoscalers;
 use crate::workloads::cronjob::CronJobs;
 use crate::workloads::daemonset::DaemonSets;
 use crate::workloads::deployment::DeploymentController;
-use crate::workloads::disruption::{Disruptions, StaleDisruptions};
+use crate::workloads::disruption::{DisruptionTargetResetController, Disruptions};
 use crate::workloads::job::Jobs;
 use crate::workloads::replicaset::ReplicaSetController;
 use crate::workloads::statefulset::StatefulSets;
@@ -255,12 +255,12 @@ fn all_controllers(
         builder.controller_task(TaintEvictionController::new(context)),
         builder.controller_task(PodCollector::new(context)),
         builder.controller_task(Disruptions::new(context)),
-        builder.controller_task(StaleDisruptions::new(context)),
+        builder.controller_task(DisruptionTargetResetController::new(context)),
         builder.controller_task(crate::volume::SharedVolumeController::new(context)),
         builder.controller_task(EphemeralVolumeController::new(context)),
-        builder.controller_task(crate::volume::VolumePreparer::new(context)),
+        builder.controller_task(crate::volume::VolumePreparationController::new(context)),
         builder.controller_task(crate::volume::VolumeRecorder::new(context)),
-        builder.controller_task(crate::volume::VolumeHoldController::new(&Context {
+        builder.controller_task(crate::volume::RestoredVolumeUnblocker::new(&Context {
             client,
             ..context.clone()
         })),

@@ -329,7 +329,7 @@ fn plan_local_volume(
     });
     let mut volume = volume_from_json(object);
     if class.provisioner == SHARED_PROVISIONER {
-        shared::convert_to_shared(&mut volume, class, meta::name(&node.metadata));
+        shared::convert_to_shared_volume(&mut volume, class, meta::name(&node.metadata));
     }
     Ok(volume)
 }

@@ -40,8 +40,8 @@ pub(crate) use binder::VolumeBinder;
 pub(crate) use created::VolumeRecorder;
 pub(crate) use ephemeral::EphemeralVolumeController;
 pub(crate) use external_resize::report_resizes_that_skiff_cannot_do;
-pub(crate) use holds::VolumeHoldController;
-pub(crate) use prepare::VolumePreparer;
+pub(crate) use holds::RestoredVolumeUnblocker;
+pub(crate) use prepare::VolumePreparationController;
 pub(crate) use protection::{ClaimProtectionController, VolumeProtectionController};
 pub(crate) use shared::SharedVolumeController;
 

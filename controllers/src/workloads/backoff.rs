@@ -5,7 +5,7 @@
 //!
 //! - [`PodFailures`] delays the deletion of a failed pod that occupies a node (DaemonSet) or an
 //!   ordinal (StatefulSet). Meanwhile, users can see why the pod failed.
-//! - [`CreationAttempts`] delays the new pods of a workload while none of its new pods starts. It
+//! - [`PodCreationAttempts`] delays the new pods of a workload while none of its new pods starts. It
 //!   does not matter whether those pods fail, exit or are deleted.
 
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ const ATTEMPTS_WITHOUT_BACK_OFF: usize = 5;
 const MAX_CREATION_BACK_OFF: Duration = Duration::from_secs(60);
 
 /// The state of a workload that shows whether it makes progress. If any field changes, the back-off
-/// of [`CreationAttempts`] is reset.
+/// of [`PodCreationAttempts`] is reset.
 #[derive(Debug, PartialEq)]
 pub(crate) struct WorkloadProgress {
     pub(crate) uid: String,
@@ -40,20 +40,24 @@ pub(crate) struct WorkloadProgress {
 /// One attempt consists of as many pods as the workload lacks, which is the number of desired pods
 /// minus the number of running pods.
 #[derive(Debug)]
-pub(crate) struct CreationAttempts {
+pub(crate) struct PodCreationAttempts {
     progress: WorkloadProgress,
     created_pods: usize,
     next_attempt_at: Instant,
 }
 
-impl CreationAttempts {
+impl PodCreationAttempts {
     pub(crate) fn new(progress: WorkloadProgress, now: Instant) -> Self {
         Self { progress, created_pods: 0, next_attempt_at: now }
     }
 
     /// Returns whether the counted attempts are still relevant. They are relevant if the workload's
     /// progress has not changed and the last attempt was recent.
-    pub(crate) fn are_still_relevant(&self, progress: &WorkloadProgress, now: Instant) -> bool {
+    pub(crate) fn still_count_for_back_off(
+        &self,
+        progress: &WorkloadProgress,
+        now: Instant,
+    ) -> bool {
         let idle_time = now.saturating_duration_since(self.next_attempt_at);
         self.progress == *progress && idle_time < MAX_CREATION_BACK_OFF
     }
@@ -115,7 +119,7 @@ impl<P: Eq + Hash> PodFailures<P> {
     ///
     /// The new back-off is twice as long as the previous back-off. It starts again at the shortest
     /// value if the place has had no failure for a long time.
-    pub(crate) fn record_replacement(&mut self, place: P, now: Instant) {
+    pub(crate) fn record_failed_pod_replacement(&mut self, place: P, now: Instant) {
         let forget_after = self.max_back_off.saturating_mul(2);
         self.back_offs
             .retain(|_, back_off| now.saturating_duration_since(back_off.ends_at) <= forget_after);
@@ -144,7 +148,7 @@ mod tests {
         let mut back_off_seconds = Vec::new();
         for _ in 0..12 {
             assert_eq!(failures.remaining_back_off(&place("a"), now), None);
-            failures.record_replacement(place("a"), now);
+            failures.record_failed_pod_replacement(place("a"), now);
             let back_off = failures.remaining_back_off(&place("a"), now).unwrap();
             back_off_seconds.push(back_off.as_secs());
             now += back_off;
@@ -156,7 +160,7 @@ mod tests {
             "other nodes are not concerned"
         );
         now += 3 * MAX_BACK_OFF;
-        failures.record_replacement(place("a"), now);
+        failures.record_failed_pod_replacement(place("a"), now);
         assert_eq!(
             failures.remaining_back_off(&place("a"), now),
             Some(FIRST_BACK_OFF),

@@ -30,7 +30,7 @@ use crate::framework::meta;
 
 /// The objects that an owner keeps, adopts and releases.
 #[derive(Debug, PartialEq)]
-pub(crate) struct ClaimPlan<T> {
+pub(crate) struct OwnershipPlan<T> {
     /// The objects that belong to the owner and match its selector, including terminating objects.
     pub(crate) owned: Vec<Arc<T>>,
     /// The objects that match the selector and have no controller yet.
@@ -41,13 +41,13 @@ pub(crate) struct ClaimPlan<T> {
 
 /// Decides which of the `candidates` the owner keeps, adopts and releases. A terminating owner
 /// adopts nothing and releases nothing.
-pub(crate) fn plan_claim<T: Resource>(
+pub(crate) fn plan_adoptions_and_releases<T: Resource>(
     owner_uid: &str,
     owner_is_terminating: bool,
     selector: &Selector,
     candidates: Vec<Arc<T>>,
-) -> ClaimPlan<T> {
-    let mut claim = ClaimPlan { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+) -> OwnershipPlan<T> {
+    let mut claim = OwnershipPlan { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for candidate in candidates {
         let metadata = candidate.meta();
         let matches_selector = meta::selects(selector, metadata);
@@ -73,12 +73,12 @@ pub(crate) fn plan_claim<T: Resource>(
     claim
 }
 
-/// Releases and adopts the objects that `claim` lists, and returns all objects that the owner has
+/// Releases and adopts the objects that `plan` lists, and returns all objects that the owner has
 /// afterwards. Each adopted object is returned in the version from the API server's response.
-pub(crate) async fn apply_claim<O, T>(
+pub(crate) async fn apply_adoptions_and_releases<O, T>(
     client: &Client,
     owner: &O,
-    claim: ClaimPlan<T>,
+    plan: OwnershipPlan<T>,
 ) -> Result<Vec<Arc<T>>, Error>
 where
     O: Resource<DynamicType = (), Scope = NamespaceResourceScope> + DeserializeOwned,
@@ -86,12 +86,12 @@ where
 {
     let namespace = meta::namespace(owner.meta());
     let api: Api<T> = Api::namespaced(client.clone(), namespace);
-    let mut owned = claim.owned;
+    let mut owned = plan.owned;
 
-    for object in claim.release {
-        release_object(&api, meta::uid(owner.meta()), &object).await?;
+    for object in plan.release {
+        remove_owner_reference(&api, meta::uid(owner.meta()), &object).await?;
     }
-    if claim.adopt.is_empty() {
+    if plan.adopt.is_empty() {
         return Ok(owned);
     }
 
@@ -114,7 +114,7 @@ where
         )));
     }
 
-    for object in claim.adopt {
+    for object in plan.adopt {
         let owner_reference = meta::controller_reference(owner);
         if let Some(adopted) = adopt_object(&api, owner_reference, &object).await? {
             owned.push(adopted);
@@ -144,7 +144,7 @@ where
 }
 
 /// Removes the owner reference with the UID `owner_uid` from `object`.
-async fn release_object<T>(api: &Api<T>, owner_uid: &str, object: &T) -> Result<(), Error>
+async fn remove_owner_reference<T>(api: &Api<T>, owner_uid: &str, object: &T) -> Result<(), Error>
 where
     T: Resource<DynamicType = ()> + DeserializeOwned,
 {
@@ -224,12 +224,14 @@ mod tests {
             ("dying owner", true, vec!["mine", "mine-deleting"], vec![], vec![]),
         ];
         for (name, deleting, owned, adopt, release) in cases {
-            let claim = plan_claim("uid-rs", deleting, &selector, candidates.clone());
+            let claim =
+                plan_adoptions_and_releases("uid-rs", deleting, &selector, candidates.clone());
             assert_eq!(names(&claim.owned), owned, "{name}");
             assert_eq!(names(&claim.adopt), adopt, "{name}");
             assert_eq!(names(&claim.release), release, "{name}");
         }
-        let everything = plan_claim("uid-rs", false, &Selector::default(), candidates);
+        let everything =
+            plan_adoptions_and_releases("uid-rs", false, &Selector::default(), candidates);
         assert!(everything.adopt.is_empty(), "an empty selector selects nothing");
     }
 
@@ -237,8 +239,8 @@ mod tests {
     async fn a_deleted_owner_fails_to_adopt_orphans() {
         let (client, _) = testing::fake_server([404]);
         let adopt = vec![pod_with_owner("orphan", "web", None, false)];
-        let claim = ClaimPlan { owned: Vec::new(), adopt, release: Vec::new() };
-        let claimed = apply_claim(&client, &testing::pod("owner"), claim).await;
+        let claim = OwnershipPlan { owned: Vec::new(), adopt, release: Vec::new() };
+        let claimed = apply_adoptions_and_releases(&client, &testing::pod("owner"), claim).await;
         assert!(matches!(claimed, Err(Error::Unfinished(_))));
     }
 }

@@ -34,7 +34,7 @@ use crate::framework::events::Severity::{self, Normal, Warning};
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
-use crate::workloads::backoff::{CreationAttempts, WorkloadProgress};
+use crate::workloads::backoff::{PodCreationAttempts, WorkloadProgress};
 
 /// The maximum number of pods that one pass creates or deletes. The watch events for these pods
 /// trigger the next pass, which continues the work.
@@ -73,7 +73,7 @@ fn default_event_message(
 
 /// Creates and deletes pods for one controller, and keeps the state that this needs for each of the
 /// controller's workloads.
-pub(crate) struct PodControl {
+pub(crate) struct WorkloadPodWriter {
     context: Context,
     /// The name under which the controller records Events.
     component: &'static str,
@@ -82,10 +82,10 @@ pub(crate) struct PodControl {
     /// The writes to pods that the cache does not show yet, for each workload.
     pub(crate) expectations: Expectations<Key>,
     /// The recent attempts of each workload to create pods. They determine the workload's back-off.
-    attempts: Mutex<HashMap<Key, CreationAttempts>>,
+    attempts: Mutex<HashMap<Key, PodCreationAttempts>>,
 }
 
-impl PodControl {
+impl WorkloadPodWriter {
     /// Creates a `PodControl` whose Events have the default messages.
     pub(crate) fn new(context: &Context, component: &'static str) -> Self {
         Self::with_event_messages(context, component, default_event_message)
@@ -138,7 +138,7 @@ impl PodControl {
         let mut attempts_by_workload = self.attempts.lock();
         let now = Instant::now();
         if let Some(attempts) = attempts_by_workload.get(key)
-            && !attempts.are_still_relevant(&progress, now)
+            && !attempts.still_count_for_back_off(&progress, now)
         {
             attempts_by_workload.remove(key);
         }
@@ -147,8 +147,9 @@ impl PodControl {
         if !creates_pods {
             return None;
         }
-        let attempts =
-            attempts_by_workload.entry(key.clone()).or_insert(CreationAttempts::new(progress, now));
+        let attempts = attempts_by_workload
+            .entry(key.clone())
+            .or_insert(PodCreationAttempts::new(progress, now));
         let remaining = attempts.remaining_back_off(now)?;
 
         // Tell the user why the missing pods are not created yet.
@@ -172,7 +173,7 @@ impl PodControl {
 
 /// A handle that creates and deletes the pods of one workload, such as one ReplicaSet.
 pub(crate) struct OwnedPods<'a> {
-    control: &'a PodControl,
+    control: &'a WorkloadPodWriter,
     /// The key of the workload that owns the pods.
     key: &'a Key,
     /// The API for pods in the workload's namespace.
@@ -261,7 +262,7 @@ impl OwnedPods<'_> {
                 // After a server error or a lost response, the pod may exist despite the error.
                 let was_rejected = matches!(&err, kube::Error::Api(status) if status.code < 500);
                 if !was_rejected {
-                    self.expect_pods_with_same_labels(pod).await;
+                    self.require_cache_to_show_similar_pods(pod).await;
                 }
                 Err(err).with_action_context(|| format!("create pod {}/{name}", self.key.namespace))
             }
@@ -273,7 +274,7 @@ impl OwnedPods<'_> {
     ///
     /// A request may have created a pod although no response arrived. If the next pass did not see
     /// that pod, the pass would create a second pod under another name.
-    async fn expect_pods_with_same_labels(&self, pod: &Pod) {
+    async fn require_cache_to_show_similar_pods(&self, pod: &Pod) {
         let labels = pod.metadata.labels.iter().flatten();
         let requirements: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
         let params = ListParams::default().labels(&requirements.join(","));
@@ -358,7 +359,7 @@ mod tests {
     async fn pods_are_listed_only_after_a_creation_with_an_unknown_outcome() {
         for (code, expected_requests) in [(403, 1), (504, 2)] {
             let (client, sent_requests) = testing::fake_server([code, 200]);
-            let control = PodControl::new(&testing::context(client), "test");
+            let control = WorkloadPodWriter::new(&testing::context(client), "test");
             let key = Key::new("default", "web");
             let pod = testing::pod("web");
             assert!(control.for_owner(&key, &pod).create_one(&pod).await.is_err());
@@ -369,7 +370,7 @@ mod tests {
     #[tokio::test]
     async fn a_pass_makes_and_deletes_a_bounded_number_of_pods() {
         let (client, sent_requests) = testing::fake_server([200]);
-        let control = PodControl::new(&testing::context(client), "test");
+        let control = WorkloadPodWriter::new(&testing::context(client), "test");
         let key = Key::new("default", "web");
         let pod = testing::pod("web");
         let pods = control.for_owner(&key, &pod);
@@ -382,7 +383,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pods_that_never_run_are_replaced_ever_more_slowly() {
-        let control = PodControl::new(&testing::context(testing::fake_server([200]).0), "test");
+        let control =
+            WorkloadPodWriter::new(&testing::context(testing::fake_server([200]).0), "test");
         let key = Key::new("default", "web");
         let pod = testing::pod("web");
         let running = ["a"; 8].map(|name| Arc::new(testing::ready_pod(name, testing::at(0))));

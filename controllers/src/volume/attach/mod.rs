@@ -92,20 +92,23 @@ impl Controller for AttachDetachController {
         {
             return Ok(NextReconcile::OnChange);
         }
-        let mut volume = observe::observe_volume(&self.context.caches, name, None);
+        let mut volume = observe::collect_csi_volume_state(&self.context.caches, name, None);
         let (overdue, next_countdown_step) = self.advance_detach_countdowns(&volume);
         if !plan_attach_steps(&volume, &overdue).is_empty() {
             let listed = self.attachment_api().list(&ListParams::default()).await;
             let listed = listed.with_action_context(|| "list volume attachments".into())?;
-            volume = observe::observe_volume(&self.context.caches, name, Some(listed));
+            volume = observe::collect_csi_volume_state(&self.context.caches, name, Some(listed));
         }
         // If a step fails on one node, the steps for the other nodes must still be applied.
         let mut outcome = Ok(());
         for step in plan_attach_steps(&volume, &overdue) {
-            outcome = self.apply_step(&volume, step).await.and(outcome);
+            outcome = self.apply_attach_or_detach_step(&volume, step).await.and(outcome);
         }
-        let next_warning =
-            volume.users.iter().filter_map(|user| self.warn_waiting_pod(&volume, user)).min();
+        let next_warning = volume
+            .users
+            .iter()
+            .filter_map(|user| self.record_attach_warning_for_pod(&volume, user))
+            .min();
         outcome.map(|()| next_countdown_step.or(next_warning).into())
     }
 }
@@ -114,7 +117,7 @@ impl AttachDetachController {
     /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<String>) {
         let queue = Queue::new();
-        observe::set_triggers(&queue, &context.caches);
+        observe::queue_volumes_on_cache_changes(&queue, &context.caches);
         let controller = Self {
             context: context.clone(),
             countdowns: Mutex::default(),
@@ -147,14 +150,18 @@ impl AttachDetachController {
         (overdue, next)
     }
 
-    async fn apply_step(&self, volume: &CsiVolume, step: AttachStep<'_>) -> Result<(), Error> {
+    async fn apply_attach_or_detach_step(
+        &self,
+        volume: &CsiVolume,
+        step: AttachStep<'_>,
+    ) -> Result<(), Error> {
         match step {
             AttachStep::Attach(node) => self.create_attachment(volume, node).await?,
             AttachStep::Report(node) => {
-                if !self.update_volumes_attached(volume, node, step).await? {
+                if !self.update_attached_volumes_in_node_status(volume, node, step).await? {
                     return Ok(());
                 }
-                for user in volume.users_on(node) {
+                for user in volume.pods_using_volume_on(node) {
                     let message = format!(
                         "AttachVolume.Attach succeeded {} ",
                         messages::for_volume(&user.source)
@@ -163,11 +170,11 @@ impl AttachDetachController {
                 }
             }
             AttachStep::Withdraw(node) => {
-                _ = self.update_volumes_attached(volume, node, step).await?
+                _ = self.update_attached_volumes_in_node_status(volume, node, step).await?
             }
             AttachStep::Detach(node, _) => {
                 let Some(attachment) = volume.managed_attachment_on(node) else { return Ok(()) };
-                self.update_volumes_attached(volume, node, step).await?;
+                self.update_attached_volumes_in_node_status(volume, node, step).await?;
                 let deleted = self.context.delete(attachment, meta::same_uid_preconditions).await;
                 deleted
                     .with_action_context(|| format!("detach {} from node {node}", volume.name))?;
@@ -178,7 +185,7 @@ impl AttachDetachController {
     }
 
     async fn create_attachment(&self, volume: &CsiVolume, node: &str) -> Result<(), Error> {
-        let users = volume.users_on(node);
+        let users = volume.pods_using_volume_on(node);
         let mut attachment = VolumeAttachment::default();
         attachment.metadata.name = Some(volume.attachment_name(node));
         let annotations = attachment.metadata.annotations.get_or_insert_default();
@@ -223,7 +230,7 @@ impl AttachDetachController {
 
     /// Reads the Node from the API server, and adds the volume to its `volumesAttached` or removes
     /// it, as `step` requires. Returns true if the Node was changed.
-    async fn update_volumes_attached(
+    async fn update_attached_volumes_in_node_status(
         &self,
         volume: &CsiVolume,
         name: &str,
@@ -234,7 +241,7 @@ impl AttachDetachController {
         let node = ignore_missing_object(name, api.get(name).await)
             .with_action_context(|| format!("get node {name}"))?;
         if let AttachStep::Detach(_, evidence) = step
-            && !evidence.is_true_for(&volume.name, node.as_ref())
+            && !evidence.applies_to_volume_on_node(&volume.name, node.as_ref())
         {
             return Err(Error::Unfinished(format!(
                 "cannot detach the volume yet because the cached node {name} is stale"
@@ -257,7 +264,11 @@ impl AttachDetachController {
 
     /// Records a warning Event for a pod whose volume cannot be attached, unless the same warning
     /// was recorded recently. Returns the time after which another warning may be due.
-    fn warn_waiting_pod(&self, volume: &CsiVolume, user: &VolumeUser) -> Option<Duration> {
+    fn record_attach_warning_for_pod(
+        &self,
+        volume: &CsiVolume,
+        user: &VolumeUser,
+    ) -> Option<Duration> {
         let now = meta::now();
         let Some(message) = obstacle::attach_warning(volume, user, now) else {
             return obstacle::time_until_next_warning(

@@ -23,7 +23,7 @@ use crate::volume::{bound_claim_uid, volume_name};
 /// Collects the pods, attachments and nodes of the CSI volume with the unique name `name`. If
 /// `listed` is given, it contains all attachments from the API server, and is used instead of the
 /// cache.
-pub(super) fn observe_volume(
+pub(super) fn collect_csi_volume_state(
     caches: &Caches,
     name: &str,
     listed: Option<Vec<VolumeAttachment>>,
@@ -108,7 +108,7 @@ fn has_running_container(pod: &Pod) -> bool {
 
 /// Subscribes `queue` to the caches, so that each change queues the unique names of the CSI volumes
 /// that it affects.
-pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
+pub(super) fn queue_volumes_on_cache_changes(queue: &Queue<String>, caches: &Caches) {
     queue.watches(&caches.volumes, |old, new| {
         Vec::from_iter(old.into_iter().chain(new).filter_map(|volume| csi_unique_name(volume)))
     });
@@ -130,7 +130,7 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
     let volumes = caches.volumes.clone();
     queue.watches(&caches.attachments, move |old, new| {
         new.or(old)
-            .map(|attachment| csi_names_of_attachment(&volumes, attachment))
+            .map(|attachment| csi_volume_names_in_attachment(&volumes, attachment))
             .unwrap_or_default()
     });
     let volumes = caches.volumes.clone();
@@ -149,7 +149,7 @@ pub(super) fn set_triggers(queue: &Queue<String>, caches: &Caches) {
                 names.extend(csi_names_of_claims(&volumes, pods::claim_keys(&pod)));
             }
             for attachment in attachments.find_by_index_key(&on_this_node) {
-                names.extend(csi_names_of_attachment(&volumes, &attachment));
+                names.extend(csi_volume_names_in_attachment(&volumes, &attachment));
             }
         }
         names
@@ -166,7 +166,7 @@ fn csi_names_of_claims(
     bound.filter_map(|volume| csi_unique_name(&volume)).collect()
 }
 
-fn csi_names_of_attachment(
+fn csi_volume_names_in_attachment(
     volumes: &Cache<PersistentVolume>,
     attachment: &VolumeAttachment,
 ) -> Vec<String> {

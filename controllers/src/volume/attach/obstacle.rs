@@ -26,7 +26,7 @@ pub(super) fn attach_warning(
 ) -> Option<String> {
     let node = pods::node_name(&user.pod);
     let source = &user.source;
-    if !volume.is_reason_true_on(DetachReason::Unreported, node) {
+    if !volume.detach_reason_applies_on_node(DetachReason::NotAllowedToMount, node) {
         return None;
     }
     if let Some(rival) = volume.conflicting_attachment(node) {
@@ -85,7 +85,7 @@ pub(super) fn attach_failure_message(user: &VolumeUser, cause: &str) -> String {
 /// Describes the pods that use the volume on the other node. Pods in the same namespace as `user`
 /// are listed by name. Pods in other namespaces are only counted.
 fn describe_other_users(volume: &CsiVolume, user: &VolumeUser, rival: &VolumeAttachment) -> String {
-    let others = volume.users_on(&rival.spec.node_name);
+    let others = volume.pods_using_volume_on(&rival.spec.node_name);
     let same_namespace =
         others.iter().filter(|other| other.pod.metadata.namespace == user.pod.metadata.namespace);
     let names = Vec::from_iter(same_namespace.map(|other| meta::name(&other.pod.metadata)));
@@ -106,12 +106,12 @@ fn advice_to_free_volume(volume: &CsiVolume, rival: &VolumeAttachment) -> String
         format!(
             "If node {node} does not use the volume, run: kubectl delete volumeattachment {name}"
         )
-    } else if volume.is_reason_true_on(DetachReason::Lost, node) {
+    } else if volume.detach_reason_applies_on_node(DetachReason::Lost, node) {
         format!(
             "Node {node} is not ready. If it is switched off, run: kubectl taint node {node} \
              {OUT_OF_SERVICE}:NoExecute"
         )
-    } else if volume.users_on(node).is_empty() {
+    } else if volume.pods_using_volume_on(node).is_empty() {
         format!(
             "Node {node} has to unmount the volume first; if that takes long, check the CSI \
              driver on that node"

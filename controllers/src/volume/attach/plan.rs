@@ -59,17 +59,17 @@ pub(super) enum DetachReason {
     /// timeout.
     Lost,
     /// The node was never allowed to mount the volume.
-    Unreported,
+    NotAllowedToMount,
 }
 
 impl DetachReason {
-    pub(super) fn is_true_for(self, volume: &str, node: Option<&Node>) -> bool {
+    pub(super) fn applies_to_volume_on_node(self, volume: &str, node: Option<&Node>) -> bool {
         match self {
             Self::Released => node.is_some_and(|node| {
                 is_out_of_service(node) || !volumes_in_use(node).iter().any(|name| name == volume)
             }),
             Self::Lost => !node.is_some_and(is_ready),
-            Self::Unreported => {
+            Self::NotAllowedToMount => {
                 node.is_some_and(|node| !attached_volumes(node).iter().any(|name| name == volume))
             }
         }
@@ -104,12 +104,12 @@ impl CsiVolume {
         attachments.find(|attachment| self.is_exclusive && attachment.spec.node_name != node)
     }
 
-    pub(super) fn users_on(&self, node: &str) -> Vec<&VolumeUser> {
+    pub(super) fn pods_using_volume_on(&self, node: &str) -> Vec<&VolumeUser> {
         self.users.iter().filter(|user| pods::node_name(&user.pod) == node).collect()
     }
 
-    pub(super) fn is_reason_true_on(&self, reason: DetachReason, node: &str) -> bool {
-        reason.is_true_for(&self.name, self.nodes.get(node).map(Arc::as_ref))
+    pub(super) fn detach_reason_applies_on_node(&self, reason: DetachReason, node: &str) -> bool {
+        reason.applies_to_volume_on_node(&self.name, self.nodes.get(node).map(Arc::as_ref))
     }
 
     /// Returns the nodes that have an attachment that this controller created and that is not
@@ -131,7 +131,8 @@ impl CsiVolume {
     pub(super) fn lost_nodes(&self) -> Vec<&str> {
         let mut nodes = self.nodes_with_attachment();
         nodes.retain(|node| {
-            self.users_on(node).is_empty() && self.is_reason_true_on(DetachReason::Lost, node)
+            self.pods_using_volume_on(node).is_empty()
+                && self.detach_reason_applies_on_node(DetachReason::Lost, node)
         });
         nodes
     }
@@ -144,8 +145,9 @@ pub(super) fn plan_attach_steps<'a>(
     overdue: &[String],
 ) -> Vec<AttachStep<'a>> {
     let mut steps = Vec::new();
-    let is_wanted = |node: &str| !volume.users_on(node).is_empty();
-    let is_unreported = |node: &str| volume.is_reason_true_on(DetachReason::Unreported, node);
+    let is_wanted = |node: &str| !volume.pods_using_volume_on(node).is_empty();
+    let is_unreported =
+        |node: &str| volume.detach_reason_applies_on_node(DetachReason::NotAllowedToMount, node);
 
     // First plan the detaches. If an exclusive volume has two attachments, the first in this sort
     // order is kept.
@@ -155,11 +157,13 @@ pub(super) fn plan_attach_steps<'a>(
         let reason = match is_wanted(node) {
             false if overdue.iter().any(|overdue_node| overdue_node == node) => DetachReason::Lost,
             false => DetachReason::Released,
-            true if volume.is_exclusive && place > 0 => DetachReason::Unreported,
+            true if volume.is_exclusive && place > 0 => DetachReason::NotAllowedToMount,
             true => continue,
         };
         steps.extend(
-            volume.is_reason_true_on(reason, node).then_some(AttachStep::Detach(node, reason)),
+            volume
+                .detach_reason_applies_on_node(reason, node)
+                .then_some(AttachStep::Detach(node, reason)),
         );
     }
 

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::AttachStep::{Attach, Detach, Report, Withdraw};
-use super::plan::DetachReason::{Lost, Released, Unreported};
+use super::plan::DetachReason::{Lost, NotAllowedToMount, Released};
 use super::*;
 use crate::podgc::OUT_OF_SERVICE;
 use crate::testing::{at, context, fake_server, typed};
@@ -69,7 +69,7 @@ fn context_with_volume(client: kube::Client, modes: &str, facts: [&str; 2]) -> C
 }
 
 fn observed_volume(modes: &str, facts: [&str; 2]) -> CsiVolume {
-    observe::observe_volume(
+    observe::collect_csi_volume_state(
         &context_with_volume(fake_server([500]).0, modes, facts).caches,
         NAME,
         None,
@@ -96,14 +96,15 @@ async fn an_exclusive_volume_has_one_node_and_the_other_pod_learns_why() {
         (["attached listed used down tainted", "pod"], Some(Detach("a", Released)), "Multi"),
         (["attached missing", "pod"], None, "delete volumeattachment"),
         (["attached foreign", "pod"], None, "delete volumeattachment"),
-        (["pod attached used", "pod attached used"], Some(Detach("b", Unreported)), "Multi"),
-        (["pod attached used", "pod attached listed"], Some(Detach("a", Unreported)), ""),
+        (["pod attached used", "pod attached used"], Some(Detach("b", NotAllowedToMount)), "Multi"),
+        (["pod attached used", "pod attached listed"], Some(Detach("a", NotAllowedToMount)), ""),
     ];
     for (facts, step, part) in cases {
         let volume = observed_volume("ReadWriteOnce", facts);
         assert_eq!(plan_attach_steps(&volume, &[]), step.as_slice(), "{facts:?}");
         let warning =
-            obstacle::attach_warning(&volume, volume.users_on("b")[0], at(10)).unwrap_or_default();
+            obstacle::attach_warning(&volume, volume.pods_using_volume_on("b")[0], at(10))
+                .unwrap_or_default();
         assert!(
             warning.contains(part) && warning.is_empty() == part.is_empty(),
             "{facts:?}: {warning}"

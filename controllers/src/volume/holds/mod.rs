@@ -48,7 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The controller that releases restored volumes. Each pass handles all volumes.
-pub(crate) struct VolumeHoldController {
+pub(crate) struct RestoredVolumeUnblocker {
     context: Context,
     start: Instant,
     /// The uids of the nodes that have responded and run no removed pod with claims. They are not
@@ -56,7 +56,7 @@ pub(crate) struct VolumeHoldController {
     cleared: Mutex<HashSet<String>>,
 }
 
-impl Controller for VolumeHoldController {
+impl Controller for RestoredVolumeUnblocker {
     type Key = ();
     const NAME: &'static str = "volume-holds";
 
@@ -89,7 +89,10 @@ impl Controller for VolumeHoldController {
             // and stands for all volumes.
             let holders = plan_holders(&PersistentVolume::default(), &responses).0;
             for claim in &claims {
-                outcome = self.move_hold_to_volume(claim, !holders.is_empty()).await.and(outcome);
+                outcome = self
+                    .move_restore_annotation_to_volume(claim, !holders.is_empty())
+                    .await
+                    .and(outcome);
             }
             holding.extend(holders.into_keys());
         }
@@ -107,7 +110,7 @@ impl Controller for VolumeHoldController {
     }
 }
 
-impl VolumeHoldController {
+impl RestoredVolumeUnblocker {
     /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
@@ -120,7 +123,8 @@ impl VolumeHoldController {
         queue.watches(&context.caches.claims, |_, new| is_marked(new?).then_some(()));
         queue.watches(&context.caches.nodes, |old, new| {
             let state = |node: Option<&Arc<Node>>| {
-                node.filter(|node| is_real_machine(node)).map(|node| is_ready(node))
+                node.filter(|node| is_non_simulated_node_with_boot_id(node))
+                    .map(|node| is_ready(node))
             };
             (state(old) != state(new)).then_some(())
         });
@@ -132,7 +136,9 @@ impl VolumeHoldController {
     /// Asks the node for the pods that still run there although the API no longer has them. Returns
     /// `None` if the node does not respond.
     async fn fetch_removed_pods(&self, node: &Node) -> Option<Vec<RemovedPod>> {
-        if !is_real_machine(node) || self.cleared.lock().contains(meta::uid(&node.metadata)) {
+        if !is_non_simulated_node_with_boot_id(node)
+            || self.cleared.lock().contains(meta::uid(&node.metadata))
+        {
             return Some(Vec::new());
         }
         let name = meta::name(&node.metadata);
@@ -211,7 +217,7 @@ impl VolumeHoldController {
     /// Removes the annotation `HELD_BY` from a claim that was unbound in the backup. If `is_held`
     /// is true, the annotation is first moved to the volume that the claim gets. That volume can
     /// have the same files as the volume that the claim got after the backup.
-    async fn move_hold_to_volume(
+    async fn move_restore_annotation_to_volume(
         &self,
         claim: &PersistentVolumeClaim,
         is_held: bool,
@@ -220,10 +226,10 @@ impl VolumeHoldController {
             let key = Key::new("", volume_name(claim).unwrap_or_default());
             let Some(volume) = self.context.caches.volumes.get(&key) else { return Ok(()) };
             if needs_hold(&volume) && Holders::of(&volume).is_none() {
-                self.context.patch(&*volume, held_by_patch(Some("")), false).await?;
+                self.context.patch(&*volume, patch_for_held_by_annotation(Some("")), false).await?;
             }
         }
-        self.context.patch(claim, held_by_patch(None), false).await.map(drop)
+        self.context.patch(claim, patch_for_held_by_annotation(None), false).await.map(drop)
     }
 
     async fn write_holders(
@@ -236,7 +242,7 @@ impl VolumeHoldController {
             return Ok(());
         }
         let text = holders.as_ref().map(Holders::to_string);
-        self.context.patch(volume, held_by_patch(text.as_deref()), false).await?;
+        self.context.patch(volume, patch_for_held_by_annotation(text.as_deref()), false).await?;
         if let Some(holders) = holders {
             warn!("{}", holders.explain(meta::name(&volume.metadata)));
         }
@@ -244,10 +250,10 @@ impl VolumeHoldController {
     }
 }
 
-fn held_by_patch(value: Option<&str>) -> Value {
+fn patch_for_held_by_annotation(value: Option<&str>) -> Value {
     json!({"metadata": {"annotations": {HELD_BY: value}}})
 }
 
-fn is_real_machine(node: &Node) -> bool {
+fn is_non_simulated_node_with_boot_id(node: &Node) -> bool {
     !is_hollow(node) && boot_id(node).is_some()
 }

@@ -43,11 +43,11 @@ const RESIZE_PENDING: &str = "FileSystemResizePending";
 const RESIZE_RETRY: Duration = Duration::from_secs(300);
 
 /// The controller that prepares and expands Skiff's volumes. Each queue key identifies a claim.
-pub(crate) struct VolumePreparer {
+pub(crate) struct VolumePreparationController {
     context: Context,
 }
 
-impl VolumePreparer {
+impl VolumePreparationController {
     /// Creates the controller and its work queue, and subscribes the queue to the caches.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -121,7 +121,7 @@ impl VolumePreparer {
             return Err(Error::Unfinished(why));
         }
         self.record_event(claim, Normal, "Provisioning", format!("Copying volume {source}"));
-        if let Some(response) = self.request_from_home_node(volume, "/fetch").await? {
+        if let Some(response) = self.send_request_to_node_of_volume(volume, "/fetch").await? {
             let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
             Report::outcome(&response).map_err(failed)?;
         }
@@ -193,12 +193,12 @@ impl VolumePreparer {
     /// volume has no size limit.
     async fn reserve_space(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let Some(bytes) = size_limit(volume) else { return Ok(()) };
-        self.request_from_home_node(volume, &format!("/size/{bytes}")).await.map(drop)
+        self.send_request_to_node_of_volume(volume, &format!("/size/{bytes}")).await.map(drop)
     }
 
     /// Sends the request `action` to the node that stores the volume, and returns the response.
     /// Returns `None` for a hollow (simulated) node, which has no files.
-    async fn request_from_home_node(
+    async fn send_request_to_node_of_volume(
         &self,
         volume: &PersistentVolume,
         action: &str,
@@ -244,7 +244,7 @@ impl VolumePreparer {
     }
 }
 
-impl Controller for VolumePreparer {
+impl Controller for VolumePreparationController {
     type Key = Key;
     const NAME: &'static str = "volume-preparer";
 
@@ -265,7 +265,7 @@ impl Controller for VolumePreparer {
                 "ProvisioningFailed",
                 self.finish_new_volume(&claim, &volume).await.map(|()| NextReconcile::OnChange),
             )
-        } else if let Some(size) = plan::plan_expansion(&claim, &volume) {
+        } else if let Some(size) = plan::plan_volume_expansion(&claim, &volume) {
             ("VolumeResizeFailed", self.expand_volume(&claim, &volume, size).await)
         } else {
             return Ok(NextReconcile::OnChange);

@@ -136,7 +136,7 @@ fn check_clone_source(
 
 /// Returns the size to which the volume of a bound claim must grow, or `None` if it needs no
 /// expansion.
-pub(super) fn plan_expansion(
+pub(super) fn plan_volume_expansion(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
 ) -> Option<Quantity> {

@@ -86,7 +86,7 @@ async fn a_claim_shows_its_new_size_only_after_the_node_has_it() {
     ] {
         let (client, requests) = testing::fake_server([code, 200]);
         let context = testing::context(client);
-        let (preparer, _queue) = VolumePreparer::new(&context);
+        let (preparer, _queue) = VolumePreparationController::new(&context);
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         context
             .caches

@@ -37,7 +37,8 @@ use tracing::warn;
 
 use super::AgentError;
 use super::plan::{
-    AgentResponse, AgentResponses, VolumeWithNodes, boot_id, plan_assignment, primary_address,
+    AgentResponse, AgentResponses, VolumeWithNodes, boot_id, plan_exports_and_mounts,
+    primary_address,
 };
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -113,7 +114,7 @@ fn plan_unmounts_after_pod_change(
 
 /// Returns the claims that may still be mounted on nodes where a pod that a restore removed has
 /// just terminated.
-fn plan_unmounts_after_hold_release(
+fn plan_unmounts_of_pods_from_before_restore(
     old: &PersistentVolume,
     new: &PersistentVolume,
 ) -> Vec<PendingUnmount> {
@@ -147,7 +148,7 @@ impl SharedVolumeController {
         let start_grace_period_for_volume = start_grace_period.clone();
         queue.watches(&caches.volumes, move |old, new| {
             if let Some((old, new)) = old.zip(new) {
-                plan_unmounts_after_hold_release(old, new)
+                plan_unmounts_of_pods_from_before_restore(old, new)
                     .into_iter()
                     .for_each(&start_grace_period_for_volume);
             }
@@ -189,7 +190,7 @@ impl SharedVolumeController {
     }
 
     /// Returns the nodes that are real machines (not hollow nodes) and have reported their boot id.
-    fn real_nodes(&self) -> Vec<Arc<Node>> {
+    fn non_simulated_nodes(&self) -> Vec<Arc<Node>> {
         let mut nodes = self.context.caches.nodes.all();
         nodes.retain(|node| !is_hollow(node) && boot_id(node).is_some());
         nodes
@@ -253,7 +254,10 @@ impl SharedVolumeController {
 
     /// Selects the home node for a claim that waits for its first consumer, if the claim's pod
     /// bypasses the scheduler with `nodeName`.
-    async fn select_home_node(&self, claim: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn select_node_to_store_volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<(), Error> {
         let class = Key::new("", class_of_claim(claim).unwrap_or_default());
         let Some(class) = self.context.caches.storage_classes.get(&class) else { return Ok(()) };
         if class.provisioner != SHARED_PROVISIONER
@@ -263,7 +267,7 @@ impl SharedVolumeController {
             return Ok(());
         }
         let pods = self.pods_needing_claim(Some(Key::of(&claim.metadata)));
-        let selected = self.real_nodes().into_iter().find(|node| {
+        let selected = self.non_simulated_nodes().into_iter().find(|node| {
             pods.iter().any(|pod| pods::node_name(pod) == meta::name(&node.metadata))
                 && local::class_allows_node(&class, node)
         });
@@ -273,7 +277,7 @@ impl SharedVolumeController {
     }
 
     async fn assign_volumes_to_node(&self, name: &str) -> NextReconcile {
-        let nodes = self.real_nodes();
+        let nodes = self.non_simulated_nodes();
         let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
         let Some(node) = node.filter(|node| is_ready(node)) else { return NextReconcile::OnChange };
         let volumes = self.shared_volumes_with_nodes(self.context.caches.volumes.all());
@@ -285,9 +289,12 @@ impl SharedVolumeController {
         if has_unknown_users {
             return NextReconcile::OnChange;
         }
-        let mut desired = plan_assignment(node, &nodes, &volumes, &self.responses.lock());
+        let mut desired = plan_exports_and_mounts(node, &nodes, &volumes, &self.responses.lock());
         self.restrict_new_exports_to_pod_nodes(&mut desired);
-        let response = self.send_assignment(node, desired).await.map_err(|error| error.to_string());
+        let response = self
+            .send_exports_and_mounts_to_agent(node, desired)
+            .await
+            .map_err(|error| error.to_string());
         let before = self.responses.lock().insert(name.to_owned(), response.clone());
         if before.as_ref() != Some(&response) {
             let involves_node =
@@ -323,7 +330,7 @@ impl SharedVolumeController {
         }
     }
 
-    async fn send_assignment(
+    async fn send_exports_and_mounts_to_agent(
         &self,
         object: &Node,
         desired: Assignment,
@@ -397,7 +404,7 @@ impl Controller for SharedVolumeController {
                 );
                 volumes.iter().for_each(|usage| self.queue_nodes_of_volume(usage));
                 if let Some(claim) = caches.claims.get(key) {
-                    self.select_home_node(&claim).await?;
+                    self.select_node_to_store_volume(&claim).await?;
                 }
             }
             SharedVolumeTask::UnmountGraceExpired(unmount) => {
@@ -410,7 +417,7 @@ impl Controller for SharedVolumeController {
                     self.responses
                         .lock()
                         .retain(|node, _| caches.nodes.get(&Key::new("", node)).is_some());
-                    for node in self.real_nodes() {
+                    for node in self.non_simulated_nodes() {
                         self.queue
                             .add(SharedVolumeTask::Node(meta::name(&node.metadata).to_owned()));
                     }

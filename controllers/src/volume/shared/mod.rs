@@ -33,7 +33,11 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Converts a local volume that was planned for `node` into a shared volume of the StorageClass
 /// `class`.
-pub(super) fn convert_to_shared(volume: &mut PersistentVolume, class: &StorageClass, node: &str) {
+pub(super) fn convert_to_shared_volume(
+    volume: &mut PersistentVolume,
+    class: &StorageClass,
+    node: &str,
+) {
     let nas = nas::server_and_path_of_class(class).ok().flatten();
     let (server, parent) = nas.unwrap_or((PLACEHOLDER_SERVER, ""));
     let path = format!("{}/{}", parent.trim_end_matches('/'), meta::name(&volume.metadata));
@@ -104,7 +108,7 @@ mod tests {
             let class = typed(json!({"provisioner": "", "parameters": parameters}));
             let spec = json!({"local": {"path": "/x"}, "nodeAffinity": {}});
             let mut volume = typed(json!({"metadata": {"name": "v"}, "spec": spec}));
-            convert_to_shared(&mut volume, &class, "a");
+            convert_to_shared_volume(&mut volume, &class, "a");
             assert_eq!((home(&volume), nas::is_on_nas(&volume)), (node, node.is_none()));
             assert_eq!(json!(volume.spec), json!({"nfs": {"server": server, "path": path}}));
         }

@@ -31,7 +31,7 @@ pub(super) type VolumeWithNodes = (Arc<PersistentVolume>, BTreeSet<String>);
 
 /// Returns the assignment for `node`, which lists the shared volumes that it must export and mount.
 /// `nodes` contains all nodes, including `node`.
-pub(super) fn plan_assignment(
+pub(super) fn plan_exports_and_mounts(
     node: &Node,
     nodes: &[Arc<Node>],
     volumes: &[VolumeWithNodes],
@@ -50,7 +50,10 @@ pub(super) fn plan_assignment(
         }
         if home == node_name && !users.is_empty() {
             let entry = |user: &String| {
-                Some((user.clone(), plan_client_access(node, find_node(user)?, responses)?))
+                Some((
+                    user.clone(),
+                    plan_nfs_access_for_client_node(node, find_node(user)?, responses)?,
+                ))
             };
             let clients = users.iter().filter_map(entry).collect();
             desired.held.insert(name.to_owned(), Held { volume: (**volume).clone(), clients });
@@ -101,17 +104,25 @@ pub(crate) fn boot_id(node: &Node) -> Option<&str> {
     Some(node.status.as_ref()?.node_info.as_ref()?.boot_id.as_str()).filter(|id| !id.is_empty())
 }
 
-fn plan_client_access(home: &Node, user: &Node, responses: &AgentResponses) -> Option<Client> {
-    if is_same_disk(home, user) {
+fn plan_nfs_access_for_client_node(
+    server_node: &Node,
+    client_node: &Node,
+    responses: &AgentResponses,
+) -> Option<Client> {
+    if is_same_disk(server_node, client_node) {
         return Some(Client::SameDisk);
     }
     let response =
-        responses.get(meta::name(&user.metadata)).and_then(|result| result.as_ref().ok());
-    let blocked_address =
-        response.and_then(|response| response.blocked_servers.get(meta::name(&home.metadata)));
+        responses.get(meta::name(&client_node.metadata)).and_then(|result| result.as_ref().ok());
+    let blocked_address = response
+        .and_then(|response| response.blocked_servers.get(meta::name(&server_node.metadata)));
     let blocks_server =
-        blocked_address.is_some_and(|server| Some(*server) == primary_address(home));
-    primary_address(user).map(if blocks_server { Client::Guarded } else { Client::Unconfirmed })
+        blocked_address.is_some_and(|server| Some(*server) == primary_address(server_node));
+    primary_address(client_node).map(if blocks_server {
+        Client::Guarded
+    } else {
+        Client::Unconfirmed
+    })
 }
 
 /// Returns true if both nodes see the same files, as the nodes of a lab do. Such nodes have the
@@ -167,7 +178,7 @@ mod tests {
                 blocked_servers: [("n1".into(), ip(guarded))].into(),
                 ..AgentResponse::default()
             };
-            let desired = plan_assignment(
+            let desired = plan_exports_and_mounts(
                 &nodes[0],
                 &nodes,
                 &volume_on_n1_used_by_n2(),
@@ -182,7 +193,7 @@ mod tests {
     fn a_client_gets_the_answer_of_the_home() {
         let nodes = [ready_node(1, "a", "/"), ready_node(2, "b", "/")];
         let access = |known: &[Arc<Node>], answer: Result<AgentResponse, String>| {
-            let mut desired = plan_assignment(
+            let mut desired = plan_exports_and_mounts(
                 &nodes[1],
                 known,
                 &volume_on_n1_used_by_n2(),

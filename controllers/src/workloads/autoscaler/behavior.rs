@@ -47,7 +47,7 @@ pub(super) struct ScalingLimits<'a> {
 /// The number of replicas after all limits were applied, with the explanations for the autoscaler's
 /// conditions.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct LimitedReplicas {
+pub(super) struct ReplicasWithinScalingLimits {
     pub(super) replicas: i32,
     /// The reason and the message of the condition `AbleToScale`.
     pub(super) able_to_scale: (&'static str, &'static str),
@@ -100,13 +100,13 @@ impl ScalingHistory {
 
     /// Applies the stabilization windows, the scaling policies, and the minimum and maximum to the
     /// `desired` number of replicas. Also records `desired` as a recommendation.
-    pub(super) fn apply_limits(
+    pub(super) fn apply_scaling_limits_to_replicas(
         &mut self,
         limits: ScalingLimits<'_>,
         current: i32,
         desired: i32,
         now: Instant,
-    ) -> LimitedReplicas {
+    ) -> ReplicasWithinScalingLimits {
         let stabilized = self.stabilize_recommendation(limits.behavior, current, desired, now);
         let able_to_scale = if stabilized == desired {
             READY_FOR_NEW_SCALE
@@ -151,7 +151,7 @@ impl ScalingHistory {
             (stabilized, DESIRED_WITHIN_RANGE)
         };
         let is_limited = replicas != stabilized;
-        LimitedReplicas { replicas, able_to_scale, is_limited, scaling_limited }
+        ReplicasWithinScalingLimits { replicas, able_to_scale, is_limited, scaling_limited }
     }
 
     /// Records `desired` as a recommendation, and returns the number of replicas that the
@@ -192,7 +192,7 @@ impl ScalingHistory {
     /// Returns the largest number of replicas that the scale-up policies in `rules` allow now.
     fn max_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
         let allowed_by_policy = |policy: &HPAScalingPolicy| {
-            let initial_replicas = self.replicas_at_period_start(policy, current, now);
+            let initial_replicas = self.replicas_at_start_of_policy_period(policy, current, now);
             match policy.type_.as_str() {
                 "Percent" => {
                     let factor = 1.0 + f64::from(policy.value) / 100.0;
@@ -213,7 +213,7 @@ impl ScalingHistory {
     /// Returns the smallest number of replicas that the scale-down policies in `rules` allow now.
     fn min_replicas_by_policies(&self, rules: &HPAScalingRules, current: i32, now: Instant) -> i32 {
         let allowed_by_policy = |policy: &HPAScalingPolicy| {
-            let initial_replicas = self.replicas_at_period_start(policy, current, now);
+            let initial_replicas = self.replicas_at_start_of_policy_period(policy, current, now);
             match policy.type_.as_str() {
                 "Percent" => {
                     let factor = 1.0 - f64::from(policy.value) / 100.0;
@@ -234,7 +234,7 @@ impl ScalingHistory {
 
     /// Returns the number of replicas at the start of the policy's period. It is computed by
     /// undoing the changes that were made within the period.
-    fn replicas_at_period_start(
+    fn replicas_at_start_of_policy_period(
         &self,
         policy: &HPAScalingPolicy,
         current: i32,
@@ -274,7 +274,7 @@ mod tests {
         let mut current = start;
         let mut step = |desired: &i32| {
             now += Duration::from_secs(15);
-            let limited = history.apply_limits(limits, current, *desired, now);
+            let limited = history.apply_scaling_limits_to_replicas(limits, current, *desired, now);
             if limited.replicas != current {
                 history.record_change(current, limited.replicas, now);
                 current = limited.replicas;

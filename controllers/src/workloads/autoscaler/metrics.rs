@@ -24,7 +24,7 @@ use tokio::sync::OnceCell;
 
 use super::error::FetchError;
 use super::error::MetricError::{self, Unusable};
-use super::replicas::{Reading, ReadingsByPod};
+use super::replicas::{PodMetricReading, ReadingsByPod};
 use crate::framework::error::is_not_found;
 use crate::workloads::scale::ScaleClient;
 
@@ -39,7 +39,7 @@ const CUSTOM_METRICS_API_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 
 /// The measurement of one metric.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Measurement {
+pub(super) enum MetricMeasurement {
     /// The metric has one value for each pod.
     PerPod(ReadingsByPod),
     /// The metric has a single value, in thousandths of its unit.
@@ -60,10 +60,10 @@ pub(super) struct MetricsReader<'a> {
 
 impl MetricsReader<'_> {
     /// Fetches all metrics concurrently. The results have the same order as `specs`.
-    pub(super) async fn measure_all(
+    pub(super) async fn fetch_all_metrics(
         &self,
         specs: &[MetricSpec],
-    ) -> Vec<Result<Measurement, MetricError>> {
+    ) -> Vec<Result<MetricMeasurement, MetricError>> {
         // All resource metrics share one request, because the agents measure again for each
         // request.
         let pod_metrics = OnceCell::new();
@@ -75,13 +75,13 @@ impl MetricsReader<'_> {
         &self,
         spec: &MetricSpec,
         pod_metrics: &OnceCell<Result<Vec<Value>, Arc<FetchError>>>,
-    ) -> Result<Measurement, MetricError> {
+    ) -> Result<MetricMeasurement, MetricError> {
         let measure_resource = async |resource: &str, container: Option<&str>| {
             let fetched = pod_metrics.get_or_init(|| self.fetch_pod_metrics()).await.as_ref();
             let items = fetched
                 .map_err(|error| MetricError::Resource(resource.to_owned(), Arc::clone(error)))?;
             let readings = items.iter().filter_map(|pod| parse_pod_usage(pod, resource, container));
-            Ok(Measurement::PerPod(readings.collect()))
+            Ok(MetricMeasurement::PerPod(readings.collect()))
         };
         match spec {
             MetricSpec { resource: Some(source), .. } => measure_resource(&source.name, None).await,
@@ -90,7 +90,7 @@ impl MetricsReader<'_> {
             }
             MetricSpec { pods: Some(source), .. } => {
                 let items = self
-                    .fetch_custom_metric(&["pods", "*"], &source.metric, Some(self.selector))
+                    .fetch_custom_metric_values(&["pods", "*"], &source.metric, Some(self.selector))
                     .await?;
                 let readings = items.iter().filter_map(|item| {
                     let pod_name = item["describedObject"]["name"].as_str()?;
@@ -98,7 +98,7 @@ impl MetricsReader<'_> {
                     let reading = reading_from_item(item, value, DEFAULT_CUSTOM_METRIC_WINDOW);
                     Some((pod_name.to_owned(), reading))
                 });
-                Ok(Measurement::PerPod(readings.collect()))
+                Ok(MetricMeasurement::PerPod(readings.collect()))
             }
             MetricSpec { object: Some(source), .. } => {
                 self.measure_object_metric(&source.described_object, &source.metric).await
@@ -122,7 +122,7 @@ impl MetricsReader<'_> {
     async fn measure_external_metric(
         &self,
         metric: &MetricIdentifier,
-    ) -> Result<Measurement, MetricError> {
+    ) -> Result<MetricMeasurement, MetricError> {
         let group = ["apis", "external.metrics.k8s.io", "v1beta1"];
         let path =
             encode_url_path(&[&group[..], &["namespaces", self.namespace, &metric.name]].concat());
@@ -140,7 +140,7 @@ impl MetricsReader<'_> {
             };
             sum = sum.saturating_add(value);
         }
-        Ok(Measurement::Single(sum))
+        Ok(MetricMeasurement::Single(sum))
     }
 
     /// Fetches a custom metric that describes one object, such as a Service.
@@ -148,12 +148,12 @@ impl MetricsReader<'_> {
         &self,
         described: &CrossVersionObjectReference,
         metric: &MetricIdentifier,
-    ) -> Result<Measurement, MetricError> {
+    ) -> Result<MetricMeasurement, MetricError> {
         let api_version = described.api_version.as_deref().unwrap_or_default();
         // The metrics of a Namespace have a special URL path. An autoscaler can read them only for
         // the namespace that it is in.
         let items = if described.kind == "Namespace" && !api_version.contains('/') {
-            self.fetch_custom_metric(&["metrics"], metric, None).await
+            self.fetch_custom_metric_values(&["metrics"], metric, None).await
         } else {
             let resource =
                 self.scale_client.discover_resource(api_version, &described.kind).await?;
@@ -161,14 +161,14 @@ impl MetricsReader<'_> {
                 "" => resource.plural,
                 group => format!("{}.{group}", resource.plural),
             };
-            self.fetch_custom_metric(&[&resource, &described.name], metric, None).await
+            self.fetch_custom_metric_values(&[&resource, &described.name], metric, None).await
         };
         let items = items.map_err(|error| {
             let object = format!("{} {}/{}", described.kind, self.namespace, described.name);
             MetricError::OfObject(Box::new(error), object)
         })?;
         match items.first().and_then(metric_value_in_thousandths) {
-            Some(value) => Ok(Measurement::Single(value)),
+            Some(value) => Ok(MetricMeasurement::Single(value)),
             None => Err(Unusable(format!("metric {} has no value", metric.name))),
         }
     }
@@ -176,7 +176,7 @@ impl MetricsReader<'_> {
     /// Fetches the values of a custom metric, either for one object or for the pods that match
     /// `pod_selector`. `object_path` contains the segments of the URL path that identify the
     /// objects.
-    async fn fetch_custom_metric(
+    async fn fetch_custom_metric_values(
         &self,
         object_path: &[&str],
         metric: &MetricIdentifier,
@@ -250,7 +250,7 @@ fn parse_pod_usage(
     pod: &Value,
     resource: &str,
     container: Option<&str>,
-) -> Option<(String, Reading)> {
+) -> Option<(String, PodMetricReading)> {
     let containers = pod["containers"].as_array().filter(|containers| !containers.is_empty())?;
     let counted: Vec<&Value> = containers
         .iter()
@@ -267,13 +267,13 @@ fn parse_pod_usage(
 }
 
 /// Combines `value` with the timestamp and the measurement window of an item from a metrics API.
-fn reading_from_item(item: &Value, value: i64, default_window: Duration) -> Reading {
+fn reading_from_item(item: &Value, value: i64, default_window: Duration) -> PodMetricReading {
     let seconds = item["window"].as_str().and_then(duration_seconds);
     let seconds = seconds.or_else(|| item["windowSeconds"].as_i64());
     let window = seconds.map_or(default_window, crate::framework::meta::seconds);
     let timestamp = item["timestamp"].as_str().and_then(|text| text.parse().ok());
     let measured_at = timestamp.unwrap_or_else(crate::framework::meta::now);
-    Reading { value, measured_at, window }
+    PodMetricReading { value, measured_at, window }
 }
 
 fn metric_value_in_thousandths(item: &Value) -> Option<i64> {
@@ -362,14 +362,15 @@ mod tests {
                 "metric": { "name": "hits", "selector": { "matchLabels": { "path": "a" } } } } },
             object_metric("Service"), object_metric("Namespace"), external("queue"), external("none"),
         ]));
-        let measured = source.measure_all(&specs).await;
+        let measured = source.fetch_all_metrics(&specs).await;
         let measured_at = "2026-01-01T00:00:00Z".parse().unwrap();
-        let reading = Reading { value: 1500, measured_at, window: Duration::from_secs(30) };
+        let reading =
+            PodMetricReading { value: 1500, measured_at, window: Duration::from_secs(30) };
         let expected = [
-            Measurement::PerPod([("web-1".to_owned(), reading)].into()),
-            Measurement::Single(7000),
-            Measurement::Single(8000),
-            Measurement::Single(5000),
+            MetricMeasurement::PerPod([("web-1".to_owned(), reading)].into()),
+            MetricMeasurement::Single(7000),
+            MetricMeasurement::Single(8000),
+            MetricMeasurement::Single(5000),
         ];
         for (measured, expected) in measured.iter().zip(expected) {
             assert_eq!(measured.as_ref().unwrap(), &expected);

@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use self::behavior::ScalingHistory;
 use self::metrics::MetricsReader;
 use self::plan::{
-    AutoscalerPlan, BoundsDecision, CurrentTime, check_replica_bounds, spec_replicas,
+    AutoscalerPlan, CurrentTime, MinMaxReplicasDecision, check_replica_bounds, spec_replicas,
 };
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -109,12 +109,12 @@ impl Autoscalers {
         let current = spec_replicas(&scale);
         plan.status.current_replicas = Some(current);
         match check_replica_bounds(spec, current) {
-            BoundsDecision::ScalingDisabled => plan.report_scaling_disabled(),
-            BoundsDecision::ScaleToBound(replicas, reason) => {
-                plan.plan_scale_to_bound(current, replicas, reason)
+            MinMaxReplicasDecision::ScalingDisabled => plan.report_scaling_disabled(),
+            MinMaxReplicasDecision::ScaleToBound(replicas, reason) => {
+                plan.plan_scaling_to_min_or_max_replicas(current, replicas, reason)
             }
-            BoundsDecision::FollowMetrics => {
-                self.measure_and_plan(key, autoscaler, spec, &scale, plan).await
+            MinMaxReplicasDecision::FollowMetrics => {
+                self.read_metrics_and_plan_replicas(key, autoscaler, spec, &scale, plan).await
             }
         }
         if let Some((replicas, reason)) = plan.rescale.take() {
@@ -123,7 +123,7 @@ impl Autoscalers {
     }
 
     /// Reads the metrics of the target's pods, and adds the resulting decision to `plan`.
-    async fn measure_and_plan(
+    async fn read_metrics_and_plan_replicas(
         &self,
         key: &Key,
         autoscaler: &HorizontalPodAutoscaler,
@@ -144,10 +144,17 @@ impl Autoscalers {
             selector,
         };
         let metric_specs = spec.metrics.as_deref().unwrap_or_default();
-        let measurements = reader.measure_all(metric_specs).await;
+        let measurements = reader.fetch_all_metrics(metric_specs).await;
         let now = CurrentTime { wall: meta::now(), monotonic: Instant::now() };
         if let Some(state) = self.states.lock().get_mut(key) {
-            plan.plan_from_metrics(autoscaler, scale, &pods, measurements, &mut state.history, now);
+            plan.plan_replicas_from_metrics(
+                autoscaler,
+                scale,
+                &pods,
+                measurements,
+                &mut state.history,
+                now,
+            );
         }
     }
 

@@ -28,15 +28,15 @@ const INITIAL_READINESS_DELAY: Duration = Duration::from_secs(30);
 /// The deviations from a metric's target that cause no scaling. They are fractions of the target,
 /// so 0.1 means 10%.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Tolerance {
+pub(super) struct MetricTargetTolerance {
     /// The tolerated deviation below the target.
     pub(super) down: f64,
     /// The tolerated deviation above the target.
     pub(super) up: f64,
 }
 
-impl Tolerance {
-    fn tolerates_ratio(self, ratio: f64) -> bool {
+impl MetricTargetTolerance {
+    fn tolerates_usage_to_target_ratio(self, ratio: f64) -> bool {
         (1.0 - self.down..=1.0 + self.up).contains(&ratio)
     }
 }
@@ -51,13 +51,13 @@ pub(super) struct ScaledWorkload<'a> {
     /// The `status.replicas` of the workload's `scale` subresource.
     pub(super) observed_replicas: i32,
     /// The deviations from a metric's target that cause no scaling.
-    pub(super) tolerance: Tolerance,
+    pub(super) tolerance: MetricTargetTolerance,
     pub(super) now: Timestamp,
 }
 
 /// One measurement of a metric for one pod.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Reading {
+pub(super) struct PodMetricReading {
     /// The measured value, in thousandths of the metric's unit.
     pub(super) value: i64,
     /// The time at which the value was measured.
@@ -67,12 +67,12 @@ pub(super) struct Reading {
 }
 
 /// The readings of one metric. The key is the name of the pod.
-pub(super) type ReadingsByPod = HashMap<String, Reading>;
+pub(super) type ReadingsByPod = HashMap<String, PodMetricReading>;
 
 /// The target of a metric that is measured per pod. Amounts are in thousandths of the metric's
 /// unit.
 #[derive(Debug)]
-pub(super) enum PerPodTarget<'a> {
+pub(super) enum TargetUsagePerPod<'a> {
     /// The target is this average usage per pod.
     Average(i64),
     /// The target is this percentage of the pods' resource requests. The map contains the request
@@ -91,7 +91,7 @@ pub(super) struct CombinedUsage {
     pub(super) average: i64,
 }
 
-impl PerPodTarget<'_> {
+impl TargetUsagePerPod<'_> {
     /// Combines the usage of the pods in `usage_by_pod`, and compares the result with the target.
     fn compare_with_usage(
         &self,
@@ -116,7 +116,7 @@ impl PerPodTarget<'_> {
 
     /// Returns the usage that is assumed for a pod without a reading when the workload would
     /// shrink. This is the target's average value, or at least 100% of the pod's request.
-    fn assumed_full_usage(&self, pod: &str) -> i64 {
+    fn usage_to_assume_when_scaling_down(&self, pod: &str) -> i64 {
         match self {
             Self::Average(target_average) => *target_average,
             Self::Utilization(target_percent, requests) => {
@@ -130,7 +130,7 @@ impl PerPodTarget<'_> {
 
 /// The category of a pod, which decides how the pod counts when the replicas are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PodCategory {
+enum PodMetricUsability {
     /// The pod is ready, so its reading counts.
     Ready,
     /// The pod is still starting, so its reading does not count.
@@ -143,27 +143,27 @@ enum PodCategory {
 
 fn categorize_pod(
     pod: &Pod,
-    reading: Option<&Reading>,
+    reading: Option<&PodMetricReading>,
     is_cpu: bool,
     now: Timestamp,
-) -> PodCategory {
+) -> PodMetricUsability {
     let phase = pods::phase(pod);
     if meta::is_deleting(&pod.metadata) || phase == "Failed" {
-        return PodCategory::Ignored;
+        return PodMetricUsability::Ignored;
     }
     if phase == "Pending" {
-        return PodCategory::Unready;
+        return PodMetricUsability::Unready;
     }
-    let Some(reading) = reading else { return PodCategory::Unmeasured };
+    let Some(reading) = reading else { return PodMetricUsability::Unmeasured };
     if is_cpu && may_be_startup_usage(pod, reading, now) {
-        PodCategory::Unready
+        PodMetricUsability::Unready
     } else {
-        PodCategory::Ready
+        PodMetricUsability::Ready
     }
 }
 
 /// Returns whether the pod's CPU usage may be caused by its start-up and not by its work.
-fn may_be_startup_usage(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
+fn may_be_startup_usage(pod: &Pod, reading: &PodMetricReading, now: Timestamp) -> bool {
     let Some(start_time) = pod.status.as_ref().and_then(|status| status.start_time.as_ref()) else {
         return true;
     };
@@ -188,7 +188,7 @@ fn may_be_startup_usage(pod: &Pod, reading: &Reading, now: Timestamp) -> bool {
 pub(super) fn replicas_for_per_pod_metric(
     workload: ScaledWorkload<'_>,
     readings: &ReadingsByPod,
-    target: &PerPodTarget<'_>,
+    target: &TargetUsagePerPod<'_>,
     is_cpu: bool,
 ) -> Result<(i32, CombinedUsage), MetricError> {
     if workload.pods.is_empty() {
@@ -201,11 +201,11 @@ pub(super) fn replicas_for_per_pod_metric(
         let name = meta::name(&pod.metadata);
         let reading = readings.get(name);
         match (categorize_pod(pod, reading, is_cpu, workload.now), reading) {
-            (PodCategory::Ready, Some(reading)) => {
+            (PodMetricUsability::Ready, Some(reading)) => {
                 usage_by_pod.insert(name, reading.value);
             }
-            (PodCategory::Unready, _) => unready_pods.push(name),
-            (PodCategory::Unmeasured, _) => unmeasured_pods.push(name),
+            (PodMetricUsability::Unready, _) => unready_pods.push(name),
+            (PodMetricUsability::Unmeasured, _) => unmeasured_pods.push(name),
             _ => {}
         }
     }
@@ -218,7 +218,7 @@ pub(super) fn replicas_for_per_pod_metric(
 
     // In the simple case, no pod needs an assumed usage.
     if unmeasured_pods.is_empty() && (unready_pods.is_empty() || !scales_up) {
-        if workload.tolerance.tolerates_ratio(usage.ratio) {
+        if workload.tolerance.tolerates_usage_to_target_ratio(usage.ratio) {
             return Ok((workload.replicas, usage));
         }
         let replicas = round_up(usage.ratio * usage_by_pod.len() as f64);
@@ -227,8 +227,9 @@ pub(super) fn replicas_for_per_pod_metric(
 
     // For the pods without a usable reading, assume the usage that makes the change smaller.
     if scales_down {
-        usage_by_pod
-            .extend(unmeasured_pods.iter().map(|pod| (*pod, target.assumed_full_usage(pod))));
+        usage_by_pod.extend(
+            unmeasured_pods.iter().map(|pod| (*pod, target.usage_to_assume_when_scaling_down(pod))),
+        );
     } else if scales_up {
         let idle_pods = unmeasured_pods.iter().chain(&unready_pods);
         usage_by_pod.extend(idle_pods.map(|pod| (*pod, 0)));
@@ -241,7 +242,7 @@ pub(super) fn replicas_for_per_pod_metric(
     let reverses_scale_up = scales_up && (adjusted_ratio < 1.0 || replicas < workload.replicas);
     if reverses_scale_down
         || reverses_scale_up
-        || workload.tolerance.tolerates_ratio(adjusted_ratio)
+        || workload.tolerance.tolerates_usage_to_target_ratio(adjusted_ratio)
     {
         return Ok((workload.replicas, usage));
     }
@@ -256,7 +257,7 @@ pub(super) fn replicas_for_value_target(
     target: i64,
 ) -> Result<i32, MetricError> {
     let ratio = value as f64 / target as f64;
-    if workload.tolerance.tolerates_ratio(ratio) {
+    if workload.tolerance.tolerates_usage_to_target_ratio(ratio) {
         return Ok(workload.replicas);
     }
     if workload.pods.is_empty() {
@@ -280,7 +281,7 @@ pub(super) fn replicas_for_average_value_target(
     let value = value as f64;
     let observed_replicas = workload.observed_replicas.max(1);
     let ratio = value / (target as f64 * f64::from(observed_replicas));
-    let replicas = if workload.tolerance.tolerates_ratio(ratio) {
+    let replicas = if workload.tolerance.tolerates_usage_to_target_ratio(ratio) {
         observed_replicas
     } else {
         round_up(value / target as f64)
@@ -371,7 +372,7 @@ mod tests {
     use crate::testing;
     use crate::testing::{at, typed};
 
-    const TOLERANCE: Tolerance = Tolerance { down: 0.1, up: 0.1 };
+    const TOLERANCE: MetricTargetTolerance = MetricTargetTolerance { down: 0.1, up: 0.1 };
 
     /// Returns a pod that requests 100m of CPU and has been ready since second 0.
     fn ready_pod(name: &str) -> Pod {
@@ -401,8 +402,11 @@ mod tests {
     }
 
     fn readings_by_pod(values: &[i64]) -> ReadingsByPod {
-        let reading =
-            |value| Reading { value, measured_at: at(990), window: Duration::from_secs(15) };
+        let reading = |value| PodMetricReading {
+            value,
+            measured_at: at(990),
+            window: Duration::from_secs(15),
+        };
         values
             .iter()
             .enumerate()
@@ -437,7 +441,7 @@ mod tests {
             ("an unmeasured pod counts as idle when it grows", pods(3, 0), vec![200, 200], 8),
         ];
         for (name, pods, values, expected) in cases {
-            let target = PerPodTarget::Utilization(
+            let target = TargetUsagePerPod::Utilization(
                 50,
                 resource_requests_by_pod(&pods, "cpu", None).unwrap(),
             );
@@ -456,8 +460,10 @@ mod tests {
     #[test]
     fn usage_is_reported_for_the_measured_pods() {
         let pods = [Arc::new(ready_pod("web-0")), Arc::new(ready_pod("web-1"))];
-        let target =
-            PerPodTarget::Utilization(50, resource_requests_by_pod(&pods, "cpu", None).unwrap());
+        let target = TargetUsagePerPod::Utilization(
+            50,
+            resource_requests_by_pod(&pods, "cpu", None).unwrap(),
+        );
         let (_, usage) = replicas_for_per_pod_metric(
             workload(&pods, 2),
             &readings_by_pod(&[30, 61]),
@@ -469,7 +475,7 @@ mod tests {
         let (replicas, usage) = replicas_for_per_pod_metric(
             workload(&pods, 2),
             &readings_by_pod(&[30, 60]),
-            &PerPodTarget::Average(15),
+            &TargetUsagePerPod::Average(15),
             false,
         )
         .unwrap();
@@ -478,8 +484,11 @@ mod tests {
 
     #[test]
     fn the_cpu_of_a_starting_pod_does_not_count() {
-        let reading =
-            |second| Reading { value: 1, measured_at: at(second), window: Duration::from_secs(15) };
+        let reading = |second| PodMetricReading {
+            value: 1,
+            measured_at: at(second),
+            window: Duration::from_secs(15),
+        };
         let mut ready_late = ready_pod("web");
         let set_readiness = |pod: &mut Pod, status: &str, second| {
             let condition = &mut pod.status.as_mut().unwrap().conditions.as_mut().unwrap()[0];

@@ -195,7 +195,7 @@ impl CronJobs {
 
     /// Writes the CronJob's status and the annotation with the time of its last schedule change,
     /// unless both are already up to date.
-    async fn write_status(
+    async fn write_cron_job_status(
         &self,
         key: &Key,
         cron: &CronJob,
@@ -272,7 +272,7 @@ impl Controller for CronJobs {
                 Err(error) => start_result = Err(error),
             }
         }
-        self.write_status(key, &cron, plan.status, schedule_changed_at).await?;
+        self.write_cron_job_status(key, &cron, plan.status, schedule_changed_at).await?;
         for PlannedEvent { severity, reason, message } in plan.notices {
             self.context.record_event(COMPONENT, &*cron, severity, reason, message);
         }

@@ -33,10 +33,10 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::backoff::PodFailures;
-use crate::workloads::claim::{apply_claim, plan_claim};
-use crate::workloads::pod_control::PodControl;
+use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
+use crate::workloads::pod_control::WorkloadPodWriter;
 use crate::workloads::revisions::{
-    NewestRevision, REVISION_LABEL, RevisionControl, RevisionedWorkload,
+    ControllerRevisionManager, NewestRevision, REVISION_LABEL, RevisionedWorkload,
 };
 
 const COMPONENT: &str = "daemonset-controller";
@@ -52,10 +52,10 @@ type BackOffKey = (String, i64, String);
 /// The DaemonSet controller.
 pub(crate) struct DaemonSets {
     context: Context,
-    pods: PodControl,
+    pods: WorkloadPodWriter,
     /// This controller's writes to DaemonSets that the cache does not show yet.
     daemon_set_expectations: Expectations<Key>,
-    revisions: RevisionControl<DaemonSet>,
+    revisions: ControllerRevisionManager<DaemonSet>,
     failures: Mutex<PodFailures<BackOffKey>>,
 }
 
@@ -80,9 +80,9 @@ impl DaemonSets {
             }
             daemon_sets.all().into_iter().map(|set| Key::of(&set.metadata)).collect::<Vec<_>>()
         });
-        let pods = PodControl::new(context, COMPONENT);
+        let pods = WorkloadPodWriter::new(context, COMPONENT);
         let daemon_set_expectations = Expectations::new();
-        let revisions = RevisionControl::new(context);
+        let revisions = ControllerRevisionManager::new(context);
         let failures = Mutex::new(PodFailures::new(MAX_BACK_OFF));
         let context = context.clone();
         let controller = Self { context, pods, daemon_set_expectations, revisions, failures };
@@ -96,7 +96,7 @@ impl DaemonSets {
     }
 
     /// Deletes and creates the pods of `plan`. New pods get the template hash `hash`.
-    async fn apply_plan(
+    async fn apply_pod_deletions_and_creations(
         &self,
         key: &Key,
         set: &DaemonSet,
@@ -105,7 +105,9 @@ impl DaemonSets {
     ) -> Result<(), Error> {
         let pods = self.pods.for_owner(key, set);
         for node in &plan.retried_nodes {
-            self.failures.lock().record_replacement(Self::back_off_key(set, node), Instant::now());
+            self.failures
+                .lock()
+                .record_failed_pod_replacement(Self::back_off_key(set, node), Instant::now());
             let message = format!("Deleting the failed pod on node {node}");
             pods.record_owner_event(Warning, "FailedDaemonPod", message);
         }
@@ -167,23 +169,26 @@ impl Controller for DaemonSets {
         let Some(spec) = &set.spec else { return Ok(NextReconcile::OnChange) };
         let selector = meta::selector(&spec.selector)?;
         let is_terminating = meta::is_deleting(&set.metadata);
-        let claim = plan_claim(uid, is_terminating, &selector, candidates);
-        let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
+        let claim = plan_adoptions_and_releases(uid, is_terminating, &selector, candidates);
+        let owned_pods = apply_adoptions_and_releases(&self.context.client, &*set, claim).await?;
         if is_terminating {
             return Ok(NextReconcile::OnChange);
         }
         // Make sure that the newest ControllerRevision contains the current pod template.
-        let history = self.revisions.claim_revisions(key, &set, &selector).await?;
-        let hash = match self.revisions.ensure_newest(key, &set, &history).await? {
-            NewestRevision::Current(revision) => template_hash_of(&revision.metadata).to_owned(),
-            NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
-            NewestRevision::Collision(count) => {
-                let stored_status = set.status.clone().unwrap_or_default();
-                let status = DaemonSetStatus { collision_count: Some(count), ..stored_status };
-                self.write_status(key, &set, status).await?;
-                return Ok(NextReconcile::OnChange);
-            }
-        };
+        let history = self.revisions.adopt_and_release_revisions(key, &set, &selector).await?;
+        let hash =
+            match self.revisions.ensure_newest_revision_has_template(key, &set, &history).await? {
+                NewestRevision::Current(revision) => {
+                    template_hash_of(&revision.metadata).to_owned()
+                }
+                NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
+                NewestRevision::Collision(count) => {
+                    let stored_status = set.status.clone().unwrap_or_default();
+                    let status = DaemonSetStatus { collision_count: Some(count), ..stored_status };
+                    self.write_status(key, &set, status).await?;
+                    return Ok(NextReconcile::OnChange);
+                }
+            };
 
         // Decide which pods to create and delete.
         let nodes = caches.nodes.all();
@@ -201,7 +206,7 @@ impl Controller for DaemonSets {
         }
 
         // Write the status even if a pod could not be created or deleted.
-        let apply_result = self.apply_plan(key, &set, &hash, plan).await;
+        let apply_result = self.apply_pod_deletions_and_creations(key, &set, &hash, plan).await;
         self.write_status(key, &set, status).await?;
         apply_result?;
 

@@ -49,7 +49,7 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
-use crate::workloads::claim::{apply_claim, plan_claim};
+use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
@@ -96,12 +96,13 @@ impl Controller for DeploymentController {
         // A terminating Deployment does not continue its rollout. It only reports its status.
         if meta::is_deleting(&deployment.metadata) {
             let outcome = CreationOutcome::NotAttempted;
-            return self.report_status(key, &deployment, &replica_sets, outcome).await;
+            return self.update_deployment_status(key, &deployment, &replica_sets, outcome).await;
         }
 
         // Update the revision annotations. If this writes the Deployment, the cached Deployment
         // is outdated. The watch event for the write then triggers the next pass.
-        let wrote_deployment = self.mark_revision(key, &deployment, &mut replica_sets).await?;
+        let wrote_deployment =
+            self.update_revision_annotations(key, &deployment, &mut replica_sets).await?;
         if wrote_deployment {
             return Ok(NextReconcile::OnChange);
         }
@@ -119,7 +120,8 @@ impl Controller for DeploymentController {
             RolloutStep::Wait => {
                 // No ReplicaSet is about to change, so report the status and clean up.
                 let outcome = CreationOutcome::NotAttempted;
-                let next = self.report_status(key, &deployment, &replica_sets, outcome).await?;
+                let next =
+                    self.update_deployment_status(key, &deployment, &replica_sets, outcome).await?;
                 self.delete_old_replica_sets(key, &deployment, &replica_sets).await?;
                 Ok(next)
             }
@@ -138,7 +140,7 @@ impl DeploymentController {
         queue.reconciles(&caches.deployments);
         queue.owns::<Deployment>(&caches.replica_sets);
         queue.adopts(&caches.replica_sets, &caches.deployments, selects_replica_set);
-        watch_pods_for_recreate(&queue, context);
+        watch_pods_for_recreate_strategy(&queue, context);
 
         let controller = Self {
             context: context.clone(),
@@ -188,15 +190,15 @@ impl DeploymentController {
         let uid = meta::uid(&deployment.metadata);
         let is_terminating = meta::is_deleting(&deployment.metadata);
         let candidates = self.context.caches.replica_sets.in_namespace(&key.namespace);
-        let claim = plan_claim(uid, is_terminating, &selector, candidates);
-        let owned = apply_claim(&self.context.client, deployment, claim).await?;
+        let claim = plan_adoptions_and_releases(uid, is_terminating, &selector, candidates);
+        let owned = apply_adoptions_and_releases(&self.context.client, deployment, claim).await?;
         Ok(Some(OwnedReplicaSets::classify(deployment, owned)))
     }
 
     /// Gives the new ReplicaSet the highest revision number, and copies this number to the
     /// Deployment. The new ReplicaSet also gets the Deployment's annotations and
     /// `minReadySeconds`. Returns true if the function wrote the Deployment.
-    async fn mark_revision(
+    async fn update_revision_annotations(
         &self,
         key: &Key,
         deployment: &Deployment,
@@ -278,7 +280,7 @@ impl DeploymentController {
                     self.record_scaling_event(deployment, name, 0, replicas);
                 }
                 let outcome = CreationOutcome::Created { name };
-                self.report_status(key, deployment, replica_sets, outcome).await?;
+                self.update_deployment_status(key, deployment, replica_sets, outcome).await?;
                 Ok(NextReconcile::OnChange)
             }
             Err(err) if is_already_exists(&err) => {
@@ -286,7 +288,7 @@ impl DeploymentController {
                 // collision, increase this count, so that the next pass tries another name.
                 if self.is_name_collision(key, deployment, name) {
                     let outcome = CreationOutcome::NameCollision;
-                    self.report_status(key, deployment, replica_sets, outcome).await?;
+                    self.update_deployment_status(key, deployment, replica_sets, outcome).await?;
                 }
                 Err(err).with_action_context(|| format!("create replica set {name}"))
             }
@@ -300,7 +302,7 @@ impl DeploymentController {
                 self.context.record_event(COMPONENT, deployment, Warning, reason, message);
 
                 let outcome = CreationOutcome::Failed { name, error: &error };
-                self.report_status(key, deployment, replica_sets, outcome).await?;
+                self.update_deployment_status(key, deployment, replica_sets, outcome).await?;
                 Err(err).with_action_context(|| format!("create replica set {name}"))
             }
         }
@@ -341,7 +343,7 @@ impl DeploymentController {
             // Record the Deployment's current size in annotations, so that a later pass notices
             // when the Deployment is scaled.
             let annotations = desired.metadata.annotations.get_or_insert_default();
-            annotations.extend(revision::size_annotations(deployment));
+            annotations.extend(revision::replica_count_annotations(deployment));
             self.update_replica_set(key, &desired).await?;
 
             // Record no Event if the update changed only the annotations.
@@ -379,7 +381,7 @@ impl DeploymentController {
 
     /// Computes the Deployment's status, and writes the status if it has changed. The result says
     /// when the Deployment needs its next pass.
-    async fn report_status(
+    async fn update_deployment_status(
         &self,
         key: &Key,
         deployment: &Deployment,
@@ -442,7 +444,7 @@ fn selects_replica_set(deployment: &Deployment, replica_set: &ReplicaSet) -> boo
 
 /// Makes `queue` receive a Deployment with the strategy `Recreate` whenever one of its pods stops.
 /// Such a Deployment creates new pods only after its last old pod has stopped.
-fn watch_pods_for_recreate(queue: &Queue<Key>, context: &Context) {
+fn watch_pods_for_recreate_strategy(queue: &Queue<Key>, context: &Context) {
     let caches = Arc::clone(&context.caches);
     queue.watches(&context.caches.pods, move |old, new| {
         let pod = old?;
@@ -451,13 +453,13 @@ fn watch_pods_for_recreate(queue: &Queue<Key>, context: &Context) {
             // A pod without a new state was deleted.
             None => true,
         };
-        if has_just_stopped { find_recreate_deployment(&caches, pod) } else { None }
+        if has_just_stopped { owning_deployment_with_recreate_strategy(&caches, pod) } else { None }
     });
 }
 
 /// Follows the owner references from a pod through its ReplicaSet to its Deployment. Returns the
 /// Deployment's key only if the Deployment has the strategy `Recreate`.
-fn find_recreate_deployment(caches: &Caches, pod: &Pod) -> Option<Key> {
+fn owning_deployment_with_recreate_strategy(caches: &Caches, pod: &Pod) -> Option<Key> {
     let replica_set_key = meta::controller_key::<ReplicaSet>(&pod.metadata)?;
     let replica_set = caches.replica_sets.get(&replica_set_key)?;
 

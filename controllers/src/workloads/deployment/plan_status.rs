@@ -70,7 +70,7 @@ pub(crate) fn plan_status(
 
     // Start from the previous conditions, so that an unchanged condition keeps its timestamps.
     let mut conditions =
-        ConditionEditor { list: previous.conditions.clone().unwrap_or_default(), now };
+        DeploymentConditionEditor { list: previous.conditions.clone().unwrap_or_default(), now };
     set_available_condition(deployment, &status, &mut conditions);
 
     // Only a Deployment with a progress deadline has the `Progressing` condition.
@@ -134,15 +134,20 @@ fn status_with_pod_counts(
 fn set_available_condition(
     deployment: &Deployment,
     status: &DeploymentStatus,
-    conditions: &mut ConditionEditor,
+    conditions: &mut DeploymentConditionEditor,
 ) {
     let min_available = desired_pod_count(deployment).saturating_sub(max_unavailable(deployment));
     if zero_if_none(status.available_replicas) >= min_available {
         let message = "Deployment has minimum availability.";
-        conditions.set_if_changed(AVAILABLE, "True", "MinimumReplicasAvailable", message);
+        conditions.set_condition_if_changed(AVAILABLE, "True", "MinimumReplicasAvailable", message);
     } else {
         let message = "Deployment does not have minimum availability.";
-        conditions.set_if_changed(AVAILABLE, "False", "MinimumReplicasUnavailable", message);
+        conditions.set_condition_if_changed(
+            AVAILABLE,
+            "False",
+            "MinimumReplicasUnavailable",
+            message,
+        );
     }
 }
 
@@ -153,20 +158,25 @@ fn set_progressing_condition(
     replica_sets: &OwnedReplicaSets,
     outcome: CreationOutcome<'_>,
     status: &DeploymentStatus,
-    conditions: &mut ConditionEditor,
+    conditions: &mut DeploymentConditionEditor,
     deadline: Duration,
 ) -> Option<Duration> {
     // If this pass created the new ReplicaSet or failed to create it, report only that.
     match outcome {
         CreationOutcome::Created { name } => {
             let message = format!("Created new replica set {name:?}");
-            conditions.set_if_changed(PROGRESSING, "True", "NewReplicaSetCreated", &message);
+            conditions.set_condition_if_changed(
+                PROGRESSING,
+                "True",
+                "NewReplicaSetCreated",
+                &message,
+            );
             return None;
         }
         CreationOutcome::Failed { name, error } => {
             let message = format!("Failed to create new replica set {name:?}: {error}");
             let reason = reasons::REPLICA_SET_CREATE_ERROR;
-            conditions.set_if_changed(PROGRESSING, "False", reason, &message);
+            conditions.set_condition_if_changed(PROGRESSING, "False", reason, &message);
             return None;
         }
         CreationOutcome::NotAttempted | CreationOutcome::NameCollision => {}
@@ -176,7 +186,7 @@ fn set_progressing_condition(
     if spec::is_paused(deployment) {
         if conditions.reason_of(PROGRESSING) != Some(reasons::PROGRESS_DEADLINE_EXCEEDED) {
             let message = "Deployment is paused";
-            conditions.set_if_changed(PROGRESSING, "Unknown", DEPLOYMENT_PAUSED, message);
+            conditions.set_condition_if_changed(PROGRESSING, "Unknown", DEPLOYMENT_PAUSED, message);
         }
         return None;
     }
@@ -184,7 +194,7 @@ fn set_progressing_condition(
     // When the pause is over, the new reason renews `lastUpdateTime`, which restarts the deadline.
     if conditions.reason_of(PROGRESSING) == Some(DEPLOYMENT_PAUSED) {
         let message = "Deployment is resumed";
-        conditions.set_if_changed(PROGRESSING, "Unknown", "DeploymentResumed", message);
+        conditions.set_condition_if_changed(PROGRESSING, "Unknown", "DeploymentResumed", message);
     }
 
     // The new ReplicaSet can exist before the condition does, for example after an adoption.
@@ -192,7 +202,7 @@ fn set_progressing_condition(
         && let Some(new) = &replica_sets.new
     {
         let message = format!("Found new replica set {:?}", meta::name(&new.metadata));
-        conditions.set_if_changed(PROGRESSING, "True", "FoundNewReplicaSet", &message);
+        conditions.set_condition_if_changed(PROGRESSING, "True", "FoundNewReplicaSet", &message);
     }
 
     track_rollout_progress(deployment, replica_sets, status, conditions, deadline)
@@ -204,7 +214,7 @@ fn track_rollout_progress(
     deployment: &Deployment,
     replica_sets: &OwnedReplicaSets,
     status: &DeploymentStatus,
-    conditions: &mut ConditionEditor,
+    conditions: &mut DeploymentConditionEditor,
     deadline: Duration,
 ) -> Option<Duration> {
     // A completed rollout stays complete. If a pod is lost later, only `Available` changes.
@@ -248,7 +258,12 @@ fn track_rollout_progress(
     }
 
     let message = format!("{subject} has timed out progressing.");
-    conditions.set_if_changed(PROGRESSING, "False", reasons::PROGRESS_DEADLINE_EXCEEDED, &message);
+    conditions.set_condition_if_changed(
+        PROGRESSING,
+        "False",
+        reasons::PROGRESS_DEADLINE_EXCEEDED,
+        &message,
+    );
     None
 }
 
@@ -276,7 +291,7 @@ fn has_progressed(previous: &DeploymentStatus, current: &DeploymentStatus) -> bo
 /// this condition, the Deployment's condition is removed.
 fn copy_replica_failure_condition(
     replica_sets: &OwnedReplicaSets,
-    conditions: &mut ConditionEditor,
+    conditions: &mut DeploymentConditionEditor,
 ) {
     let Some(failure) = find_replica_failure(replica_sets) else {
         conditions.remove(REPLICA_FAILURE);
@@ -284,7 +299,7 @@ fn copy_replica_failure_condition(
     };
     let reason = failure.reason.as_deref().unwrap_or_default();
     let message = failure.message.as_deref().unwrap_or_default();
-    conditions.set_if_changed(REPLICA_FAILURE, "True", reason, message);
+    conditions.set_condition_if_changed(REPLICA_FAILURE, "True", reason, message);
 }
 
 /// Finds a `ReplicaFailure` condition in the ReplicaSets. The new ReplicaSet is searched first.
@@ -297,13 +312,13 @@ fn find_replica_failure(replica_sets: &OwnedReplicaSets) -> Option<&ReplicaSetCo
 }
 
 /// Edits the conditions of a Deployment, and sets the timestamps of the changed conditions.
-struct ConditionEditor {
+struct DeploymentConditionEditor {
     list: Vec<DeploymentCondition>,
     /// The time that is written into a changed condition.
     now: Timestamp,
 }
 
-impl ConditionEditor {
+impl DeploymentConditionEditor {
     fn get(&self, type_: &str) -> Option<&DeploymentCondition> {
         conditions::find(&self.list, type_)
     }
@@ -318,24 +333,24 @@ impl ConditionEditor {
 
     /// Sets a condition, unless the condition already has this status and this reason. Keeping the
     /// old message and timestamps avoids a needless write to the API server.
-    fn set_if_changed(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
+    fn set_condition_if_changed(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
         if let Some(existing) = self.get(type_)
             && existing.status == status
             && existing.reason.as_deref() == Some(reason)
         {
             return;
         }
-        self.overwrite(type_, status, reason, message);
+        self.overwrite_condition(type_, status, reason, message);
     }
 
     /// Sets a condition to `True`, and renews its `lastUpdateTime` even if nothing else changes.
     fn renew_as_true(&mut self, type_: &str, reason: &str, message: &str) {
-        self.overwrite(type_, "True", reason, message);
+        self.overwrite_condition(type_, "True", reason, message);
     }
 
     /// Replaces the condition of this type, and moves the condition to the end of the list. The
     /// condition keeps its `lastTransitionTime` if its status stays the same.
-    fn overwrite(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
+    fn overwrite_condition(&mut self, type_: &str, status: &str, reason: &str, message: &str) {
         let condition = DeploymentCondition {
             type_: type_.into(),
             status: status.into(),

@@ -227,7 +227,7 @@ pub(crate) fn build_replica_set(
 
     let mut annotations = annotations_to_copy(deployment);
     annotations.insert(REVISION.into(), revision.to_string());
-    annotations.extend(size_annotations(deployment));
+    annotations.extend(replica_count_annotations(deployment));
 
     Ok(ReplicaSet {
         metadata: ObjectMeta {
@@ -314,7 +314,7 @@ fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
 /// Returns the two annotations that record the Deployment's current size on a ReplicaSet. A later
 /// pass compares these annotations with the Deployment, to find out whether the Deployment was
 /// scaled.
-pub(crate) fn size_annotations(deployment: &Deployment) -> [(String, String); 2] {
+pub(crate) fn replica_count_annotations(deployment: &Deployment) -> [(String, String); 2] {
     [
         (DESIRED_REPLICAS.into(), desired_pod_count(deployment).to_string()),
         (MAX_REPLICAS.into(), max_total_pod_count(deployment).to_string()),

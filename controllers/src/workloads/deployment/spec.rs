@@ -77,13 +77,13 @@ pub(crate) fn max_unavailable(deployment: &Deployment) -> i32 {
 }
 
 /// The `maxSurge` and `maxUnavailable` of a rolling update, as numbers of pods.
-struct RollingUpdateLimits {
+struct MaxSurgeAndMaxUnavailable {
     surge: i32,
     unavailable: i32,
 }
 
 /// Converts the Deployment's `maxSurge` and `maxUnavailable` to numbers of pods.
-fn rolling_update_limits(deployment: &Deployment) -> RollingUpdateLimits {
+fn rolling_update_limits(deployment: &Deployment) -> MaxSurgeAndMaxUnavailable {
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     let rolling_update = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let surge_setting = rolling_update.and_then(|update| update.max_surge.as_ref());
@@ -99,9 +99,9 @@ fn rolling_update_limits(deployment: &Deployment) -> RollingUpdateLimits {
     // If both limits were zero, the rollout could neither add nor remove a pod. In that case, allow
     // one unavailable pod.
     if surge == 0 && unavailable == 0 {
-        return RollingUpdateLimits { surge: 0, unavailable: 1 };
+        return MaxSurgeAndMaxUnavailable { surge: 0, unavailable: 1 };
     }
-    RollingUpdateLimits { surge, unavailable }
+    MaxSurgeAndMaxUnavailable { surge, unavailable }
 }
 
 /// The direction in which a percentage is rounded to a whole number of pods.

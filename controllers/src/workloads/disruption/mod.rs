@@ -29,7 +29,7 @@ use skiff_api::reasons;
 use skiff_api::shape::equal;
 
 use self::replicas::sum_workload_replicas;
-pub(crate) use self::stale::StaleDisruptions;
+pub(crate) use self::stale::DisruptionTargetResetController;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
 use crate::framework::error::Error;
@@ -66,7 +66,7 @@ impl Disruptions {
         queue.reconciles(&caches.disruption_budgets);
         let budgets = caches.disruption_budgets.clone();
         queue.watches(&caches.pods, move |old, new| {
-            find_objects_whose_selector_matches(&budgets, old, new, budget_covers_pod)
+            find_objects_whose_selector_matches(&budgets, old, new, disruption_budget_selects_pod)
         });
         watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.deployments);
         watch_workload_replicas(&queue, &caches.disruption_budgets, &caches.stateful_sets);
@@ -117,7 +117,7 @@ impl Controller for Disruptions {
             return Ok(NextReconcile::After(wait));
         }
         let mut covered_pods = caches.pods.in_namespace(&key.namespace);
-        covered_pods.retain(|pod| budget_covers_pod(&budget, pod));
+        covered_pods.retain(|pod| disruption_budget_selects_pod(&budget, pod));
         let workload_replicas = if depends_on_replicas(&budget) {
             sum_workload_replicas(caches, &self.scale_client, &covered_pods).await
         } else {
@@ -131,8 +131,11 @@ impl Controller for Disruptions {
             let update = PodDisruptionBudget { status: Some(desired_status), ..(*budget).clone() };
             let updated = self.context.write_status("disruption budget", key, &update).await?;
             self.budget_expectations.expect_write(key, &updated.metadata);
-            let notice =
-                plan_budget_event(&budget, &covered_pods, workload_replicas.as_ref().err());
+            let notice = plan_disruption_budget_event(
+                &budget,
+                &covered_pods,
+                workload_replicas.as_ref().err(),
+            );
             if let Some(PlannedEvent { severity, reason, message }) = notice {
                 self.context.record_event(COMPONENT, &*budget, severity, reason, message);
             }
@@ -145,7 +148,7 @@ impl Controller for Disruptions {
 
 /// Returns whether the budget's selector matches the pod. In a budget, an empty selector matches
 /// every pod, and a missing selector matches no pod.
-fn budget_covers_pod(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
+fn disruption_budget_selects_pod(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let selector = selector.and_then(|selector| meta::selector(selector).ok());
     selector.is_some_and(|selector| selector.matches(meta::labels(&pod.metadata)))
@@ -161,7 +164,7 @@ fn depends_on_replicas(budget: &PodDisruptionBudget) -> bool {
 
 /// Returns an Event that tells the user why the budget may not work as intended, or `None` if
 /// nothing is wrong.
-fn plan_budget_event(
+fn plan_disruption_budget_event(
     budget: &PodDisruptionBudget,
     covered: &[Arc<Pod>],
     error: Option<&Error>,
@@ -211,10 +214,10 @@ fn plan_status(
     now: Timestamp,
 ) -> (PodDisruptionBudgetStatus, Option<Duration>) {
     let stored_status = budget.status.clone().unwrap_or_default();
-    let (disrupted, next_expiry) = plan_disrupted_pods(&stored_status, covered, now);
+    let (disrupted, next_expiry) = unexpired_disrupted_pod_entries(&stored_status, covered, now);
     let pod_count = i32::try_from(covered.len()).unwrap_or(i32::MAX);
     let (expected, desired_healthy) =
-        expected_and_desired_healthy(budget, pod_count, workload_replicas);
+        total_and_required_healthy_pod_counts(budget, pod_count, workload_replicas);
     let healthy_pods = covered.iter().filter(|pod| {
         pods::is_ready(pod)
             && pods::is_active(pod)
@@ -246,7 +249,7 @@ fn plan_status(
 
 /// Returns the values of `expectedPods` and `desiredHealthy`: how many pods the budget expects, and
 /// how many of these pods must be healthy.
-fn expected_and_desired_healthy(
+fn total_and_required_healthy_pod_counts(
     budget: &PodDisruptionBudget,
     pod_count: i32,
     workload_replicas: i32,
@@ -273,7 +276,7 @@ fn expected_and_desired_healthy(
 /// Returns the entries of `disruptedPods` that are still valid, and the time until the first of
 /// these entries expires. An entry is valid until its pod is terminating or `DELETION_TIMEOUT` is
 /// over.
-fn plan_disrupted_pods(
+fn unexpired_disrupted_pod_entries(
     stored_status: &PodDisruptionBudgetStatus,
     covered: &[Arc<Pod>],
     now: Timestamp,
@@ -412,7 +415,7 @@ mod tests {
         ] {
             let budget = testing::typed(serde_json::json!({ "spec": { bound: 1 } }));
             assert_eq!(
-                plan_budget_event(&budget, covered, None).map(|notice| notice.reason),
+                plan_disruption_budget_event(&budget, covered, None).map(|notice| notice.reason),
                 expected
             );
         }

@@ -23,11 +23,11 @@ use crate::framework::runner::{Controller, NextReconcile};
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 
 /// The controller that resets stale `DisruptionTarget` conditions of pods.
-pub(crate) struct StaleDisruptions {
+pub(crate) struct DisruptionTargetResetController {
     context: Context,
 }
 
-impl StaleDisruptions {
+impl DisruptionTargetResetController {
     /// Creates the controller and its work queue. Changes in the pod cache add keys to the queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
@@ -39,7 +39,7 @@ impl StaleDisruptions {
     }
 }
 
-impl Controller for StaleDisruptions {
+impl Controller for DisruptionTargetResetController {
     type Key = Key;
     const NAME: &'static str = "stale-disruption";
 
@@ -107,7 +107,7 @@ mod tests {
             }] }));
             let key = Key::of(&pod.metadata);
             context.caches.pods.apply(pod);
-            StaleDisruptions { context }.pass(&key).await.unwrap();
+            DisruptionTargetResetController { context }.pass(&key).await.unwrap();
             assert_eq!(requests.lock().len(), writes, "{phase} {status} {reason} {since}");
         }
     }

@@ -31,7 +31,7 @@ const MAX_UNCOUNTED_UIDS: usize = 500;
 
 /// The results of all pods of a Job, including the results that are not in the Job's status yet.
 #[derive(Debug, Default)]
-pub(super) struct PodResults {
+pub(super) struct SuccessAndFailureCounts {
     /// The number of pods that succeeded. In an indexed Job, this is the number of completed
     /// indexes.
     pub(super) succeeded: i32,
@@ -46,7 +46,7 @@ pub(super) struct PodResults {
 
 /// Removes each UID from `status.uncountedTerminatedPods` whose pod is gone or has lost its
 /// finalizer. Increases `status.succeeded` or `status.failed` for each removed UID.
-pub(super) fn move_released_uids_to_counts(status: &mut JobStatus, observed: &[Arc<Pod>]) {
+pub(super) fn count_pods_whose_finalizer_is_gone(status: &mut JobStatus, observed: &[Arc<Pod>]) {
     let tracked_uids: HashSet<&str> = observed
         .iter()
         .filter(|pod| has_tracking_finalizer(pod))
@@ -71,11 +71,11 @@ pub(super) fn move_released_uids_to_counts(status: &mut JobStatus, observed: &[A
 
 /// Adds up the results in the Job's status and the results of the finished pods that the status
 /// does not contain yet.
-pub(super) fn total_pod_results(
+pub(super) fn count_succeeded_and_failed_pods(
     spec: &JobSpec,
     status: &JobStatus,
     observed: &[Arc<Pod>],
-) -> PodResults {
+) -> SuccessAndFailureCounts {
     let uncounted = UncountedUids::from_status(status);
     let tracked_pods = || {
         observed.iter().filter(|pod| has_tracking_finalizer(pod) && is_index_in_range(spec, pod))
@@ -96,9 +96,9 @@ pub(super) fn total_pod_results(
         i32::try_from(unlisted_pods.count().saturating_add(listed_uids.len())).unwrap_or(i32::MAX)
     };
     let new_failures = count_pods(&uncounted.failed, &counts_as_failed);
-    let mut results = PodResults {
+    let mut results = SuccessAndFailureCounts {
         failed: status.failed.unwrap_or(0).saturating_add(new_failures),
-        ..PodResults::default()
+        ..SuccessAndFailureCounts::default()
     };
     if !is_indexed(spec) {
         let new_successes = count_pods(&uncounted.succeeded, &counts_as_succeeded);
@@ -155,7 +155,7 @@ pub(super) fn record_finished_pods(
     spec: &JobSpec,
     status: &mut JobStatus,
     observed: &[Arc<Pod>],
-    results: &PodResults,
+    results: &SuccessAndFailureCounts,
     outcome: Option<&JobOutcome>,
     awaiting_replacement: &BTreeMap<i32, Arc<Pod>>,
 ) -> Vec<Arc<Pod>> {
@@ -239,7 +239,7 @@ pub(super) fn record_finished_pods(
 pub(super) fn failed_pods_awaiting_replacement(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
-    results: &PodResults,
+    results: &SuccessAndFailureCounts,
 ) -> BTreeMap<i32, Arc<Pod>> {
     let Some(failed_indexes) = &results.failed_indexes else { return BTreeMap::new() };
     let active_indexes: HashSet<i32> = observed
@@ -260,7 +260,7 @@ pub(super) fn failed_pods_awaiting_replacement(
             continue;
         }
         // A pod is newer if more failures came before it, or else if it finished later.
-        let recency = |pod: &Pod| (earlier_index_failures(pod), pod_finished_at(pod));
+        let recency = |pod: &Pod| (count_earlier_failures_of_same_index(pod), pod_finished_at(pod));
         if newest.get(&index).is_none_or(|other| recency(other) <= recency(pod)) {
             newest.insert(index, Arc::clone(pod));
         }
@@ -300,7 +300,7 @@ pub(super) fn has_tracking_finalizer(pod: &Pod) -> bool {
 
 /// Returns whether the pod's success or failure counts for the Job. It does not count for a surplus
 /// pod, which first loses its finalizer and is then deleted.
-pub(super) fn pod_outcome_counts(pod: &Pod) -> bool {
+pub(super) fn does_pod_outcome_affect_job(pod: &Pod) -> bool {
     has_tracking_finalizer(pod) || !meta::is_deleting(&pod.metadata)
 }
 
@@ -328,7 +328,7 @@ pub(super) fn count_in_annotation(pod: &Pod, annotation: &str) -> i32 {
 
 /// Returns how often the pod's index failed before this pod was created, including the ignored
 /// failures.
-pub(super) fn earlier_index_failures(pod: &Pod) -> i32 {
+pub(super) fn count_earlier_failures_of_same_index(pod: &Pod) -> i32 {
     let counted = count_in_annotation(pod, INDEX_FAILURES_ANNOTATION);
     let ignored = count_in_annotation(pod, super::INDEX_IGNORED_FAILURES_ANNOTATION);
     counted.saturating_add(ignored)

@@ -36,7 +36,7 @@ use skiff_api::job;
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
-use self::orphans::{TrackingState, pod_tracking_state};
+use self::orphans::{JobFinalizerState, job_finalizer_state_of_pod};
 use self::plan::{JobPlan, PlannedPod, plan_job, time_until_expiry};
 use self::retry::JobBackOff;
 use crate::framework::context::Context;
@@ -48,9 +48,9 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::framework::triggers::find_objects_whose_selector_matches;
-use crate::workloads::claim::{apply_claim, plan_claim};
+use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
 use crate::workloads::cronjob;
-use crate::workloads::pod_control::PodControl;
+use crate::workloads::pod_control::WorkloadPodWriter;
 
 const COMPONENT: &str = "job-controller";
 /// The finalizer that keeps a finished pod from being removed until the Job has counted the pod.
@@ -78,7 +78,7 @@ pub(crate) enum JobQueueKey {
 /// The Job controller.
 pub(crate) struct Jobs {
     context: Context,
-    pods: PodControl,
+    pods: WorkloadPodWriter,
     queue: Queue<JobQueueKey>,
     /// This controller's writes to Jobs that the cache does not show yet.
     job_expectations: Expectations<Key>,
@@ -132,7 +132,7 @@ impl Jobs {
 
         let controller = Self {
             context: context.clone(),
-            pods: PodControl::new(context, COMPONENT),
+            pods: WorkloadPodWriter::new(context, COMPONENT),
             queue: queue.clone(),
             job_expectations: Expectations::new(),
             back_offs: Mutex::default(),
@@ -268,12 +268,12 @@ impl Jobs {
         let caches = &self.context.caches;
         let Some(pod) = caches.pods.get(key) else { return Ok(NextReconcile::OnChange) };
         let keeps_finalizer =
-            match pod_tracking_state(&pod, &caches.jobs.in_namespace(&key.namespace)) {
-                TrackingState::KeepFinalizer => true,
-                TrackingState::JobMissing(job_name) => {
+            match job_finalizer_state_of_pod(&pod, &caches.jobs.in_namespace(&key.namespace)) {
+                JobFinalizerState::KeepFinalizer => true,
+                JobFinalizerState::JobMissing(job_name) => {
                     self.live_job_controls_pod(&key.namespace, &job_name, &pod).await?
                 }
-                TrackingState::Orphaned => false,
+                JobFinalizerState::Orphaned => false,
             };
         if !keeps_finalizer {
             self.set_tracking_finalizer(&pod, false).await?;
@@ -354,7 +354,8 @@ impl Jobs {
         }
         // Adopt and release pods. A finished Job adopts no pod, because it would delete the adopted
         // pod.
-        let mut claim = plan_claim(uid, job::end_of(&job).is_some(), &selector, candidates);
+        let mut claim =
+            plan_adoptions_and_releases(uid, job::end_of(&job).is_some(), &selector, candidates);
         for pod in claim.adopt.iter_mut().filter(|pod| !accounting::has_tracking_finalizer(pod)) {
             // Add the tracking finalizer before the adoption, because only pods with the finalizer
             // are counted.
@@ -362,7 +363,7 @@ impl Jobs {
                 *pod = Arc::new(tracked);
             }
         }
-        let owned_pods = apply_claim(&self.context.client, &*job, claim).await?;
+        let owned_pods = apply_adoptions_and_releases(&self.context.client, &*job, claim).await?;
 
         // Plan with the back-off of the previous pass, unless it belongs to an earlier Job with
         // the same name.

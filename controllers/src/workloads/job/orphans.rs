@@ -16,7 +16,7 @@ use crate::framework::meta;
 
 /// Whether a Job will count a pod. This decides whether the pod keeps its tracking finalizer.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum TrackingState {
+pub(super) enum JobFinalizerState {
     /// Nothing has to be done. A Job will count or adopt the pod, or this controller does not track
     /// the pod.
     KeepFinalizer,
@@ -28,20 +28,22 @@ pub(super) enum TrackingState {
 }
 
 /// Decides whether a Job will count `pod`. `jobs` contains the Jobs in the pod's namespace.
-pub(super) fn pod_tracking_state(pod: &Pod, jobs: &[Arc<Job>]) -> TrackingState {
+pub(super) fn job_finalizer_state_of_pod(pod: &Pod, jobs: &[Arc<Job>]) -> JobFinalizerState {
     if !meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER) {
-        return TrackingState::KeepFinalizer;
+        return JobFinalizerState::KeepFinalizer;
     }
     match meta::controller_of(&pod.metadata) {
         Some(owner) if owner.kind != "Job" || !owner.api_version.starts_with("batch/") => {
-            TrackingState::KeepFinalizer
+            JobFinalizerState::KeepFinalizer
         }
         Some(owner) if jobs.iter().any(|job| meta::uid(&job.metadata) == owner.uid) => {
-            TrackingState::KeepFinalizer
+            JobFinalizerState::KeepFinalizer
         }
-        Some(owner) => TrackingState::JobMissing(owner.name.clone()),
-        None if jobs.iter().any(|job| would_adopt_pod(job, pod)) => TrackingState::KeepFinalizer,
-        None => TrackingState::Orphaned,
+        Some(owner) => JobFinalizerState::JobMissing(owner.name.clone()),
+        None if jobs.iter().any(|job| would_adopt_pod(job, pod)) => {
+            JobFinalizerState::KeepFinalizer
+        }
+        None => JobFinalizerState::Orphaned,
     }
 }
 
@@ -95,56 +97,56 @@ mod tests {
         let mut deleting = tracked_pod(None);
         deleting.metadata.deletion_timestamp = Some(meta::time(meta::now()));
         let owned = || tracked_pod(Some(("batch/v1", "uid-sum")));
-        let gone = || TrackingState::JobMissing("sum".into());
+        let gone = || JobFinalizerState::JobMissing("sum".into());
         let cases = [
-            ("untracked", untracked, vec![], TrackingState::KeepFinalizer),
+            ("untracked", untracked, vec![], JobFinalizerState::KeepFinalizer),
             (
                 "its job lives",
                 owned(),
                 vec![job_selecting_app("sum", "web", false)],
-                TrackingState::KeepFinalizer,
+                JobFinalizerState::KeepFinalizer,
             ),
             (
                 "its job counts to the end",
                 owned(),
                 vec![job_selecting_app("sum", "web", true)],
-                TrackingState::KeepFinalizer,
+                JobFinalizerState::KeepFinalizer,
             ),
             ("its job is gone", owned(), vec![job_selecting_app("other", "web", false)], gone()),
             (
                 "somebody else's kind",
                 tracked_pod(Some(("x.io/v1", "uid-sum"))),
                 vec![],
-                TrackingState::KeepFinalizer,
+                JobFinalizerState::KeepFinalizer,
             ),
             (
                 "to be adopted",
                 tracked_pod(None),
                 vec![job_selecting_app("sum", "web", false)],
-                TrackingState::KeepFinalizer,
+                JobFinalizerState::KeepFinalizer,
             ),
             (
                 "the adopter is deleting",
                 tracked_pod(None),
                 vec![job_selecting_app("sum", "web", true)],
-                TrackingState::Orphaned,
+                JobFinalizerState::Orphaned,
             ),
             (
                 "another's labels",
                 tracked_pod(None),
                 vec![job_selecting_app("sum", "db", false)],
-                TrackingState::Orphaned,
+                JobFinalizerState::Orphaned,
             ),
             (
                 "deleting itself",
                 deleting,
                 vec![job_selecting_app("sum", "web", false)],
-                TrackingState::Orphaned,
+                JobFinalizerState::Orphaned,
             ),
-            ("left alone", tracked_pod(None), vec![], TrackingState::Orphaned),
+            ("left alone", tracked_pod(None), vec![], JobFinalizerState::Orphaned),
         ];
         for (name, pod, jobs, expected) in cases {
-            assert_eq!(pod_tracking_state(&pod, &jobs), expected, "{name}");
+            assert_eq!(job_finalizer_state_of_pod(&pod, &jobs), expected, "{name}");
         }
     }
 }

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::JobSpec;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::accounting::{pod_finished_at, pod_outcome_counts};
+use super::accounting::{does_pod_outcome_affect_job, pod_finished_at};
 use super::policy::has_pod_failed;
 use crate::framework::{meta, pods};
 
@@ -39,7 +39,7 @@ impl JobBackOff {
         observed: &[Arc<Pod>],
         now: Timestamp,
     ) -> Option<Duration> {
-        for pod in observed.iter().filter(|pod| pod_outcome_counts(pod)) {
+        for pod in observed.iter().filter(|pod| does_pod_outcome_affect_job(pod)) {
             if pods::phase(pod) == "Succeeded" {
                 self.last_success_at = self.last_success_at.max(pod_finished_at(pod));
             } else if has_pod_failed(spec, pod)

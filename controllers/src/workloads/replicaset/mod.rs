@@ -38,8 +38,8 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods::{self, Availability};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
-use crate::workloads::claim::{apply_claim, plan_claim};
-use crate::workloads::pod_control::{MAX_PODS_PER_PASS, PodControl};
+use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
+use crate::workloads::pod_control::{MAX_PODS_PER_PASS, WorkloadPodWriter};
 
 /// The controller that creates and deletes the pods of each ReplicaSet. The type `O` is either
 /// `ReplicaSet` or its predecessor `ReplicationController`.
@@ -48,7 +48,7 @@ pub(crate) struct ReplicaSetController<O> {
     /// The cache of the objects that this controller manages.
     replica_sets: Cache<O>,
     /// Creates and deletes pods, and tracks the writes that the pod cache does not show yet.
-    pod_control: PodControl,
+    pod_control: WorkloadPodWriter,
     /// The controller's writes to the status of ReplicaSets that the cache does not show yet.
     status_expectations: Expectations<Key>,
 }
@@ -96,8 +96,10 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
         // Claim the pods: adopt the orphans that match the selector, and release the pods that no
         // longer match.
         let is_terminating = meta::is_deleting(replica_set.meta());
-        let claim = plan_claim(uid, is_terminating, &replica_set.selector()?, candidates);
-        let owned = apply_claim(&self.context.client, &*replica_set, claim).await?;
+        let claim =
+            plan_adoptions_and_releases(uid, is_terminating, &replica_set.selector()?, candidates);
+        let owned =
+            apply_adoptions_and_releases(&self.context.client, &*replica_set, claim).await?;
 
         // Plan which pods to create or delete. A terminating ReplicaSet does neither.
         let now = meta::now();
@@ -105,7 +107,12 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
         let plan = if is_terminating {
             PodPlan::NoChange
         } else {
-            plan_pods(desired, &owned, |active| self.find_related_pods(&replica_set, active), now)
+            plan_pods(
+                desired,
+                &owned,
+                |active| self.find_pods_of_same_deployment(&replica_set, active),
+                now,
+            )
         };
 
         // Apply the plan. But if the last new pods never ran, create more only after a back-off.
@@ -144,7 +151,7 @@ impl<O: Replicated> ReplicaSetController<O> {
         let controller = Self {
             context: context.clone(),
             replica_sets: replica_sets.clone(),
-            pod_control: PodControl::new(context, O::COMPONENT),
+            pod_control: WorkloadPodWriter::new(context, O::COMPONENT),
             status_expectations: Expectations::new(),
         };
         (Arc::new(controller), queue)
@@ -152,7 +159,11 @@ impl<O: Replicated> ReplicaSetController<O> {
 
     /// Returns the pods of all ReplicaSets that belong to the same Deployment as `replica_set`. If
     /// the ReplicaSet has no owner, only its `active_pods` are returned.
-    fn find_related_pods(&self, replica_set: &O, active_pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    fn find_pods_of_same_deployment(
+        &self,
+        replica_set: &O,
+        active_pods: &[Arc<Pod>],
+    ) -> Vec<Arc<Pod>> {
         let Some(deployment) = meta::controller_of(replica_set.meta()) else {
             return active_pods.to_vec();
         };

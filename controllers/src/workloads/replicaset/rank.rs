@@ -105,9 +105,9 @@ impl DeletionRank {
             is_ready: pods::is_ready(pod),
             deletion_cost,
             related_on_node: Reverse(related_on_node),
-            ready_magnitude: magnitude_of_elapsed_time(ready_since, now),
+            ready_magnitude: elapsed_seconds_on_log2_scale(ready_since, now),
             restarts: Reverse(pods::max_restart_counts(pod)),
-            age_magnitude: magnitude_of_elapsed_time(created, now),
+            age_magnitude: elapsed_seconds_on_log2_scale(created, now),
             uid: meta::uid(&pod.metadata).to_owned(),
         }
     }
@@ -115,7 +115,7 @@ impl DeletionRank {
 
 /// Returns the order of magnitude of the time between `since` and `now`. This is the number of
 /// binary digits that the time has in seconds, so all times from 64 to 127 seconds give 7.
-fn magnitude_of_elapsed_time(since: Timestamp, now: Timestamp) -> u32 {
+fn elapsed_seconds_on_log2_scale(since: Timestamp, now: Timestamp) -> u32 {
     let seconds = skiff_clock::elapsed(since, now).as_secs();
     u64::BITS - seconds.leading_zeros()
 }

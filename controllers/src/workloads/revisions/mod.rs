@@ -34,7 +34,7 @@ use crate::framework::error::{
 use crate::framework::expectations::Expectations;
 use crate::framework::meta::{self, Key};
 use crate::framework::pods;
-use crate::workloads::claim::{apply_claim, plan_claim};
+use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
 
 /// The pod label that identifies the revision from which the pod was created.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -69,13 +69,13 @@ pub(crate) enum NewestRevision {
 }
 
 /// Adopts, creates and deletes the ControllerRevisions of all workloads of the kind `O`.
-pub(crate) struct RevisionControl<O> {
+pub(crate) struct ControllerRevisionManager<O> {
     context: Context,
     expectations: Expectations<Key>,
     kind: PhantomData<fn(&O)>,
 }
 
-impl<O: RevisionedWorkload> RevisionControl<O> {
+impl<O: RevisionedWorkload> ControllerRevisionManager<O> {
     /// Creates a `RevisionControl` that does not wait for any earlier writes.
     pub(crate) fn new(context: &Context) -> Self {
         Self { context: context.clone(), expectations: Expectations::new(), kind: PhantomData }
@@ -99,7 +99,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
     /// Adopts and releases ControllerRevisions according to `selector`, and returns the revisions
     /// that `owner` then owns. Adopted revisions may come from an earlier workload with the same
     /// name.
-    pub(crate) async fn claim_revisions(
+    pub(crate) async fn adopt_and_release_revisions(
         &self,
         key: &Key,
         owner: &O,
@@ -109,9 +109,10 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
         let uid = meta::uid(owner.meta());
         let mut candidates = cache.find_by_index_key(&pods::index_key_for_owner(owner.meta()));
         candidates.extend(cache.find_by_index_key(&pods::index_key_for_orphans(&key.namespace)));
-        let claim = plan_claim(uid, meta::is_deleting(owner.meta()), selector, candidates);
+        let claim =
+            plan_adoptions_and_releases(uid, meta::is_deleting(owner.meta()), selector, candidates);
         let adopts_revisions = !claim.adopt.is_empty();
-        let owned = apply_claim(&self.context.client, owner, claim).await?;
+        let owned = apply_adoptions_and_releases(&self.context.client, owner, claim).await?;
         if adopts_revisions {
             for revision in &owned {
                 self.expectations.expect_write(key, &revision.metadata);
@@ -122,7 +123,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
 
     /// Ensures that the newest of the `observed` revisions has the workload's current pod template.
     /// If necessary, creates a revision or renumbers an earlier revision.
-    pub(crate) async fn ensure_newest(
+    pub(crate) async fn ensure_newest_revision_has_template(
         &self,
         key: &Key,
         owner: &O,
@@ -141,7 +142,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
                 let name = meta::name(&revision.metadata);
                 match api.create(&PostParams::default(), &revision).await {
                     Err(err) if is_already_exists(&err) => {
-                        return self.resolve_collision(owner, &api, name).await;
+                        return self.resolve_revision_name_collision(owner, &api, name).await;
                     }
                     Err(err) if is_namespace_terminating(&err) => {
                         return Ok(NewestRevision::JustWritten);
@@ -159,7 +160,7 @@ impl<O: RevisionedWorkload> RevisionControl<O> {
     /// If the existing revision has the same template, and belongs to this workload or can be
     /// adopted, the cache is only stale. The pass then fails and is retried. Otherwise, the
     /// collision count increases, so that the next revision gets another name.
-    async fn resolve_collision(
+    async fn resolve_revision_name_collision(
         &self,
         owner: &O,
         api: &Api<ControllerRevision>,

@@ -43,7 +43,9 @@ use self::identity::{
     build_claim, build_pod, claim_name, claim_templates, identity_labels, ordinal_in_pod_name,
     pod_name, possible_set_names, split_off_ordinal,
 };
-use self::plan::{ObservedState, PlanStep, plan_stateful_set, plan_status, pod_revision_name};
+use self::plan::{
+    ObservedState, StatefulSetAction, plan_stateful_set, plan_status, pod_revision_name,
+};
 use self::retention::has_conflicting_controller;
 use crate::framework::cache::Cache;
 use crate::framework::context::Context;
@@ -57,12 +59,15 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::workloads::backoff::PodFailures;
-use crate::workloads::claim::{apply_claim, patch_owners, plan_claim};
+use crate::workloads::claim::{
+    apply_adoptions_and_releases, patch_owners, plan_adoptions_and_releases,
+};
 use crate::workloads::pod_control::{
-    CreateOutcome, OwnedPods, PodAction, PodControl, create_in_batches,
+    CreateOutcome, OwnedPods, PodAction, WorkloadPodWriter, create_in_batches,
 };
 use crate::workloads::revisions::{
-    NewestRevision, RevisionControl, RevisionedWorkload, has_usable_name, revision_pod_template,
+    ControllerRevisionManager, NewestRevision, RevisionedWorkload, has_usable_name,
+    revision_pod_template,
 };
 
 const COMPONENT: &str = "statefulset-controller";
@@ -77,12 +82,12 @@ type BackOffKey = (String, i64, i32);
 /// The StatefulSet controller.
 pub(crate) struct StatefulSets {
     context: Context,
-    pods: PodControl,
+    pods: WorkloadPodWriter,
     /// This controller's writes to StatefulSets that the cache does not show yet.
     stateful_set_expectations: Expectations<Key>,
     /// This controller's writes to the claims of each StatefulSet that the cache does not show yet.
     claim_expectations: Expectations<Key>,
-    revisions: RevisionControl<StatefulSet>,
+    revisions: ControllerRevisionManager<StatefulSet>,
     failures: Mutex<PodFailures<BackOffKey>>,
 }
 
@@ -113,10 +118,10 @@ impl StatefulSets {
         });
         let controller = Self {
             context: context.clone(),
-            pods: PodControl::with_event_messages(context, COMPONENT, pod_event_message),
+            pods: WorkloadPodWriter::with_event_messages(context, COMPONENT, pod_event_message),
             stateful_set_expectations: Expectations::new(),
             claim_expectations: Expectations::new(),
-            revisions: RevisionControl::new(context),
+            revisions: ControllerRevisionManager::new(context),
             failures: Mutex::new(PodFailures::new(MAX_BACK_OFF)),
         };
         (Arc::new(controller), queue)
@@ -192,8 +197,8 @@ impl Controller for StatefulSets {
         let ordinal_of_pod = |pod: &Pod| ordinal_in_pod_name(&key.name, meta::name(&pod.metadata));
         candidates.retain(|pod| ordinal_of_pod(pod).is_some());
         let is_terminating = meta::is_deleting(&set.metadata);
-        let claim = plan_claim(uid, is_terminating, &selector, candidates);
-        let owned_pods = apply_claim(&self.context.client, &*set, claim).await?;
+        let claim = plan_adoptions_and_releases(uid, is_terminating, &selector, candidates);
+        let owned_pods = apply_adoptions_and_releases(&self.context.client, &*set, claim).await?;
         if is_terminating {
             return Ok(NextReconcile::OnChange);
         }
@@ -201,17 +206,19 @@ impl Controller for StatefulSets {
             owned_pods.into_iter().filter_map(|pod| Some((ordinal_of_pod(&pod)?, pod))).collect();
 
         // The update revision is the ControllerRevision with the template in the spec.
-        let history = self.revisions.claim_revisions(key, &set, &selector).await?;
-        let update_revision = match self.revisions.ensure_newest(key, &set, &history).await? {
-            NewestRevision::Current(revision) => revision,
-            NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
-            NewestRevision::Collision(count) => {
-                let stored_status = set.status.clone().unwrap_or_default();
-                let status = StatefulSetStatus { collision_count: Some(count), ..stored_status };
-                self.write_status(key, &set, status).await?;
-                return Ok(NextReconcile::OnChange);
-            }
-        };
+        let history = self.revisions.adopt_and_release_revisions(key, &set, &selector).await?;
+        let update_revision =
+            match self.revisions.ensure_newest_revision_has_template(key, &set, &history).await? {
+                NewestRevision::Current(revision) => revision,
+                NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
+                NewestRevision::Collision(count) => {
+                    let stored_status = set.status.clone().unwrap_or_default();
+                    let status =
+                        StatefulSetStatus { collision_count: Some(count), ..stored_status };
+                    self.write_status(key, &set, status).await?;
+                    return Ok(NextReconcile::OnChange);
+                }
+            };
 
         // The current revision is the revision that the pods had before the update began.
         let current_name =
@@ -240,7 +247,8 @@ impl Controller for StatefulSets {
         let mut plan = plan_stateful_set(&view);
 
         // Create no pods during the back-off for a workload whose new pods never start.
-        let creates_pod = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
+        let creates_pod =
+            |step: &StatefulSetAction| matches!(step, StatefulSetAction::CreatePod(..));
         let desired = spec.replicas.unwrap_or(1);
         let creates_any_pod = plan.steps.iter().any(creates_pod);
         let back_off = self.pods.remaining_back_off(
@@ -291,21 +299,23 @@ struct PlanExecutor<'a> {
 }
 
 impl PlanExecutor<'_> {
-    async fn apply_steps(&self, steps: Vec<PlanStep>) -> Result<(), Error> {
+    async fn apply_steps(&self, steps: Vec<StatefulSetAction>) -> Result<(), Error> {
         let mut repairs = Vec::new();
         let mut pods_to_create = Vec::new();
         let mut pods_to_delete = Vec::new();
         let mut failed_pods = Vec::new();
         for step in steps {
             match step {
-                PlanStep::CreatePod(ordinal, revision) => pods_to_create.push((ordinal, revision)),
-                PlanStep::DeletePod(pod) => pods_to_delete.push(pod),
-                PlanStep::DeleteFailedPod(ordinal, pod) => {
+                StatefulSetAction::CreatePod(ordinal, revision) => {
+                    pods_to_create.push((ordinal, revision))
+                }
+                StatefulSetAction::DeletePod(pod) => pods_to_delete.push(pod),
+                StatefulSetAction::DeleteFailedPod(ordinal, pod) => {
                     let back_off_key = StatefulSets::back_off_key(self.set, ordinal);
                     self.controller
                         .failures
                         .lock()
-                        .record_replacement(back_off_key, Instant::now());
+                        .record_failed_pod_replacement(back_off_key, Instant::now());
                     failed_pods.push(pod);
                 }
                 repair => repairs.push(repair),
@@ -314,7 +324,8 @@ impl PlanExecutor<'_> {
         // Do the repairs first. The claim of a surplus pod must get its owner reference before the
         // pod is deleted.
         let repair_results =
-            join_all(repairs.into_iter().map(|repair| self.apply_repair_step(repair))).await;
+            join_all(repairs.into_iter().map(|repair| self.repair_claims_or_labels_of_pod(repair)))
+                .await;
         repair_results.into_iter().collect::<Result<(), _>>()?;
 
         // Delete the failed pods before creating pods. Otherwise, a new pod that the API server
@@ -330,22 +341,24 @@ impl PlanExecutor<'_> {
 
     /// Applies a step that repairs the claims or the labels of an existing pod. Ignores all other
     /// steps.
-    async fn apply_repair_step(&self, step: PlanStep) -> Result<(), Error> {
+    async fn repair_claims_or_labels_of_pod(&self, step: StatefulSetAction) -> Result<(), Error> {
         match step {
-            PlanStep::CreateClaims(ordinal) => self.create_missing_claims(ordinal).await.map(drop),
-            PlanStep::RestoreLabels(ordinal, pod) => {
-                self.restore_identity_labels(ordinal, &pod).await
+            StatefulSetAction::CreateClaims(ordinal) => {
+                self.create_missing_claims(ordinal).await.map(drop)
             }
-            PlanStep::SetClaimOwners(claim, owners) => {
+            StatefulSetAction::RestoreLabels(ordinal, pod) => {
+                self.restore_pod_name_and_index_labels(ordinal, &pod).await
+            }
+            StatefulSetAction::SetClaimOwners(claim, owners) => {
                 let api = self.controller.context.api_in(&self.key.namespace);
                 if let Some(patched) = patch_owners(&api, &*claim, owners).await? {
                     self.controller.claim_expectations.expect_write(self.key, &patched.metadata);
                 }
                 Ok(())
             }
-            PlanStep::CreatePod(..) | PlanStep::DeleteFailedPod(..) | PlanStep::DeletePod(_) => {
-                Ok(())
-            }
+            StatefulSetAction::CreatePod(..)
+            | StatefulSetAction::DeleteFailedPod(..)
+            | StatefulSetAction::DeletePod(_) => Ok(()),
         }
     }
 
@@ -435,7 +448,11 @@ impl PlanExecutor<'_> {
     }
 
     /// Restores the labels that contain the pod's name and its ordinal.
-    async fn restore_identity_labels(&self, ordinal: i32, pod: &Pod) -> Result<(), Error> {
+    async fn restore_pod_name_and_index_labels(
+        &self,
+        ordinal: i32,
+        pod: &Pod,
+    ) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let labels: BTreeMap<String, String> = identity_labels(name, ordinal).into_iter().collect();
         let patch = json!({ "metadata": { "uid": pod.metadata.uid, "labels": labels } });

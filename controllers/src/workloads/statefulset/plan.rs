@@ -64,7 +64,7 @@ pub(super) struct ObservedState<'a> {
 
 /// One write in the plan for a StatefulSet.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum PlanStep {
+pub(super) enum StatefulSetAction {
     /// Create the missing claims of this ordinal. Then create its pod from the revision with this
     /// name.
     CreatePod(i32, String),
@@ -84,7 +84,7 @@ pub(super) enum PlanStep {
 /// nothing changes.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct StatefulSetPlan {
-    pub(super) steps: Vec<PlanStep>,
+    pub(super) steps: Vec<StatefulSetAction>,
     pub(super) next_pass_in: Option<Duration>,
 }
 
@@ -156,7 +156,8 @@ impl ObservedState<'_> {
             self.pods.range(ordinal..self.desired_ordinals().end).map(|(_, pod)| pod);
         let is_next_pod_old =
             higher_pods.next().is_some_and(|pod| pod_revision_name(pod) == self.current_revision);
-        is_next_pod_old && higher_pods.any(|pod| !self.is_outdated(pod) && !self.is_available(pod))
+        is_next_pod_old
+            && higher_pods.any(|pod| !self.has_outdated_template(pod) && !self.is_available(pod))
     }
 
     /// Returns whether an ordered StatefulSet replaces an outdated pod that has never run, instead
@@ -164,7 +165,7 @@ impl ObservedState<'_> {
     /// state to lose.
     fn should_replace_stuck_pod(&self, ordinal: i32, pod: &Pod) -> bool {
         let is_candidate = self.is_ordered()
-            && self.is_outdated(pod)
+            && self.has_outdated_template(pod)
             && has_never_run(pod)
             && self.rolling_update_settings().is_some()
             && self.ordinals_to_update().contains(&ordinal);
@@ -178,8 +179,8 @@ impl ObservedState<'_> {
         // A pod of the current revision may only be slow. So it is replaced only when the update
         // has reached its ordinal, or if its status shows an error.
         let mut higher_pods = self.pods.range(ordinal + 1..self.desired_ordinals().end);
-        let has_update_reached_pod =
-            higher_pods.all(|(_, higher)| !self.is_outdated(higher) && self.is_available(higher));
+        let has_update_reached_pod = higher_pods
+            .all(|(_, higher)| !self.has_outdated_template(higher) && self.is_available(higher));
         has_update_reached_pod || self.may_start_with_new_template(ordinal, pod)
     }
 
@@ -188,7 +189,7 @@ impl ObservedState<'_> {
         // If an updated pod has not started either, the new template itself may be broken.
         let mut others = self.pods.range(self.desired_ordinals()).map(|(_, other)| other);
         let is_update_in_doubt =
-            others.any(|other| !self.is_outdated(other) && has_never_run(other));
+            others.any(|other| !self.has_outdated_template(other) && has_never_run(other));
         // If the replacement got the old template again, the controller would delete it again and
         // again.
         let keeps_old_template = self.is_recreated_with_old_template(ordinal + 1);
@@ -200,7 +201,7 @@ impl ObservedState<'_> {
     /// Returns whether the replacement of `pod` must wait for the ordinal `ahead`. `pod` is
     /// outdated and unready. `ahead` has no available pod, and comes earlier in the order of the
     /// update.
-    fn delays_replacement(&self, ahead: i32, pod: &Pod) -> bool {
+    fn must_pod_update_wait_for_ordinal(&self, ahead: i32, pod: &Pod) -> bool {
         let Some(other) = self.pods.get(&ahead) else { return true };
         if !pods::is_active(other) {
             return true;
@@ -210,7 +211,7 @@ impl ObservedState<'_> {
         let is_abandoned = pod_revision_name(pod) != self.current_revision;
         let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
         let needs_repair = is_abandoned && is_broken;
-        if self.is_outdated(other) {
+        if self.has_outdated_template(other) {
             // If the failed update never reached the other pod, that pod may be unready only
             // because it depends on `pod`.
             let was_never_reached = pod_revision_name(other) == self.current_revision;
@@ -240,7 +241,7 @@ impl ObservedState<'_> {
         meta::seconds(self.spec.min_ready_seconds.unwrap_or(0))
     }
 
-    fn is_outdated(&self, pod: &Pod) -> bool {
+    fn has_outdated_template(&self, pod: &Pod) -> bool {
         pod_revision_name(pod) != self.update_revision
     }
 }
@@ -287,7 +288,7 @@ impl StatefulSetPlan {
         let gets_new_template = view.ordinals_to_update().contains(&ordinal)
             && !view.is_recreated_with_old_template(ordinal);
         let revision = if gets_new_template { view.update_revision } else { view.current_revision };
-        self.steps.push(PlanStep::CreatePod(ordinal, revision.to_owned()));
+        self.steps.push(StatefulSetAction::CreatePod(ordinal, revision.to_owned()));
     }
 
     /// Plans to delete an existing pod if it has finished or is stuck, and otherwise to repair its
@@ -303,13 +304,15 @@ impl StatefulSetPlan {
         }
         if pods::is_terminal(pod) {
             match (view.remaining_back_off)(ordinal) {
-                Some(back_off) => self.request_pass_after(back_off),
-                None => self.steps.push(PlanStep::DeleteFailedPod(ordinal, Arc::clone(pod))),
+                Some(back_off) => self.reconcile_again_after(back_off),
+                None => {
+                    self.steps.push(StatefulSetAction::DeleteFailedPod(ordinal, Arc::clone(pod)))
+                }
             }
             return false;
         }
         if view.should_replace_stuck_pod(ordinal, pod) {
-            self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+            self.steps.push(StatefulSetAction::DeletePod(Arc::clone(pod)));
             return false;
         }
         let set_name = meta::name(&view.set.metadata);
@@ -320,10 +323,10 @@ impl StatefulSetPlan {
             })
         };
         if pods::phase(pod) == "Pending" && lacks_claim() {
-            self.steps.push(PlanStep::CreateClaims(ordinal));
+            self.steps.push(StatefulSetAction::CreateClaims(ordinal));
         }
         if !has_identity_labels(pod, ordinal) {
-            self.steps.push(PlanStep::RestoreLabels(ordinal, Arc::clone(pod)));
+            self.steps.push(StatefulSetAction::RestoreLabels(ordinal, Arc::clone(pod)));
         }
         view.is_available(pod)
     }
@@ -355,7 +358,7 @@ impl StatefulSetPlan {
                 return false;
             }
             if !is_deleting {
-                self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+                self.steps.push(StatefulSetAction::DeletePod(Arc::clone(pod)));
             }
             if view.is_ordered() {
                 return false;
@@ -389,7 +392,7 @@ impl StatefulSetPlan {
         // may never have reached the lower ordinals.
         if view.current_revision != view.update_revision {
             let is_not_replaced_yet =
-                |pod: &Arc<Pod>| view.is_outdated(pod) && pods::is_active(pod);
+                |pod: &Arc<Pod>| view.has_outdated_template(pod) && pods::is_active(pod);
             unavailable
                 .sort_by_key(|ordinal| view.pods.get(ordinal).is_some_and(is_not_replaced_yet));
         }
@@ -398,7 +401,9 @@ impl StatefulSetPlan {
             if !ordinals_to_update.contains(ordinal) {
                 return None;
             }
-            view.pods.get(ordinal).filter(|pod| view.is_outdated(pod) && pods::is_active(pod))
+            view.pods
+                .get(ordinal)
+                .filter(|pod| view.has_outdated_template(pod) && pods::is_active(pod))
         };
 
         // First delete the outdated pods that are unready, unless too many ordinals are ahead.
@@ -406,19 +411,19 @@ impl StatefulSetPlan {
             let Some(pod) = outdated_pod(ordinal) else { continue };
             let delaying_ordinals = unavailable[..position]
                 .iter()
-                .filter(|ahead| view.delays_replacement(**ahead, pod));
+                .filter(|ahead| view.must_pod_update_wait_for_ordinal(**ahead, pod));
             let is_within_limit = delaying_ordinals.take(max_unavailable).count() < max_unavailable;
             // A ready pod already serves requests, even before its `minReadySeconds` have passed.
             let is_unready = view.availability(pod) == Availability::Unready;
             if is_within_limit && is_unready {
-                self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+                self.steps.push(StatefulSetAction::DeletePod(Arc::clone(pod)));
             }
         }
 
         // Then delete as many available outdated pods as the limit still allows.
         let allowed_deletions = max_unavailable.saturating_sub(unavailable.len());
         for pod in available.iter().filter_map(outdated_pod).take(allowed_deletions) {
-            self.steps.push(PlanStep::DeletePod(Arc::clone(pod)));
+            self.steps.push(StatefulSetAction::DeletePod(Arc::clone(pod)));
         }
     }
 
@@ -432,12 +437,12 @@ impl StatefulSetPlan {
                 continue;
             };
             if let Some(owners) = plan_claim_owner_references(view.set, pod, is_surplus, &claim) {
-                self.steps.push(PlanStep::SetClaimOwners(claim, owners));
+                self.steps.push(StatefulSetAction::SetClaimOwners(claim, owners));
             }
         }
     }
 
-    fn request_pass_after(&mut self, delay: Duration) {
+    fn reconcile_again_after(&mut self, delay: Duration) {
         self.next_pass_in = Some(self.next_pass_in.map_or(delay, |earlier| earlier.min(delay)));
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn plan_claim_owner_references(
 
     let desired_owner = if has_conflicting_controller(set, meta::name(&pod.metadata), claim) {
         None
-    } else if deletes_claims_when_scaled(set) && is_surplus {
+    } else if deletes_claims_on_scale_down(set) && is_surplus {
         Some(pod_reference.clone())
     } else if deletes_claims_when_deleted(set) {
         Some(set_reference.clone())
@@ -80,7 +80,8 @@ pub(super) fn has_conflicting_controller(
             && owner.uid != meta::uid(&set.metadata)
             && !refers_to_pod(owner, pod)
     };
-    let policy_deletes_claims = deletes_claims_when_scaled(set) || deletes_claims_when_deleted(set);
+    let policy_deletes_claims =
+        deletes_claims_on_scale_down(set) || deletes_claims_when_deleted(set);
     let mut owners = claim.metadata.owner_references.iter().flatten();
     policy_deletes_claims && owners.any(is_other_controller)
 }
@@ -99,7 +100,7 @@ pub(super) fn is_owned_by_previous_pod(
     claim: &PersistentVolumeClaim,
 ) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    deletes_claims_when_scaled(set) && owners.any(|owner| refers_to_pod(owner, pod))
+    deletes_claims_on_scale_down(set) && owners.any(|owner| refers_to_pod(owner, pod))
 }
 
 fn refers_to_pod(owner: &OwnerReference, name: &str) -> bool {
@@ -111,7 +112,7 @@ fn has_same_kind_and_name(owner: &OwnerReference, object: &OwnerReference) -> bo
         == (&object.api_version, &object.kind, &object.name)
 }
 
-fn deletes_claims_when_scaled(set: &StatefulSet) -> bool {
+fn deletes_claims_on_scale_down(set: &StatefulSet) -> bool {
     let policy = set.spec.as_ref().and_then(|spec| {
         spec.persistent_volume_claim_retention_policy.as_ref()?.when_scaled.as_deref()
     });

@@ -23,8 +23,8 @@ use tokio::time::Instant;
 
 use self::proposal::{describe_metric_failure, propose_replicas};
 use super::behavior::{ScalingHistory, ScalingLimits};
-use super::metrics::Measurement;
-use super::replicas::{ScaledWorkload, Tolerance};
+use super::metrics::MetricMeasurement;
+use super::replicas::{MetricTargetTolerance, ScaledWorkload};
 use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
@@ -63,7 +63,7 @@ pub(super) struct CurrentTime {
 /// The action that follows from comparing the target's current replicas with the autoscaler's
 /// minimum and maximum.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum BoundsDecision {
+pub(super) enum MinMaxReplicasDecision {
     /// Do nothing, because somebody has scaled the target to zero to turn autoscaling off.
     ScalingDisabled,
     /// The target is outside the bounds. Scale it to this number of replicas, for this reason.
@@ -76,18 +76,18 @@ pub(super) enum BoundsDecision {
 pub(super) fn check_replica_bounds(
     spec: &HorizontalPodAutoscalerSpec,
     replicas: i32,
-) -> BoundsDecision {
+) -> MinMaxReplicasDecision {
     let min_replicas = spec.min_replicas.unwrap_or(1);
     if replicas == 0 {
-        BoundsDecision::ScalingDisabled
+        MinMaxReplicasDecision::ScalingDisabled
     } else if replicas > spec.max_replicas {
         let reason = "Current number of replicas above Spec.MaxReplicas";
-        BoundsDecision::ScaleToBound(spec.max_replicas, reason)
+        MinMaxReplicasDecision::ScaleToBound(spec.max_replicas, reason)
     } else if replicas < min_replicas {
         let reason = "Current number of replicas below Spec.MinReplicas";
-        BoundsDecision::ScaleToBound(min_replicas, reason)
+        MinMaxReplicasDecision::ScaleToBound(min_replicas, reason)
     } else {
-        BoundsDecision::FollowMetrics
+        MinMaxReplicasDecision::FollowMetrics
     }
 }
 
@@ -161,19 +161,24 @@ impl AutoscalerPlan {
     }
 
     /// Plans to scale the target to `replicas`, which is the autoscaler's minimum or maximum.
-    pub(super) fn plan_scale_to_bound(&mut self, current: i32, replicas: i32, reason: &str) {
+    pub(super) fn plan_scaling_to_min_or_max_replicas(
+        &mut self,
+        current: i32,
+        replicas: i32,
+        reason: &str,
+    ) {
         self.set_replicas_and_metrics(current, Some(replicas), None);
         self.rescale = Some((replicas, reason.to_owned()));
     }
 
     /// Plans the number of replicas from the `measurements`, which must have the same order as the
     /// autoscaler's `spec.metrics`.
-    pub(super) fn plan_from_metrics(
+    pub(super) fn plan_replicas_from_metrics(
         &mut self,
         autoscaler: &HorizontalPodAutoscaler,
         scale: &Scale,
         pods: &[Arc<Pod>],
-        measurements: Vec<Result<Measurement, MetricError>>,
+        measurements: Vec<Result<MetricMeasurement, MetricError>>,
         history: &mut ScalingHistory,
         now: CurrentTime,
     ) {
@@ -247,7 +252,8 @@ impl AutoscalerPlan {
         let behavior = spec.behavior.as_ref();
         let limits =
             ScalingLimits { min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas, behavior };
-        let limited = history.apply_limits(limits, current, proposed, now.monotonic);
+        let limited =
+            history.apply_scaling_limits_to_replicas(limits, current, proposed, now.monotonic);
         let (reason, message) = limited.able_to_scale;
         self.set_condition("AbleToScale", true, reason, message.into());
         let (reason, message) = limited.scaling_limited;
@@ -274,7 +280,7 @@ pub(super) fn spec_replicas(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }
 
-fn tolerance_from_spec(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
+fn tolerance_from_spec(spec: &HorizontalPodAutoscalerSpec) -> MetricTargetTolerance {
     let behavior = spec.behavior.as_ref();
     let configured_tolerance = |rules: Option<&HPAScalingRules>| {
         let quantity = rules?.tolerance.as_ref()?;
@@ -282,7 +288,7 @@ fn tolerance_from_spec(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     };
     let scale_down_rules = behavior.and_then(|behavior| behavior.scale_down.as_ref());
     let scale_up_rules = behavior.and_then(|behavior| behavior.scale_up.as_ref());
-    Tolerance {
+    MetricTargetTolerance {
         down: configured_tolerance(scale_down_rules).unwrap_or(DEFAULT_TOLERANCE),
         up: configured_tolerance(scale_up_rules).unwrap_or(DEFAULT_TOLERANCE),
     }

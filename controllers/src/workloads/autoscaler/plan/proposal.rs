@@ -11,10 +11,11 @@ use skiff_api::quantity;
 use skiff_api::reasons;
 
 use crate::workloads::autoscaler::error::MetricError;
-use crate::workloads::autoscaler::metrics::Measurement;
+use crate::workloads::autoscaler::metrics::MetricMeasurement;
 use crate::workloads::autoscaler::replicas::{
-    CombinedUsage, PerPodTarget, ReadingsByPod, ScaledWorkload, replicas_for_average_value_target,
-    replicas_for_per_pod_metric, replicas_for_value_target, resource_requests_by_pod,
+    CombinedUsage, ReadingsByPod, ScaledWorkload, TargetUsagePerPod,
+    replicas_for_average_value_target, replicas_for_per_pod_metric, replicas_for_value_target,
+    resource_requests_by_pod,
 };
 
 /// The number of replicas that one metric proposes, and the measurement behind this number.
@@ -31,20 +32,24 @@ pub(super) struct ReplicaProposal {
 /// replicas.
 pub(super) fn propose_replicas(
     metric: &MetricSpec,
-    measurement: Measurement,
+    measurement: MetricMeasurement,
     workload: ScaledWorkload<'_>,
 ) -> Result<ReplicaProposal, MetricError> {
     let type_ = metric.type_.clone();
     let status = MetricStatus { type_, ..MetricStatus::default() };
     match measurement {
-        Measurement::PerPod(readings) => propose_from_readings(metric, status, &readings, workload),
-        Measurement::Single(value) => propose_from_single_value(metric, status, value, workload),
+        MetricMeasurement::PerPod(readings) => {
+            propose_replicas_for_per_pod_metric(metric, status, &readings, workload)
+        }
+        MetricMeasurement::Single(value) => {
+            propose_replicas_for_single_value_metric(metric, status, value, workload)
+        }
     }
 }
 
 /// Proposes a number of replicas for a metric of the type `Resource`, `ContainerResource` or
 /// `Pods`. Such a metric has one reading for each pod.
-fn propose_from_readings(
+fn propose_replicas_for_per_pod_metric(
     metric: &MetricSpec,
     status: MetricStatus,
     readings: &ReadingsByPod,
@@ -61,19 +66,19 @@ fn propose_from_readings(
     let per_pod_target = match (resource, target.average_utilization) {
         (Some(resource), Some(percent)) if target.average_value.is_none() => {
             let requests = resource_requests_by_pod(workload.pods, resource, container)?;
-            PerPodTarget::Utilization(percent, requests)
+            TargetUsagePerPod::Utilization(percent, requests)
         }
-        _ => PerPodTarget::Average(target_in_thousandths(target.average_value.as_ref())?),
+        _ => TargetUsagePerPod::Average(target_in_thousandths(target.average_value.as_ref())?),
     };
     let is_cpu = resource.is_some_and(|resource| resource == "cpu");
     let (replicas, usage) =
         replicas_for_per_pod_metric(workload, readings, &per_pod_target, is_cpu)?;
-    Ok(build_per_pod_proposal(metric, status, replicas, usage))
+    Ok(build_replica_proposal_for_per_pod_metric(metric, status, replicas, usage))
 }
 
 /// Proposes a number of replicas for a metric of the type `Object` or `External`. Such a metric
 /// has a single `value`, in thousandths of its unit.
-fn propose_from_single_value(
+fn propose_replicas_for_single_value_metric(
     metric: &MetricSpec,
     mut status: MetricStatus,
     value: i64,
@@ -123,7 +128,7 @@ fn propose_from_single_value(
 
 /// Builds the proposal for a metric that is measured per pod. Adds the metric's name and its
 /// current usage to the computed number of `replicas`.
-fn build_per_pod_proposal(
+fn build_replica_proposal_for_per_pod_metric(
     metric: &MetricSpec,
     status: MetricStatus,
     replicas: i32,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::testing;
 use crate::testing::{at, typed};
-use crate::workloads::autoscaler::replicas::{Reading, ReadingsByPod};
+use crate::workloads::autoscaler::replicas::{PodMetricReading, ReadingsByPod};
 
 fn autoscaler_with_metrics(metrics: Value) -> HorizontalPodAutoscaler {
     let spec = json!({ "minReplicas": 1, "maxReplicas": 10, "metrics": metrics,
@@ -30,21 +30,21 @@ fn two_ready_pods() -> Vec<Arc<Pod>> {
     vec![pod("web-0"), pod("web-1")]
 }
 
-fn per_pod_measurement(value: i64) -> Result<Measurement, MetricError> {
-    let reading = Reading { value, measured_at: at(990), window: Duration::from_secs(15) };
+fn per_pod_measurement(value: i64) -> Result<MetricMeasurement, MetricError> {
+    let reading = PodMetricReading { value, measured_at: at(990), window: Duration::from_secs(15) };
     let readings = ["web-0", "web-1"].map(|pod| (pod.to_owned(), reading));
-    Ok(Measurement::PerPod(ReadingsByPod::from(readings)))
+    Ok(MetricMeasurement::PerPod(ReadingsByPod::from(readings)))
 }
 
 fn plan_for_measurements(
     metrics: Value,
-    measurements: Vec<Result<Measurement, MetricError>>,
+    measurements: Vec<Result<MetricMeasurement, MetricError>>,
 ) -> AutoscalerPlan {
     let autoscaler = autoscaler_with_metrics(metrics);
     let now = CurrentTime { wall: at(1000), monotonic: Instant::now() };
     let mut history = ScalingHistory::new(2, now.monotonic);
     let mut plan = AutoscalerPlan::new(&autoscaler, now.wall);
-    plan.plan_from_metrics(
+    plan.plan_replicas_from_metrics(
         &autoscaler,
         &scale_with_replicas(2),
         &two_ready_pods(),
@@ -81,7 +81,7 @@ async fn the_metric_that_asks_for_the_most_decides() {
     ]);
     let plan = plan_for_measurements(
         metrics.clone(),
-        vec![per_pod_measurement(100), Ok(Measurement::Single(25_000))],
+        vec![per_pod_measurement(100), Ok(MetricMeasurement::Single(25_000))],
     );
     let reason = "cpu resource utilization (percentage of request) above target";
     assert_eq!(plan.rescale, Some((4, reason.into())));
@@ -103,7 +103,7 @@ async fn the_metric_that_asks_for_the_most_decides() {
 
     let plan = plan_for_measurements(
         metrics,
-        vec![per_pod_measurement(100), Ok(Measurement::Single(200_000))],
+        vec![per_pod_measurement(100), Ok(MetricMeasurement::Single(200_000))],
     );
     assert_eq!(plan.rescale, Some((4, "external metric queue above target".into())));
     assert_eq!(condition_reasons(&plan)[2], "ScaleUpLimit");
@@ -161,7 +161,7 @@ async fn each_metric_type_has_its_own_status_and_reason() {
         (
             json!({ "type": "Object", "object": { "metric": { "name": "hits" },
                 "describedObject": described, "target": { "type": "Value", "value": "2" } } }),
-            Ok(Measurement::Single(3000)),
+            Ok(MetricMeasurement::Single(3000)),
             "Service metric hits above target",
             json!({ "metric": { "name": "hits" }, "describedObject": described,
                 "current": { "value": "3" } }),
@@ -181,10 +181,10 @@ async fn each_metric_type_has_its_own_status_and_reason() {
 fn bounds_come_before_metrics() {
     let spec = autoscaler_with_metrics(json!([])).spec.unwrap();
     let spec = HorizontalPodAutoscalerSpec { min_replicas: Some(2), ..spec };
-    assert_eq!(check_replica_bounds(&spec, 0), BoundsDecision::ScalingDisabled);
-    assert!(matches!(check_replica_bounds(&spec, 1), BoundsDecision::ScaleToBound(2, _)));
-    assert_eq!(check_replica_bounds(&spec, 10), BoundsDecision::FollowMetrics);
-    assert!(matches!(check_replica_bounds(&spec, 11), BoundsDecision::ScaleToBound(10, _)));
+    assert_eq!(check_replica_bounds(&spec, 0), MinMaxReplicasDecision::ScalingDisabled);
+    assert!(matches!(check_replica_bounds(&spec, 1), MinMaxReplicasDecision::ScaleToBound(2, _)));
+    assert_eq!(check_replica_bounds(&spec, 10), MinMaxReplicasDecision::FollowMetrics);
+    assert!(matches!(check_replica_bounds(&spec, 11), MinMaxReplicasDecision::ScaleToBound(10, _)));
 }
 
 #[test]

@@ -61,7 +61,8 @@ pub(super) fn plan_cron_job(
     plan.update_status_from_jobs(cron, jobs);
     plan.expired = jobs_beyond_history_limits(spec, jobs);
     if !meta::is_deleting(&cron.metadata)
-        && let Err(notice) = plan.plan_due_run(cron, spec, jobs, schedule_changed_at, now)
+        && let Err(notice) =
+            plan.plan_next_scheduled_job(cron, spec, jobs, schedule_changed_at, now)
     {
         plan.notices.push(notice);
     }
@@ -135,7 +136,7 @@ impl CronJobPlan {
 
     /// Plans the run that is due, if there is such a run, and the time until the next run. The
     /// error is the Event that explains why no run can start.
-    fn plan_due_run(
+    fn plan_next_scheduled_job(
         &mut self,
         cron: &CronJob,
         spec: &CronJobSpec,

@@ -83,7 +83,7 @@ pub(crate) fn plan_rollout(
     if uses_recreate_strategy(deployment) {
         plan_recreate(deployment, replica_sets, old_pods_running)
     } else {
-        plan_rolling(deployment, replica_sets)
+        plan_rolling_update(deployment, replica_sets)
     }
 }
 
@@ -93,7 +93,7 @@ fn resize_or_wait(resizes: Vec<Resize>) -> RolloutStep {
 }
 
 /// Plans the next step of the strategy `RollingUpdate`, which replaces a few pods at a time.
-fn plan_rolling(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> RolloutStep {
+fn plan_rolling_update(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> RolloutStep {
     // First, grow the new ReplicaSet as far as `maxSurge` allows.
     let next_size = next_size_of_new_replica_set(deployment, replica_sets);
     let Some(new) = &replica_sets.new else { return RolloutStep::Create(next_size) };
@@ -341,7 +341,7 @@ fn plan_resize_if_outdated(
     replica_set: &Arc<ReplicaSet>,
     next_size: i32,
 ) -> Option<Resize> {
-    let desired_annotations = revision::size_annotations(deployment);
+    let desired_annotations = revision::replica_count_annotations(deployment);
     let annotations_are_current = desired_annotations
         .iter()
         .all(|(name, value)| meta::annotation(&replica_set.metadata, name) == Some(value.as_str()));

@@ -19,7 +19,7 @@ fn resize_step(replica_set: Arc<ReplicaSet>, replicas: i32) -> RolloutStep {
 /// Adds the annotations that say that the ReplicaSet was last resized for `deployment`.
 fn with_size_annotations(set: Arc<ReplicaSet>, deployment: &Deployment) -> Arc<ReplicaSet> {
     let mut set = Arc::unwrap_or_clone(set);
-    set.metadata.annotations = Some(revision::size_annotations(deployment).into());
+    set.metadata.annotations = Some(revision::replica_count_annotations(deployment).into());
     Arc::new(set)
 }
 

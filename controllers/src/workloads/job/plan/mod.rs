@@ -12,8 +12,8 @@ use skiff_api::job;
 use skiff_api::reasons;
 
 use super::accounting::{
-    self, PodResults, completion_index, has_tracking_finalizer, is_index_in_range,
-    pod_outcome_counts,
+    self, SuccessAndFailureCounts, completion_index, does_pod_outcome_affect_job,
+    has_tracking_finalizer, is_index_in_range,
 };
 use super::conditions::{self, JobOutcome};
 use super::is_indexed;
@@ -88,8 +88,8 @@ pub(crate) fn plan_job(
     }
 
     // Count the pods that have finished.
-    accounting::move_released_uids_to_counts(&mut plan.status, observed);
-    let results = accounting::total_pod_results(spec, &plan.status, observed);
+    accounting::count_pods_whose_finalizer_is_gone(&mut plan.status, observed);
+    let results = accounting::count_succeeded_and_failed_pods(spec, &plan.status, observed);
     let job_back_off = back_off.update_from_pods(spec, observed, now);
 
     // The time for `activeDeadlineSeconds` runs only while the Job is not suspended.
@@ -184,12 +184,13 @@ fn set_pod_counts_in_status(plan: &mut JobPlan, observed: &[Arc<Pod>], active: &
 fn detect_job_failure(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
-    results: &PodResults,
+    results: &SuccessAndFailureCounts,
     time_to_deadline: Option<Duration>,
 ) -> Option<JobOutcome> {
     if spec.pod_failure_policy.is_some() {
-        let failed_pods =
-            observed.iter().filter(|pod| pod_outcome_counts(pod) && has_pod_failed(spec, pod));
+        let failed_pods = observed
+            .iter()
+            .filter(|pod| does_pod_outcome_affect_job(pod) && has_pod_failed(spec, pod));
         for pod in failed_pods {
             if let FailureAction::FailJob(message) = failure_action_for_pod(spec, pod) {
                 return Some(JobOutcome::failure("PodFailurePolicy", &message));
@@ -237,7 +238,7 @@ fn restarts_reach_backoff_limit(spec: &JobSpec, observed: &[Arc<Pod>], limit: i3
 /// have succeeded.
 fn detect_job_success(
     spec: &JobSpec,
-    results: &PodResults,
+    results: &SuccessAndFailureCounts,
     has_no_active_pods: bool,
 ) -> Option<JobOutcome> {
     let completions = spec.completions.unwrap_or(0);
@@ -263,7 +264,7 @@ fn detect_job_success(
 struct PodPlanner<'a> {
     spec: &'a JobSpec,
     observed: &'a [Arc<Pod>],
-    results: &'a PodResults,
+    results: &'a SuccessAndFailureCounts,
     /// The failed pods that need a replacement. The key is the completion index.
     awaiting_replacement: &'a BTreeMap<i32, Arc<Pod>>,
     /// The remaining back-off of the whole Job, or `None` if pods may be created now.
@@ -325,7 +326,11 @@ impl PodPlanner<'_> {
             let failed_pod = self.awaiting_replacement.get(&index);
             let index_back_off = failed_pod.and_then(|pod| {
                 let failed_at = accounting::pod_finished_at(pod)?;
-                remaining_back_off(failed_at, accounting::earlier_index_failures(pod), now)
+                remaining_back_off(
+                    failed_at,
+                    accounting::count_earlier_failures_of_same_index(pod),
+                    now,
+                )
             });
             match index_back_off {
                 Some(wait) => {

@@ -396,7 +396,7 @@ fn backoff_limit_per_index() {
         .pods
         .iter()
         .filter(|pod| pods::is_active(pod))
-        .map(accounting::earlier_index_failures)
+        .map(accounting::count_earlier_failures_of_same_index)
         .collect();
     assert_eq!(
         (world.running_indexes(), failures),

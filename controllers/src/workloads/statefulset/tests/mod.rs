@@ -82,14 +82,16 @@ fn observed_state<'a>(
 
 /// Returns each step as a short text: `+1 new` creates pod 1 from the revision `new`, and `-1`
 /// deletes pod 1.
-fn summarize_steps(steps: &[PlanStep]) -> Vec<String> {
+fn summarize_steps(steps: &[StatefulSetAction]) -> Vec<String> {
     let name = |pod: &Pod| meta::name(&pod.metadata).trim_start_matches("web-").to_owned();
-    let text = |step: &PlanStep| match step {
-        PlanStep::CreatePod(ordinal, revision) => format!("+{ordinal} {revision}"),
-        PlanStep::DeletePod(pod) | PlanStep::DeleteFailedPod(_, pod) => format!("-{}", name(pod)),
-        PlanStep::CreateClaims(ordinal) => format!("claim {ordinal}"),
-        PlanStep::RestoreLabels(ordinal, _) => format!("label {ordinal}"),
-        PlanStep::SetClaimOwners(claim, owners) => {
+    let text = |step: &StatefulSetAction| match step {
+        StatefulSetAction::CreatePod(ordinal, revision) => format!("+{ordinal} {revision}"),
+        StatefulSetAction::DeletePod(pod) | StatefulSetAction::DeleteFailedPod(_, pod) => {
+            format!("-{}", name(pod))
+        }
+        StatefulSetAction::CreateClaims(ordinal) => format!("claim {ordinal}"),
+        StatefulSetAction::RestoreLabels(ordinal, _) => format!("label {ordinal}"),
+        StatefulSetAction::SetClaimOwners(claim, owners) => {
             format!("own {} {}", meta::name(&claim.metadata), owners.len())
         }
     };
@@ -440,8 +442,8 @@ async fn a_failed_pod_is_deleted_though_another_one_is_refused() {
     let current_revision = &ControllerRevision::default();
     let pods = controller.pods.for_owner(key, set);
     let steps = vec![
-        PlanStep::DeleteFailedPod(0, pod_in_state(0, "new", "failed")),
-        PlanStep::CreatePod(1, "new".into()),
+        StatefulSetAction::DeleteFailedPod(0, pod_in_state(0, "new", "failed")),
+        StatefulSetAction::CreatePod(1, "new".into()),
     ];
     PlanExecutor { controller: &controller, key, set, spec, current_revision, pods }
         .apply_steps(steps)

@@ -85,7 +85,7 @@ impl ClusterModel {
     }
 
     /// Returns the steps that a pass plans if its caches show the state `observed`.
-    fn plan_steps(&self, observed: &Self) -> Vec<PlanStep> {
+    fn plan_steps(&self, observed: &Self) -> Vec<StatefulSetAction> {
         let names =
             [observed.current_revision, observed.update_revision].map(|number| number.to_string());
         let view = ObservedState {
@@ -97,14 +97,14 @@ impl ClusterModel {
     }
 
     /// Changes the pods in the model as the API server would for these steps.
-    fn apply_steps(&mut self, steps: Vec<PlanStep>) {
+    fn apply_steps(&mut self, steps: Vec<StatefulSetAction>) {
         for step in steps {
             match step {
-                PlanStep::CreatePod(ordinal, revision) => {
+                StatefulSetAction::CreatePod(ordinal, revision) => {
                     let pod = pod_in_state(ordinal, &revision, "unready");
                     self.pods.entry(ordinal).or_insert(pod);
                 }
-                PlanStep::DeletePod(pod) | PlanStep::DeleteFailedPod(_, pod) => {
+                StatefulSetAction::DeletePod(pod) | StatefulSetAction::DeleteFailedPod(_, pod) => {
                     let ordinal = ordinal_in_pod_name("web", meta::name(&pod.metadata)).unwrap();
                     // The deletion only marks the pod as terminating. A later `Gone` event removes
                     // the pod.
@@ -153,13 +153,15 @@ impl ClusterModel {
 
     /// Asserts that a plan for the newest state respects the partition, `max_unavailable` and the
     /// order of the pods.
-    fn assert_steps_are_allowed(&mut self, steps: &[PlanStep], max_unavailable: i32) {
+    fn assert_steps_are_allowed(&mut self, steps: &[StatefulSetAction], max_unavailable: i32) {
         let available = self.available_ordinals();
         let replicas = self.spec_mut().replicas.unwrap();
         let deleted_while_available: Vec<i32> = steps
             .iter()
             .filter_map(|step| match step {
-                PlanStep::DeletePod(pod) => ordinal_in_pod_name("web", meta::name(&pod.metadata)),
+                StatefulSetAction::DeletePod(pod) => {
+                    ordinal_in_pod_name("web", meta::name(&pod.metadata))
+                }
                 _ => None,
             })
             .filter(|ordinal| available.contains(ordinal) && *ordinal < replicas)
@@ -181,9 +183,10 @@ impl ClusterModel {
             "{unavailable} unavailable"
         );
         if self.spec_mut().pod_management_policy.as_deref() == Some("OrderedReady") {
-            let creates = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
+            let creates =
+                |step: &StatefulSetAction| matches!(step, StatefulSetAction::CreatePod(..));
             assert!(steps.len() <= 1 || !steps.iter().any(creates), "one at a time: {steps:?}");
-            if let [PlanStep::CreatePod(ordinal, _)] = steps {
+            if let [StatefulSetAction::CreatePod(ordinal, _)] = steps {
                 assert!((0..*ordinal).all(|before| available.contains(&before)), "in order");
             }
         }
@@ -214,7 +217,7 @@ proptest! {
                     model.assert_steps_are_allowed(&steps, max_unavailable);
                     model.apply_steps(steps);
                 } else {
-                    let creates = |step: &PlanStep| matches!(step, PlanStep::CreatePod(..));
+                    let creates = |step: &StatefulSetAction| matches!(step, StatefulSetAction::CreatePod(..));
                     model.apply_steps(steps.into_iter().filter(creates).collect());
                 }
             }
