@@ -17,8 +17,9 @@ use tokio::time::Instant;
 /// The back-off after the first failure. Each further failure doubles the back-off.
 const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
 
-/// The number of attempts in a row that start without a back-off. Some attempts must be free,
-/// because a user may delete a pending pod a few times.
+/// The number of times in a row that a workload may try to create its missing pods before a
+/// back-off begins. The first tries have no delay, because a user may delete a pending pod a few
+/// times.
 const ATTEMPTS_WITHOUT_BACK_OFF: usize = 5;
 /// The longest back-off between two attempts to create a workload's pods.
 const MAX_CREATION_BACK_OFF: Duration = Duration::from_secs(60);
@@ -35,10 +36,11 @@ pub(crate) struct WorkloadProgress {
     pub(crate) running: usize,
 }
 
-/// Counts the pods that a workload has created since it last made progress.
+/// Counts the pods that a workload has created since it last made progress, in order to compute its
+/// back-off.
 ///
-/// One attempt consists of as many pods as the workload lacks, which is the number of desired pods
-/// minus the number of running pods.
+/// The back-off grows with each *attempt*. One attempt means creating all missing pods once. For
+/// example, if 3 pods are desired and 1 is running, every 2 created pods count as one attempt.
 #[derive(Debug)]
 pub(crate) struct PodCreationAttempts {
     progress: WorkloadProgress,
@@ -51,8 +53,9 @@ impl PodCreationAttempts {
         Self { progress, created_pods: 0, next_attempt_at: now }
     }
 
-    /// Returns whether the counted attempts are still relevant. They are relevant if the workload's
-    /// progress has not changed and the last attempt was recent.
+    /// Returns whether the earlier attempts to create the workload's pods still count for its
+    /// back-off. They count if the workload's `progress` has not changed, and the last attempt was
+    /// recent.
     pub(crate) fn still_count_for_back_off(
         &self,
         progress: &WorkloadProgress,
@@ -68,8 +71,9 @@ impl PodCreationAttempts {
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Counts one created pod. If this pod completes an attempt and no free attempts are left, a
-    /// back-off begins.
+    /// Records that the workload has created one pod. Starts a back-off if the workload has now
+    /// created all its missing pods at least `ATTEMPTS_WITHOUT_BACK_OFF` times without making
+    /// progress.
     pub(crate) fn record_created_pod(&mut self, now: Instant) {
         self.created_pods += 1;
         self.next_attempt_at = self.next_attempt_at.max(now);
@@ -94,7 +98,8 @@ pub(crate) struct PodFailures<P> {
     max_back_off: Duration,
 }
 
-/// The latest back-off of one place in a workload.
+/// The latest back-off for replacing the failed pod on one node (DaemonSet) or with one ordinal
+/// (StatefulSet).
 #[derive(Debug)]
 struct BackOff {
     duration: Duration,
@@ -107,18 +112,19 @@ impl<P: Eq + Hash> PodFailures<P> {
         Self { back_offs: HashMap::new(), max_back_off }
     }
 
-    /// Returns the time until the failed pod at `place` may be replaced, or `None` if the pod may
-    /// be replaced now.
+    /// Returns the time until a failed pod may be replaced, or `None` if it may be replaced now.
+    /// `place` identifies the pod by its node (DaemonSet) or its ordinal (StatefulSet).
     pub(crate) fn remaining_back_off(&self, place: &P, now: Instant) -> Option<Duration> {
         let back_off = self.back_offs.get(place)?;
         let remaining = back_off.ends_at.saturating_duration_since(now);
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Records that the failed pod at `place` is being replaced, and starts a new back-off.
+    /// Records that a failed pod is being replaced, and starts a new back-off. `place` identifies
+    /// the pod by its node (DaemonSet) or its ordinal (StatefulSet).
     ///
     /// The new back-off is twice as long as the previous back-off. It starts again at the shortest
-    /// value if the place has had no failure for a long time.
+    /// value if no pod with the same node or ordinal has failed for a long time.
     pub(crate) fn record_failed_pod_replacement(&mut self, place: P, now: Instant) {
         let forget_after = self.max_back_off.saturating_mul(2);
         self.back_offs

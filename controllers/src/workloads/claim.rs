@@ -73,8 +73,9 @@ pub(crate) fn plan_adoptions_and_releases<T: Resource>(
     claim
 }
 
-/// Releases and adopts the objects that `plan` lists, and returns all objects that the owner has
-/// afterwards. Each adopted object is returned in the version from the API server's response.
+/// Makes `owner` the controller of the objects in `plan.adopt`, and removes its owner reference
+/// from the objects in `plan.release`. Returns all objects that the owner has afterwards. Each
+/// adopted object is returned in the version from the API server's response.
 pub(crate) async fn apply_adoptions_and_releases<O, T>(
     client: &Client,
     owner: &O,
@@ -106,8 +107,9 @@ where
         is_same_object && !meta::is_deleting(latest.meta())
     });
     if !may_adopt {
-        // The owner's deletion may have orphaned these objects on purpose. Stop the pass with an
-        // error, because the pass would otherwise create replacements for the orphans.
+        // The owner is deleted or terminating, and it may have left its objects without an owner on
+        // purpose. So do not adopt them. Return an error, because the controller would otherwise
+        // continue and create replacements for them.
         return Err(Error::Unfinished(format!(
             "cannot adopt orphans, because {} {owner_name} is deleted or terminating",
             O::kind(&())

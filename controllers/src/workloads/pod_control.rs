@@ -3,8 +3,8 @@
 //! ReplicaSets, StatefulSets, DaemonSets and Jobs all create and delete pods, and they need the
 //! same precautions. This module implements these precautions once:
 //!
-//! - Each write is recorded in the expectations, so that the next pass waits until the cache shows
-//!   the write.
+//! - Each write is remembered, so that the controller can wait until its cache shows the write
+//!   before it reconciles the workload again. These records are called *expectations*.
 //! - Each write is reported to users in an Event of the workload.
 //! - Pods are created in growing batches, so that a rejected pod template causes few requests.
 //! - If new pods never start to run, further pods are created only after a back-off. Jobs have
@@ -36,8 +36,8 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::workloads::backoff::{PodCreationAttempts, WorkloadProgress};
 
-/// The maximum number of pods that one pass creates or deletes. The watch events for these pods
-/// trigger the next pass, which continues the work.
+/// The maximum number of pods that one reconciliation of a workload creates or deletes. The watch
+/// events for these pods trigger the next reconciliation, which continues the work.
 pub(crate) const MAX_PODS_PER_PASS: usize = 500;
 
 /// An action on a pod that a controller reports in an Event.
@@ -86,12 +86,12 @@ pub(crate) struct WorkloadPodWriter {
 }
 
 impl WorkloadPodWriter {
-    /// Creates a `PodControl` whose Events have the default messages.
+    /// Creates a `WorkloadPodWriter` whose Events have the default messages.
     pub(crate) fn new(context: &Context, component: &'static str) -> Self {
         Self::with_event_messages(context, component, default_event_message)
     }
 
-    /// Creates a `PodControl` whose Event messages are built by `format_message`.
+    /// Creates a `WorkloadPodWriter` whose Event messages are built by `format_message`.
     pub(crate) fn with_event_messages(
         context: &Context,
         component: &'static str,
@@ -106,7 +106,8 @@ impl WorkloadPodWriter {
         }
     }
 
-    /// Removes the expectations and the back-off of a workload that was deleted.
+    /// Forgets the state of a workload that was deleted: its back-off, and its writes to pods that
+    /// the cache does not show yet.
     pub(crate) fn forget(&self, key: &Key) {
         self.expectations.forget(key);
         self.attempts.lock().remove(key);
@@ -116,8 +117,8 @@ impl WorkloadPodWriter {
     /// ran. Returns `None` if `owner` does not have to wait. A back-off is also reported in an
     /// Event.
     ///
-    /// Every pass must call this function, so that the function notices when the workload makes
-    /// progress. `creates_pods` says whether the pass plans to create pods.
+    /// Call this function each time that the workload is reconciled, so that it notices when the
+    /// workload makes progress. `creates_pods` says whether the caller wants to create pods now.
     pub(crate) fn remaining_back_off<'a>(
         &self,
         key: &Key,
@@ -134,7 +135,8 @@ impl WorkloadPodWriter {
             running: observed.into_iter().filter(is_running).count(),
         };
 
-        // Reset the back-off if the workload's state has changed, or if the last attempt is old.
+        // Reset the back-off if the workload's state has changed, or if the workload has not tried
+        // to create pods for a long time.
         let mut attempts_by_workload = self.attempts.lock();
         let now = Instant::now();
         if let Some(attempts) = attempts_by_workload.get(key)
@@ -231,13 +233,15 @@ impl OwnedPods<'_> {
         create_in_batches(pods, |pod| self.create_one(pod)).await
     }
 
-    /// Creates one pod, and records the creation in the expectations and in an Event.
+    /// Creates one pod, and records an Event. Also remembers the write, so that the controller
+    /// waits until its cache shows the new pod.
     pub(crate) async fn create_one(&self, pod: impl Borrow<Pod>) -> Result<CreateOutcome, Error> {
         let pod = pod.borrow();
         match self.api.create_for_metadata(&PostParams::default(), pod).await {
             Ok(created) => {
                 self.control.expectations.expect_write(self.key, &created);
-                // Count the new pod for the workload's back-off.
+                // Count the created pod. If the workload keeps creating pods that never run, this
+                // count starts a back-off.
                 if let Some(attempts) = self.control.attempts.lock().get_mut(self.key) {
                     attempts.record_created_pod(Instant::now());
                 }
@@ -269,11 +273,12 @@ impl OwnedPods<'_> {
         }
     }
 
-    /// Lists all pods that have the labels of `pod`, and makes the next pass wait until the cache
-    /// shows these pods.
+    /// Lists all pods that have the labels of `pod` on the API server. The workload is not
+    /// reconciled again until the cache shows all these pods.
     ///
-    /// A request may have created a pod although no response arrived. If the next pass did not see
-    /// that pod, the pass would create a second pod under another name.
+    /// This is needed after a create request without a clear response, because the pod may exist
+    /// anyway. If the controller did not see that pod in its cache, it would create a second pod
+    /// under another name.
     async fn require_cache_to_show_similar_pods(&self, pod: &Pod) {
         let labels = pod.metadata.labels.iter().flatten();
         let requirements: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
@@ -294,12 +299,14 @@ impl OwnedPods<'_> {
         results.into_iter().collect()
     }
 
-    /// Deletes one pod, and records the deletion in the expectations and in an Event.
+    /// Deletes one pod, and records an Event. Also remembers the deletion, so that the controller
+    /// waits until its cache shows it.
     async fn delete_one(&self, pod: &Pod) -> Result<(), Error> {
         let name = meta::name(&pod.metadata);
         let uid = meta::uid(&pod.metadata);
 
-        // Expect the deletion first, because the cache may show it before the response arrives.
+        // Record that the pod should disappear from the cache. Do this before sending the request,
+        // because the cache may show the deletion before the response arrives.
         self.control.expectations.expect_deletion(self.key, uid);
 
         let params =
@@ -310,7 +317,8 @@ impl OwnedPods<'_> {
                 Ok(())
             }
             Err(err) => {
-                // The request failed, so the next pass must not wait for this deletion.
+                // The request failed, so the controller must not wait for the cache to show this
+                // deletion.
                 self.control.expectations.cancel_expected_deletion(self.key, uid);
                 if is_not_found(&err) {
                     return Ok(());

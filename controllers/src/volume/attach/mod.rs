@@ -58,12 +58,14 @@ const COMPONENT: &str = "attachdetach-controller";
 /// Kubernetes uses the same value. The countdown starts again when the leading master restarts or
 /// changes.
 const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(6 * 60);
-/// The interval at which a warning Event is repeated, because Events expire.
+/// The interval at which the controller repeats a warning Event about a pod that waits for its
+/// volume. The warning is repeated because the cluster deletes old Events.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct AttachDetachController {
     context: Context,
-    /// The countdowns to a forced detach, by volume name and then by the name of the lost node.
+    /// If a node is not ready or no longer exists, its volumes are detached by force after a
+    /// timeout. These are the timers for that timeout, by volume name and then by node name.
     countdowns: Mutex<HashMap<String, HashMap<String, DeletionCountdowns<()>>>>,
     /// The time at which each recent warning was recorded, by the pod's uid and the message.
     warned: Mutex<HashMap<(String, String), Instant>>,
@@ -80,8 +82,9 @@ impl Controller for AttachDetachController {
 
     async fn pass(&self, name: &String) -> Result<NextReconcile, Error> {
         self.repeat_unconfirmed_create(name).await?;
-        // After a restore, the API objects do not yet show where the volume is in use. Wait until
-        // the volume is released.
+        // After a restore from a backup, pods that the API no longer knows may still use the volume
+        // on some node. The volume is marked with an annotation until that is ruled out. Do not
+        // attach or detach it in the meantime.
         if self
             .context
             .caches
@@ -132,8 +135,9 @@ impl AttachDetachController {
         self.context.api()
     }
 
-    /// Advances the countdowns to a forced detach for the volume's lost nodes. Returns the nodes
-    /// whose timeout has expired, and the time until the next step of the other countdowns.
+    /// Updates the timers after which the volume is detached by force from nodes that are not ready
+    /// or no longer exist. Returns the nodes whose timer has expired, and the time after which the
+    /// other timers must be updated again.
     fn advance_detach_countdowns(&self, volume: &CsiVolume) -> (Vec<String>, Option<Duration>) {
         let mut countdowns = self.countdowns.lock();
         let mut before = countdowns.remove(&volume.name).unwrap_or_default();
@@ -211,9 +215,12 @@ impl AttachDetachController {
         created.map(drop).with_action_context(|| format!("attach {} to node {node}", volume.name))
     }
 
-    /// Repeats a create request for an attachment whose result is unknown, even if the pod is gone.
-    /// The store keeps the order of writes. After this request, the first attempt can therefore no
-    /// longer appear next to another node's attachment.
+    /// Repeats a request to create a VolumeAttachment if the result of the first request is
+    /// unknown. This is done even if the pod is gone.
+    ///
+    /// The first request could still take effect later, when the volume is already attached to
+    /// another node. The store keeps writes in order. So after the repeated request has succeeded,
+    /// the first request cannot take effect any more.
     async fn repeat_unconfirmed_create(&self, volume: &str) -> Result<(), Error> {
         let Some(attachment) = self.unconfirmed_attachments.lock().get(volume).cloned() else {
             return Ok(());

@@ -177,8 +177,8 @@ fn csi_volume_names_in_attachment(
     attachment_volume_names(attachment).into_iter().filter_map(resolve).collect()
 }
 
-/// Returns the CSI volumes in a node's `volumesInUse` and `volumesAttached`, each with a tag that
-/// identifies the list.
+/// Returns the names of the CSI volumes in a Node's status. A name from `volumesInUse` is paired
+/// with the string `in use`, and a name from `volumesAttached` with the string `attached`.
 fn volumes_in_node_status(node: Option<&Arc<Node>>) -> BTreeSet<(&'static str, String)> {
     let Some(node) = node else { return BTreeSet::new() };
     let used = volumes_in_use(node).iter().map(|name| ("in use", name.clone()));

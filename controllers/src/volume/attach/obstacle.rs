@@ -11,7 +11,8 @@ use super::plan::{CsiVolume, DetachReason, VolumeUser, is_attached};
 use crate::framework::{meta, pods};
 use crate::podgc::OUT_OF_SERVICE;
 
-/// The time within which a running attacher is expected to put its finalizer on a new attachment.
+/// The *attacher* is the part of a CSI driver that attaches volumes to nodes. If it is running, it
+/// should add its finalizer to a new VolumeAttachment within this time.
 const ATTACHER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a driver may take to attach a volume before a warning is recorded. Kubernetes uses
 /// the same value.
@@ -62,8 +63,9 @@ pub(super) fn attach_warning(
     Some(attach_failure_message(user, &cause))
 }
 
-/// Returns the time until an attachment that is still not attached may cause the next warning.
-/// Returns `None` if no further timeout is pending.
+/// If attaching a volume takes too long, the waiting pod gets a warning Event after each of two
+/// timeouts. Returns the time until the next of these timeouts. Returns `None` if the volume is
+/// attached, or if both timeouts have passed.
 pub(super) fn time_until_next_warning(
     attachment: &VolumeAttachment,
     now: Timestamp,
@@ -82,8 +84,9 @@ pub(super) fn attach_failure_message(user: &VolumeUser, cause: &str) -> String {
     messages::volume_failed("AttachVolume.Attach", &user.source, cause)
 }
 
-/// Describes the pods that use the volume on the other node. Pods in the same namespace as `user`
-/// are listed by name. Pods in other namespaces are only counted.
+/// The pod in `user` cannot get its volume, because the attachment `rival` ties the volume to
+/// another node. Returns a text about the pods that use the volume on that node. Pods in the
+/// waiting pod's namespace are listed by name. Pods in other namespaces are only counted.
 fn describe_other_users(volume: &CsiVolume, user: &VolumeUser, rival: &VolumeAttachment) -> String {
     let others = volume.pods_using_volume_on(&rival.spec.node_name);
     let same_namespace =

@@ -53,12 +53,14 @@ pub(super) enum AttachStep<'a> {
 /// The reason why a volume can safely be detached from a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DetachReason {
-    /// The node does not use the volume, or is out of service.
+    /// The node no longer uses the volume. A node that has the taint `out-of-service` also counts
+    /// as no longer using it.
     Released,
-    /// The node is not ready or does not exist. A detach for this reason must also wait for a
-    /// timeout.
+    /// The node is not ready or does not exist. In this case, the volume is detached only after
+    /// `FORCE_DETACH_TIMEOUT`.
     Lost,
-    /// The node was never allowed to mount the volume.
+    /// The volume is not in the node's `volumesAttached`, so the node was never allowed to mount
+    /// it.
     NotAllowedToMount,
 }
 
@@ -86,9 +88,11 @@ impl CsiVolume {
         csi::attachment_name(driver, handle, node)
     }
 
-    /// Returns the attachment that this controller created for `node`. An attachment with another
-    /// name is not returned. Such an attachment blocks other nodes, but the controller never
-    /// changes it.
+    /// Returns the VolumeAttachment that this controller created for `node`. It is recognized by
+    /// its name, which is computed from the driver, the volume and the node.
+    ///
+    /// An attachment that somebody else created under a different name is not returned. It blocks
+    /// other nodes, but the controller never changes it.
     pub(super) fn managed_attachment_on(&self, node: &str) -> Option<&VolumeAttachment> {
         let name = self.attachment_name(node);
         self.attachments
@@ -138,8 +142,9 @@ impl CsiVolume {
     }
 }
 
-/// Plans the steps of one pass for a CSI volume. `overdue` contains the lost nodes whose timeout
-/// for a forced detach has expired.
+/// Decides to which nodes a CSI volume must be attached, and from which it must be detached.
+/// `overdue` contains the nodes that have been unready or missing for so long that the volume may
+/// be detached from them by force.
 pub(super) fn plan_attach_steps<'a>(
     volume: &'a CsiVolume,
     overdue: &[String],
@@ -149,8 +154,9 @@ pub(super) fn plan_attach_steps<'a>(
     let is_unreported =
         |node: &str| volume.detach_reason_applies_on_node(DetachReason::NotAllowedToMount, node);
 
-    // First plan the detaches. If an exclusive volume has two attachments, the first in this sort
-    // order is kept.
+    // First plan the detaches. If a volume that allows only one node is attached to several nodes,
+    // only the first node after this sort keeps it. The sort prefers nodes that may already mount
+    // the volume, and then nodes whose pods need it.
     let mut attached_nodes = volume.nodes_with_attachment();
     attached_nodes.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
     for (place, node) in attached_nodes.into_iter().enumerate() {

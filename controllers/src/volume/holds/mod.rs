@@ -1,10 +1,13 @@
-//! The controller `volume-holds`, which releases a restored volume when no pod that the restore
-//! removed can still use it.
+//! The controller `volume-holds`. After a restore from a backup, it keeps new pods off each volume
+//! until no old pod can still be using that volume.
 //!
-//! After a restore, the master marks the volumes with the annotation [`HELD_BY`] before it serves
-//! requests. Agents start no pod on a marked volume. The API has no record of the removed pods, so
-//! this controller asks the nodes. It uses routes that older agents and kubelets also have. While
-//! no volume is marked, the controller is idle.
+//! A restore removes the pods that are newer than the backup from the API. These *removed pods* may
+//! still be running on their nodes. The master therefore marks the volumes with the annotation
+//! [`HELD_BY`] before it serves requests. Agents start no pod on a marked volume.
+//!
+//! The API has no record of the removed pods, so this controller asks the nodes which pods they
+//! run. It uses HTTP endpoints that older agents and kubelets also serve. It removes the mark from
+//! a volume that no removed pod can use. While no volume is marked, the controller is idle.
 //!
 //! There is no timeout, because a node that cannot reach its new master keeps running its pods.
 
@@ -37,8 +40,9 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// The time that nodes which joined after the backup get to register again. It covers one heartbeat
-/// and its timeout.
+/// After a restore, the API lacks the nodes that joined after the backup was made. The controller
+/// waits this long for these nodes to register again. The time covers one heartbeat and its
+/// timeout.
 const NODE_REGISTRATION_WAIT: Duration = Duration::from_secs(15);
 /// The time that a node gets to respond to a request.
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,12 +51,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between two requests to a node that does not respond and is not ready.
 const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The controller that releases restored volumes. Each pass handles all volumes.
+/// After a restore from a backup, volumes are blocked because pods that the API no longer knows may
+/// still use them. This controller unblocks each volume when no such pod is left. It always checks
+/// all volumes together.
 pub(crate) struct RestoredVolumeUnblocker {
     context: Context,
     start: Instant,
-    /// The uids of the nodes that have responded and run no removed pod with claims. They are not
-    /// asked again.
+    /// The uids of the nodes that need not be asked again. Each of them has reported that it runs
+    /// no pod that uses a claim and that the restore removed from the API.
     cleared: Mutex<HashSet<String>>,
 }
 
@@ -85,8 +91,9 @@ impl Controller for RestoredVolumeUnblocker {
             outcome = self.write_holders(volume, holders).await.and(outcome);
         }
         if !claims.is_empty() {
-            // An unbound claim can be bound to any volume, so plan with a volume that has no name
-            // and stands for all volumes.
+            // These claims were unbound in the backup, so it is unknown which volumes they got
+            // later. Find the nodes that may still use any volume at all. `plan_holders` does that
+            // if it gets a PersistentVolume without a name.
             let holders = plan_holders(&PersistentVolume::default(), &responses).0;
             for claim in &claims {
                 outcome = self
@@ -115,8 +122,9 @@ impl RestoredVolumeUnblocker {
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<()>) {
         let queue = Queue::new();
         queue.watches(&context.caches.volumes, |old, new| {
-            // Only a newly marked volume queues a pass. Otherwise this controller's own writes
-            // would shorten its polling interval.
+            // Wake the controller only when a volume first gets the annotation `HELD_BY`. The
+            // controller itself updates that annotation, and reacting to its own writes would make
+            // it poll the nodes too often.
             let was_held = old.is_some_and(|old| Holders::of(old).is_some());
             (!was_held && Holders::of(new?).is_some()).then_some(())
         });
@@ -166,8 +174,9 @@ impl RestoredVolumeUnblocker {
         Some(removed)
     }
 
-    /// Returns the removed pods that have terminated, but whose CSI volumes are still mounted on
-    /// the node and may have unwritten data.
+    /// A restore removes the pods that are newer than the backup from the API. Returns those of
+    /// these pods that have already terminated, but whose CSI volumes are still mounted on `node`.
+    /// Such volumes may have unwritten data.
     fn removed_pods_still_mounted(&self, node: &Node, api_pods: &[Arc<Pod>]) -> Vec<RemovedPod> {
         let needed = Vec::from_iter(api_pods.iter().flat_map(|pod| pods::claim_keys(pod)));
         let mounted = volumes_in_use(node)
@@ -194,8 +203,8 @@ impl RestoredVolumeUnblocker {
         items.iter().map(|pod| skiff_codec::decode(pod).ok()).collect()
     }
 
-    /// Returns the name of the volume that each of the pod's claims is bound to.
-    /// [`RemovedPod::volumes`] explains the `None` values.
+    /// Returns the name of the volume that each of the pod's claims is bound to. An item is `None`
+    /// if the API has no volume for that claim. The whole result is `None` if `pod` lacks its spec.
     fn bound_volume_names(&self, pod: &Pod) -> Option<Vec<Option<String>>> {
         let spec = pod.spec.as_ref().filter(|spec| !spec.containers.is_empty())?;
         let namespace = meta::namespace(&pod.metadata);
@@ -214,9 +223,11 @@ impl RestoredVolumeUnblocker {
         )
     }
 
-    /// Removes the annotation `HELD_BY` from a claim that was unbound in the backup. If `is_held`
-    /// is true, the annotation is first moved to the volume that the claim gets. That volume can
-    /// have the same files as the volume that the claim got after the backup.
+    /// Removes the annotation `HELD_BY` from a claim that was unbound in the backup. The annotation
+    /// says that pods from before the restore may still use the claim's files.
+    ///
+    /// If `is_held` is true, such pods may still be running. The annotation is then first put on
+    /// the claim's new volume, because that volume may contain the same files that those pods use.
     async fn move_restore_annotation_to_volume(
         &self,
         claim: &PersistentVolumeClaim,

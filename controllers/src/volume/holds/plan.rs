@@ -1,5 +1,6 @@
-//! Decides for which nodes a restored volume must wait, because pods on these nodes may still use
-//! it. This file does no I/O.
+//! After a restore from a backup, pods that the API no longer knows may still use a volume. This
+//! file finds the nodes on which that may be the case. The volume stays blocked until no such node
+//! is left. This file does no I/O.
 
 use std::sync::Arc;
 
@@ -20,16 +21,21 @@ pub(super) struct RemovedPod {
     pub(super) volumes: Option<Vec<Option<String>>>,
 }
 
-/// A node, and the removed pods that it reported. The pods are `None` if the node did not respond.
+/// A node, and the pods that still run on it although a restore has removed them from the API. The
+/// list of pods is `None` if the node did not respond.
 pub(super) type NodeResponse = (Arc<Node>, Option<Vec<RemovedPod>>);
 
-/// Returns the nodes for which `volume` must wait, each with the removed pod that may use the
-/// volume, if that pod is known. A `volume` without a name stands for any volume.
+/// A restore may have removed pods from the API that are still running. Returns the nodes on which
+/// such a pod may still use `volume`. Each node comes with the name of that pod, if it is known.
+///
+/// If `volume` has no name, pods that use any volume are considered.
 pub(super) fn plan_holders(volume: &PersistentVolume, responses: &[NodeResponse]) -> Holders {
     let home = responses.iter().map(|response| &response.0).find(|node| is_home(volume, node));
     let before = Holders::of(volume).unwrap_or_default().0;
-    // A shared volume need not wait for a lost machine that fails to respond for the second time,
-    // because the volume's home node then stops its export to that machine.
+    // A node that does not respond normally keeps the volume blocked. There is an exception for a
+    // shared volume, which one node serves to the others over NFS. If an unready client node fails
+    // to respond for the second time, it is ignored, because the serving node then ends that
+    // client's access.
     let is_cut_off = |node: &Node| {
         is_shared(volume)
             && !is_ready(node)
@@ -60,8 +66,9 @@ fn pod_may_use_volume(pod: &RemovedPod, volume: &PersistentVolume) -> bool {
     let Some(used) = &pod.volumes else { return true };
     let is_this =
         |name: &String| volume.metadata.name.as_ref().is_none_or(|volume_name| volume_name == name);
-    // If the API has no volume for a claim, the claim is newer than the backup, and it may have
-    // been bound to any volume.
+    // The API was restored from a backup, so it knows no volume for a claim that is newer than the
+    // backup (`None`). Such a claim may have been bound to any volume, so assume that it uses this
+    // one.
     used.iter().any(|name| name.as_ref().is_none_or(is_this))
 }
 

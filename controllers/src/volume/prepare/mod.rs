@@ -1,5 +1,5 @@
-//! Volume preparer, which tells nodes to reserve space for, clone and expand the volumes that Skiff
-//! provisions.
+//! The volume preparer, which works on the volumes that Skiff provisions. It tells a volume's node
+//! to reserve disk space for the volume, to fill it with a copy of another volume, or to expand it.
 //!
 //! The controller writes the annotations and the capacity of volumes, and the capacity and the
 //! conditions of claims.
@@ -38,8 +38,9 @@ use crate::framework::runner::{Controller, NextReconcile};
 
 /// The condition of a claim whose file system can be expanded only when no pod uses it.
 const RESIZE_PENDING: &str = "FileSystemResizePending";
-/// The delay before a pending expansion is tried again. The retry is needed in case something other
-/// than a pod is using the volume.
+/// A volume's file system cannot be expanded while it is in use. When a pod stops using it, the
+/// expansion is retried at once. But another process may also use the volume, so the expansion is
+/// also retried after this delay.
 const RESIZE_RETRY: Duration = Duration::from_secs(300);
 
 /// The controller that prepares and expands Skiff's volumes. Each queue key identifies a claim.
@@ -71,8 +72,9 @@ impl VolumePreparationController {
         cached: &PersistentVolume,
     ) -> Result<(), Error> {
         let name = meta::name(&cached.metadata);
-        // Read the volume from the API server. The cache may still show it as unfinished although a
-        // pod already writes to it.
+        // Read the volume from the API server. The cache may still say that the volume needs its
+        // space reserved or its content cloned, although that is done and a pod already writes to
+        // it.
         let Some(volume) = self.fetch_volume(name).await?.filter(plan::is_unfinished) else {
             return Ok(());
         };
@@ -85,14 +87,16 @@ impl VolumePreparationController {
         if !is_possible {
             return LocalProvisioner::new(&self.context).delete_volume(&volume).await;
         }
-        // A restore may have set the transfer annotation and may still have to fill the volume.
-        // Keep that annotation, and remove only the annotation of a clone.
+        // The annotation `TRANSFER` says that the volume is waiting for its content. If it
+        // requested a clone, that work is now done, so remove it. But keep it if a restore from a
+        // backup has set it, because the restore may still have to fill the volume.
         let transfer = meta::annotation(&volume.metadata, TRANSFER);
         let restore_transfer = transfer.filter(|_| plan::source_volume(&volume).is_none());
         let annotations =
             json!({TRANSFER: restore_transfer, SIZE_ENFORCED: size_limit(&volume).map(|_| "true")});
-        // The binder may have written the volume in the meantime, which must not cause another
-        // copy. So read the volume again, and continue if its annotations are unchanged.
+        // Another controller may have changed the PersistentVolume while its files were being
+        // copied. A patch based on the old version would fail, and all files would be copied again.
+        // So read the volume again, and continue if its annotations are unchanged.
         let has_same_annotations =
             |latest: &PersistentVolume| latest.metadata.annotations == volume.metadata.annotations;
         let Some(latest) = self.fetch_volume(name).await?.filter(has_same_annotations) else {
@@ -125,8 +129,10 @@ impl VolumePreparationController {
             let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
             Report::outcome(&response).map_err(failed)?;
         }
-        // A deletion, a move and an import each change the PersistentVolume before they touch any
-        // file. So if the source object is unchanged, none of them has disturbed the copy.
+        // Check that the source's files did not change while they were being copied. Deleting,
+        // moving or importing a volume always changes its PersistentVolume before it touches any
+        // file. So if the source's PersistentVolume is unchanged, none of these operations has
+        // interfered.
         if self.fetch_volume(source).await? != Some(before) {
             return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
         }

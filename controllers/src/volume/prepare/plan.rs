@@ -42,9 +42,11 @@ pub(in crate::volume) fn is_unfinished(volume: &PersistentVolume) -> bool {
         || source_volume(volume).is_some()
 }
 
-/// Adds annotations to a new volume that describe the work its node must do: enforcing the size,
-/// and cloning. `source` is the claim's [`source_claim`] together with that claim's volume, if both
-/// exist.
+/// Adds annotations to a new volume that say how it must be prepared before use: by enforcing its
+/// size, by cloning another volume, or both.
+///
+/// If `claim` requests a clone, `source` contains the claim to clone (see [`source_claim`]) and
+/// that claim's volume. It is `None` if one of them does not exist.
 pub(in crate::volume) fn annotate_pending_work(
     volume: &mut PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -116,8 +118,8 @@ fn check_clone_source(
     claim: &PersistentVolumeClaim,
     source: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
 ) -> Result<String, CloneSourceError> {
-    // Any user can write the name of another user's volume into a claim. So the volume must also
-    // refer to the source claim.
+    // Check that the claim to be cloned really owns its volume. Any user can write the name of
+    // another user's volume into a claim, so the volume must also refer back to that claim.
     let bound = source.filter(|(source, volume)| {
         claim_phase(source) == Some("Bound")
             && bound_claim_uid(volume) == source.metadata.uid.as_deref()

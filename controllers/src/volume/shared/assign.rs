@@ -50,11 +50,13 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::volume::{local, volume_name};
 
-/// The delay before a failed assignment is sent again. A timer is needed because no event reports
-/// that somebody has installed the NFS server.
+/// The controller tells each agent which shared volumes to export or mount. If that fails, it tries
+/// again after this delay. A timer is needed because no watch event reports that somebody has
+/// installed a missing NFS server.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The time that a node gets to unmount a volume if no later change of the pod will confirm the
-/// unmount.
+/// The time that a node gets to unmount a shared volume after a pod has terminated by itself or was
+/// deleted by force. In these cases, the pod object never shows when the unmount is done, so the
+/// controller waits for a fixed time.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A claim that may still be mounted on a node, because its pod has just terminated by itself or
@@ -66,10 +68,12 @@ pub(crate) struct PendingUnmount {
     pod_uid: Option<String>,
 }
 
-/// The work that one pass of the shared volume controller does.
+/// An item in the work queue of the shared volume controller. It says what has changed, or which
+/// node must be updated.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum SharedVolumeTask {
-    /// The set of NFS servers may have changed, so every node needs a new assignment.
+    /// The set of NFS servers may have changed. Every node must be told again which shared volumes
+    /// to export or mount.
     All,
     /// The pods that use this claim have changed.
     Claim(Key),
@@ -89,9 +93,11 @@ pub(crate) struct SharedVolumeController {
     pending_unmounts: Arc<Mutex<HashSet<PendingUnmount>>>,
 }
 
-/// Returns the claims that a pod still needs on its node. A deleted pod needs them until its grace
-/// period is zero. Its agent first reports that the pod has terminated, then unmounts the volumes,
-/// and only then sets the grace period to zero.
+/// Returns the claims whose volumes the pod's node must still be able to access.
+///
+/// When a pod is deleted, its agent first reports that the pod has terminated. The agent then
+/// unmounts the volumes, and finally sets the pod's grace period to zero. So a deleted pod needs
+/// its claims until its grace period is zero.
 fn claims_needed_by(pod: &Pod) -> Vec<Key> {
     let is_needed = !pods::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds > Some(0);
     pods::claim_keys(pod).filter(|_| is_needed).collect()
@@ -112,8 +118,9 @@ fn plan_unmounts_after_pod_change(
     pods::claim_keys(pod).map(pending_unmount).collect()
 }
 
-/// Returns the claims that may still be mounted on nodes where a pod that a restore removed has
-/// just terminated.
+/// After a restore, an annotation of the volume lists the nodes on which pods from before the
+/// restore still use it. If a node has just left that list, its pod has terminated, but the volume
+/// may still be mounted there. Returns a pending unmount for each such node.
 fn plan_unmounts_of_pods_from_before_restore(
     old: &PersistentVolume,
     new: &PersistentVolume,
@@ -127,8 +134,8 @@ fn plan_unmounts_of_pods_from_before_restore(
         .collect()
 }
 
-/// Returns the properties of a node on which the assignments depend: its readiness, its address and
-/// its boot id.
+/// Returns a node's readiness, address and boot id. If one of them changes, the controller must
+/// compute again which shared volumes the nodes export or mount.
 fn node_assignment_inputs(node: &Arc<Node>) -> (bool, Option<IpAddr>, Option<&str>) {
     (is_ready(node), primary_address(node), boot_id(node))
 }
@@ -225,8 +232,9 @@ impl SharedVolumeController {
         let with_users = |volume: Arc<PersistentVolume>| {
             let claim = self.bound_claim_key(&volume);
             let pods = self.pods_needing_claim(claim.clone());
-            // A volume that is being moved gets no grace period for unmounts, because late writes
-            // to it would be lost.
+            // After a pod has ended, its node normally keeps access for a short time, so that it
+            // can unmount the volume. Do not allow that if the volume is being moved to another
+            // node, because late writes would be lost.
             let claim = claim.filter(|_| Transfer::of(&volume).is_none());
             let pending_unmounts = self.pending_unmounts.lock();
             let late =
@@ -240,8 +248,8 @@ impl SharedVolumeController {
         volumes.into_iter().filter(|volume| is_shared(volume)).map(with_users).collect()
     }
 
-    /// Queues a pass for the volume's home node, and for the nodes that use the volume or used it
-    /// until now.
+    /// Adds all nodes that are involved with a shared volume to the work queue. These are the node
+    /// that stores the volume's files, and the nodes that use the volume or used it until now.
     fn queue_nodes_of_volume(&self, (volume, users): &VolumeWithNodes) {
         let responses = self.responses.lock();
         let reported = home(volume).and_then(|home| {
@@ -252,8 +260,9 @@ impl SharedVolumeController {
         nodes.for_each(|node| self.queue.add(SharedVolumeTask::Node(node.to_owned())));
     }
 
-    /// Selects the home node for a claim that waits for its first consumer, if the claim's pod
-    /// bypasses the scheduler with `nodeName`.
+    /// Selects the node that will store the files of a claim's shared volume. With
+    /// `WaitForFirstConsumer`, the scheduler normally does that. This function is needed if the
+    /// claim's pod bypasses the scheduler with `nodeName`.
     async fn select_node_to_store_volume(
         &self,
         claim: &PersistentVolumeClaim,
@@ -314,9 +323,11 @@ impl SharedVolumeController {
         if is_done { NextReconcile::OnChange } else { NextReconcile::After(RETRY_DELAY) }
     }
 
-    /// Changes `desired` so that a node gets a new export only if the API shows a pod of the volume
-    /// on that node. Any other node may keep an export that it already has, but its own report is
-    /// not enough to get a new one.
+    /// Changes `desired` so that a node is given new NFS access to a volume only if the API shows a
+    /// pod on that node that needs the volume.
+    ///
+    /// Any other node may keep the access that it already has. But it cannot gain access only by
+    /// claiming that it uses the volume.
     fn restrict_new_exports_to_pod_nodes(&self, desired: &mut Assignment) {
         for held in desired.held.values_mut() {
             let pods = self.pods_needing_claim(self.bound_claim_key(&held.volume));
@@ -351,8 +362,9 @@ impl SharedVolumeController {
         Ok(AgentResponse { blocked_servers: desired.servers, report })
     }
 
-    /// Records a warning Event for the volume's pods on `node` if the new response shows a problem
-    /// that the pods' agent does not report itself.
+    /// Records a warning Event for the pods on `node` that use `volume`, if there is a problem that
+    /// the node's agent does not report itself. `response` is the result of the latest request to
+    /// that agent, and `before` is the result of the previous request.
     fn warn_pods(
         &self,
         node: &str,

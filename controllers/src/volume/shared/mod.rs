@@ -23,9 +23,9 @@ use crate::framework::meta;
 pub(crate) use assign::SharedVolumeController;
 pub(super) use plan::{boot_id, is_same_disk};
 
-/// The value of `spec.nfs.server` for a volume that has a home node. A volume's source is
-/// immutable, but its home node and that node's address can change. So the field contains this
-/// placeholder name, which never resolves.
+/// The value of `spec.nfs.server` for a shared volume whose files are stored on a node of the
+/// cluster. That field cannot be changed later, but the volume can move to another node, and the
+/// node's address can change. So the field contains this placeholder name, which never resolves.
 const PLACEHOLDER_SERVER: &str = "shared.skiff.invalid";
 /// The time that an agent gets to respond. The agent may first have to start the NFS server or
 /// mount a NAS.

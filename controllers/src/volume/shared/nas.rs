@@ -14,7 +14,8 @@ use crate::framework::meta;
 
 /// The annotation of a volume on a NAS that records which node created the volume's directory.
 const CREATED_ON: &str = "skiff.dev/created-on";
-/// The maximum number of nodes that one pass asks to create or delete a directory.
+/// The controller asks a node to create or delete a directory on the NAS, and asks the next node if
+/// that fails. This is the maximum number of nodes that it tries in a row.
 const MAX_NODES_TRIED: usize = 3;
 
 /// Returns the NAS server and path that a shared StorageClass specifies, or `Ok(None)` if it
@@ -53,8 +54,9 @@ pub(in crate::volume) fn is_on_nas(volume: &PersistentVolume) -> bool {
         && meta::annotation(&volume.metadata, HOME).is_none()
 }
 
-/// Creates the NAS directory of a planned volume. If `selected` specifies the node of the volume's
-/// first pod, that node is preferred for the work.
+/// Creates the directory on the NAS for a new volume, before its PersistentVolume is created. The
+/// agent of some node does this work. If `selected` contains the name of the node that was chosen
+/// for the volume's first pod, that node is preferred.
 pub(in crate::volume) async fn create_directory(
     context: &Context,
     volume: &mut PersistentVolume,
@@ -87,8 +89,9 @@ async fn ensure_directory_state(
     let mut nodes = context.caches.nodes.all();
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
-    // When creating a directory for a pod, try only one node, because the pod's node must be able
-    // to reach the NAS anyway.
+    // If the directory is created for a pod that already has a node, try only the first node in the
+    // list, which is normally the pod's node. If that node cannot reach the NAS, the pod could not
+    // use the volume anyway, so asking other nodes would not help.
     nodes.truncate(if exists && preferred.is_some() { 1 } else { MAX_NODES_TRIED });
     let desired = NasDirectory { volume: volume.clone(), exists };
     let mut failure = None;

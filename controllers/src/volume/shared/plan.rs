@@ -14,11 +14,11 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
 use crate::framework::indexes::claim_key;
 use crate::framework::meta;
 
-/// An agent's response to the last assignment that it received.
+/// An agent's response to the last request that told it which shared volumes to export or mount.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct AgentResponse {
-    /// The NFS servers that the agent blocks for its pods, as the address of each home node by its
-    /// name.
+    /// The NFS servers that the agent keeps its pods from reaching directly. The map's key is the
+    /// name of the node that runs the server, and its value is that node's address.
     pub(super) blocked_servers: BTreeMap<String, IpAddr>,
     pub(super) report: Report,
 }
@@ -72,8 +72,9 @@ pub(super) fn plan_exports_and_mounts(
         let access = match (home_node, responses.get(home)) {
             (None, _) => refused("has left the cluster"),
             (Some(home_node), _) if !is_ready(home_node) => refused("is not ready"),
-            // Ignore a response that the home node gave before its address changed. Only a response
-            // from the current address proves that the home node has that address.
+            // Ignore the response of the node that stores the volume if that node's address has
+            // changed since. Only a response from the new address proves that the node really has
+            // that address.
             (_, Some(Ok(response)))
                 if response.blocked_servers.get(home) != desired.servers.get(home) =>
             {
@@ -85,8 +86,8 @@ pub(super) fn plan_exports_and_mounts(
             (_, Some(Err(why))) if home != node_name => Some(Access::Refused(why.clone())),
             _ => None,
         };
-        // Refuse access while a restore holds the volume. This is needed for older agents, which do
-        // not know the annotation `HELD_BY`.
+        // After a restore, the annotation `HELD_BY` blocks a volume that old pods may still use.
+        // Older agents do not know this annotation, so refuse access to such a volume here too.
         let access =
             Holders::of(volume).map(|holders| Access::Refused(holders.explain(name))).or(access);
         let used = access.map(|access| (name.to_owned(), Used { home: home.to_owned(), access }));

@@ -86,8 +86,9 @@ const SCALE_DOWN_LIMIT: (&str, &str) = (
 );
 
 impl ScalingHistory {
-    /// Starts the history of an autoscaler. The `current` number of replicas counts as the first
-    /// recommendation.
+    /// Starts the history of an autoscaler. The history stores *recommendations*, which are the
+    /// numbers of replicas that the metrics asked for. The `current` number of replicas is stored
+    /// as the first recommendation.
     pub(super) fn new(current: i32, now: Instant) -> Self {
         Self { recommendations: vec![(now, current)], changes: Vec::new() }
     }
@@ -98,8 +99,9 @@ impl ScalingHistory {
         self.changes.push((now, to.saturating_sub(from)));
     }
 
-    /// Applies the stabilization windows, the scaling policies, and the minimum and maximum to the
-    /// `desired` number of replicas. Also records `desired` as a recommendation.
+    /// Limits the `desired` number of replicas by the stabilization windows, the scaling policies,
+    /// and the minimum and maximum. Also saves `desired` in the history, because the stabilization
+    /// windows of later calls need it.
     pub(super) fn apply_scaling_limits_to_replicas(
         &mut self,
         limits: ScalingLimits<'_>,
@@ -184,8 +186,9 @@ impl ScalingHistory {
         let highest = recommendations_within(scale_down_window).fold(desired, i32::max);
         self.recommendations.push((now, desired));
 
-        // Without `spec.behavior`, only scaling down is stabilized. The highest recent
-        // recommendation then applies, even if the scale-up limit kept the target from reaching it.
+        // Without `spec.behavior`, use the highest number of replicas that the metrics have
+        // recently asked for. This delays scaling down, but not scaling up. That number is used
+        // even if the workload never reached it because of the scale-up limit.
         if behavior.is_none() { highest } else { current.clamp(lowest, highest) }
     }
 
@@ -225,7 +228,8 @@ impl ScalingHistory {
         let allowed = rules.policies.iter().flatten().map(allowed_by_policy);
         let selected = match rules.select_policy.as_deref() {
             Some("Disabled") => None,
-            // `Min` selects the smallest change, which leaves the most replicas.
+            // `selectPolicy: Min` chooses the policy that removes the fewest pods. That is the
+            // policy with the highest number of remaining replicas, so use `max`.
             Some("Min") => allowed.max(),
             _ => allowed.min(),
         };

@@ -20,7 +20,8 @@ pub(super) enum MetricError {
     /// The metric of an object cannot be fetched. The string contains the object's kind and name.
     #[error("{0} (of {1})")]
     OfObject(Box<Self>, String),
-    /// The kind of the object that the metric describes cannot be discovered.
+    /// A metric can refer to an object, such as an Ingress. API discovery could not find the
+    /// resource for that object's kind.
     #[error(transparent)]
     DescribedKind(#[from] ScaleError),
     /// The number of replicas cannot be computed from the autoscaler's spec, its pods and the

@@ -28,8 +28,8 @@ use super::replicas::{PodMetricReading, ReadingsByPod};
 use crate::framework::error::is_not_found;
 use crate::workloads::scale::ScaleClient;
 
-/// The longest time to wait for a metrics API. An API that hangs must not keep the autoscaler from
-/// scaling by its other metrics.
+/// The longest time to wait for the response of a metrics API. If one API hangs, the autoscaler
+/// must still be able to scale by its other metrics.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The measurement window that is assumed for a custom metric if the response specifies no window.
 const DEFAULT_CUSTOM_METRIC_WINDOW: Duration = Duration::from_secs(60);
@@ -42,7 +42,8 @@ const CUSTOM_METRICS_API_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
 pub(super) enum MetricMeasurement {
     /// The metric has one value for each pod.
     PerPod(ReadingsByPod),
-    /// The metric has a single value, in thousandths of its unit.
+    /// The metric has one value in total, and not one for each pod. The value is in thousandths of
+    /// the metric's unit.
     Single(i64),
 }
 
@@ -50,7 +51,8 @@ pub(super) enum MetricMeasurement {
 pub(super) struct MetricsReader<'a> {
     /// The client for requests to the API server.
     pub(super) client: &'a Client,
-    /// Discovers the resource of the object that a metric of the type `Object` describes.
+    /// A metric of the type `Object` refers to an object, such as an Ingress. This client finds the
+    /// API resource for that object's kind.
     pub(super) scale_client: &'a ScaleClient,
     /// The autoscaler's namespace.
     pub(super) namespace: &'a str,
@@ -64,8 +66,8 @@ impl MetricsReader<'_> {
         &self,
         specs: &[MetricSpec],
     ) -> Vec<Result<MetricMeasurement, MetricError>> {
-        // All resource metrics share one request, because the agents measure again for each
-        // request.
+        // Fetch the pods' CPU and memory usage only once, and share the response among all metrics
+        // that need it. Each call to `metrics.k8s.io` makes the nodes' agents measure again.
         let pod_metrics = OnceCell::new();
         join_all(specs.iter().map(|spec| self.measure_metric(spec, &pod_metrics))).await
     }

@@ -49,9 +49,11 @@ use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// The time between two passes of an autoscaler. Each pass reads the metrics again.
+/// The interval at which the controller reads an autoscaler's metrics and reconciles the
+/// autoscaler.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
-/// The shorter time between two passes while the target is starting and has no metrics yet.
+/// The interval that is used instead of `SYNC_PERIOD` while the scaled workload is starting and has
+/// no metrics yet.
 const STARTUP_SYNC_PERIOD: Duration = Duration::from_secs(5);
 
 /// The HorizontalPodAutoscaler controller.

@@ -29,9 +29,11 @@ const INITIAL_READINESS_DELAY: Duration = Duration::from_secs(30);
 /// so 0.1 means 10%.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MetricTargetTolerance {
-    /// The tolerated deviation below the target.
+    /// How far a metric may be below its target value before the autoscaler scales down. 0.1 means
+    /// 10%.
     pub(super) down: f64,
-    /// The tolerated deviation above the target.
+    /// How far a metric may be above its target value before the autoscaler scales up. 0.1 means
+    /// 10%.
     pub(super) up: f64,
 }
 
@@ -80,7 +82,8 @@ pub(super) enum TargetUsagePerPod<'a> {
     Utilization(i32, HashMap<&'a str, i64>),
 }
 
-/// The combined usage of the pods that are ready and have a reading.
+/// The combined usage, such as of CPU, of the pods that are ready and for which the metric has a
+/// value.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CombinedUsage {
     /// The usage divided by the target. A ratio above 1 means that more replicas are needed.
@@ -114,8 +117,11 @@ impl TargetUsagePerPod<'_> {
         Ok(CombinedUsage { ratio, percent, average: average as i64 })
     }
 
-    /// Returns the usage that is assumed for a pod without a reading when the workload would
-    /// shrink. This is the target's average value, or at least 100% of the pod's request.
+    /// Returns the usage to assume for a pod without metrics when the autoscaler is about to scale
+    /// down. A high value is assumed, so that fewer pods are removed.
+    ///
+    /// For an average target, this is the target value. For a utilization target, it is the target
+    /// percentage of the pod's request, but at least 100%.
     fn usage_to_assume_when_scaling_down(&self, pod: &str) -> i64 {
         match self {
             Self::Average(target_average) => *target_average,
@@ -131,11 +137,11 @@ impl TargetUsagePerPod<'_> {
 /// The category of a pod, which decides how the pod counts when the replicas are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PodMetricUsability {
-    /// The pod is ready, so its reading counts.
+    /// The pod is ready, so the autoscaler uses its metric value.
     Ready,
-    /// The pod is still starting, so its reading does not count.
+    /// The pod is still starting, so the autoscaler does not use its metric value.
     Unready,
-    /// The pod has no reading.
+    /// The metrics API returned no value for the pod.
     Unmeasured,
     /// The pod has failed or is terminating, so it is ignored.
     Ignored,
@@ -175,11 +181,13 @@ fn may_be_startup_usage(pod: &Pod, reading: &PodMetricReading, now: Timestamp) -
 
     let is_initializing = skiff_clock::later(started_at, CPU_INITIALIZATION_PERIOD) > now;
     if is_initializing {
-        // A reading counts only if its whole window lies after the pod became ready.
+        // The CPU value is an average over the period `reading.window`. For a young pod, trust the
+        // value only if that whole period lies after the pod became ready.
         return is_unready
             || reading.measured_at < skiff_clock::later(readiness_changed_at, reading.window);
     }
-    // The reading of an older pod is ignored only if the pod has never been ready.
+    // The pod started longer ago than `CPU_INITIALIZATION_PERIOD`. Distrust its CPU value only if
+    // the pod has never been ready.
     is_unready && skiff_clock::later(started_at, INITIAL_READINESS_DELAY) > readiness_changed_at
 }
 
@@ -216,7 +224,8 @@ pub(super) fn replicas_for_per_pod_metric(
     let scales_up = usage.ratio > 1.0;
     let scales_down = usage.ratio < 1.0;
 
-    // In the simple case, no pod needs an assumed usage.
+    // Use the measured usage directly if all pods have a metric value. Unready pods prevent this
+    // only when scaling up, because they then have to be counted as idle.
     if unmeasured_pods.is_empty() && (unready_pods.is_empty() || !scales_up) {
         if workload.tolerance.tolerates_usage_to_target_ratio(usage.ratio) {
             return Ok((workload.replicas, usage));
@@ -225,7 +234,9 @@ pub(super) fn replicas_for_per_pod_metric(
         return Ok((replicas, usage));
     }
 
-    // For the pods without a usable reading, assume the usage that makes the change smaller.
+    // Some pods have no usable metric value, so scale cautiously. When scaling down, assume that
+    // pods without a value are fully used. When scaling up, assume that these pods and the unready
+    // pods are idle.
     if scales_down {
         usage_by_pod.extend(
             unmeasured_pods.iter().map(|pod| (*pod, target.usage_to_assume_when_scaling_down(pod))),
@@ -237,7 +248,8 @@ pub(super) fn replicas_for_per_pod_metric(
     let adjusted_ratio = target.compare_with_usage(&usage_by_pod)?.ratio;
     let replicas = round_up(adjusted_ratio * usage_by_pod.len() as f64);
 
-    // The assumed usage must not reverse the direction of the change.
+    // The values that were assumed for pods without metrics must not turn a scale-down into a
+    // scale-up, or the reverse. If they would, keep the current number of replicas.
     let reverses_scale_down = scales_down && (adjusted_ratio > 1.0 || replicas > workload.replicas);
     let reverses_scale_up = scales_up && (adjusted_ratio < 1.0 || replicas < workload.replicas);
     if reverses_scale_down
@@ -249,8 +261,9 @@ pub(super) fn replicas_for_per_pod_metric(
     Ok((replicas, usage))
 }
 
-/// Computes the number of replicas for a metric that has a single value, if the target applies to
-/// this total value (target type `Value`).
+/// Computes the number of replicas for a metric with the target type `Value`. Such a metric has a
+/// single `value`, which is compared directly with `target` and is not divided by the number of
+/// pods.
 pub(super) fn replicas_for_value_target(
     workload: ScaledWorkload<'_>,
     value: i64,

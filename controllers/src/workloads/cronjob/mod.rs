@@ -73,8 +73,8 @@ impl CronJobs {
                 {
                     change_times.lock().insert(key.clone(), meta::now());
                 }
-                // `kubectl replace` removes the annotation, so keep the annotation's time in
-                // memory.
+                // The annotation `skiff.dev/schedule-changed-at` has disappeared, which happens
+                // with `kubectl replace`. Keep its time in memory, so that it is not lost.
                 (Some(old), Some(new), Some(key)) if annotated_schedule_change(new).is_none() => {
                     if let Some(changed_at) = annotated_schedule_change(old) {
                         change_times.lock().entry(key.clone()).or_insert(changed_at);

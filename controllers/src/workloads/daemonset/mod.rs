@@ -70,8 +70,8 @@ impl DaemonSets {
         queue.adopts(&caches.pods, &caches.daemon_sets, selector_matches_pod);
         let daemon_sets = caches.daemon_sets.clone();
         queue.watches(&caches.nodes, move |old, new| {
-            // Only the labels and taints of a node decide which DaemonSets run on it. Other
-            // changes, such as heartbeats, queue no pass.
+            // Only the labels and taints of a node decide which DaemonSets run on it. So do not
+            // reconcile the DaemonSets after other changes of the node, such as heartbeats.
             fn labels_and_taints(node: &Arc<Node>) -> impl PartialEq {
                 (meta::labels(&node.metadata), taints(node))
             }
@@ -154,7 +154,8 @@ impl Controller for DaemonSets {
         };
         let uid = meta::uid(&set.metadata);
         let candidates = pods::owned_or_orphaned(&caches.pods, &key.namespace, uid);
-        // Wait until the caches show the writes of the previous pass.
+        // Wait until the caches show what the controller wrote when it last reconciled this
+        // DaemonSet.
         let wait = self.daemon_set_expectations.time_to_wait(key, daemon_set_revision, |_| false);
         let wait = wait.or_else(|| self.revisions.time_to_wait_for_cache(key));
         let wait = wait.or_else(|| {
@@ -220,7 +221,9 @@ impl Controller for DaemonSets {
             self.revisions.delete_old_revisions(&set, &history, is_used).await?;
         }
 
-        // Run again when the first of the two timers is due.
+        // Reconcile the DaemonSet again when the first wait ends. `next_pass_in` waits for a pod to
+        // become available or for a failed pod's replacement. `back_off` delays the creation of new
+        // pods.
         let earliest_timer = [next_pass_in, back_off].into_iter().flatten().min();
         Ok(earliest_timer.into())
     }

@@ -14,19 +14,23 @@ use super::update::{NodeUpdateState, allows_surge, plan_rolling_update};
 use crate::framework::meta;
 use crate::framework::pods::{self, Availability};
 
-/// The pods that one pass creates and deletes for a DaemonSet.
+/// The pods that the controller must now create and delete for a DaemonSet.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct DaemonSetPlan {
     /// The names of the nodes on which a pod is created.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Arc<Pod>>,
-    /// The names of the nodes whose failed pod is deleted, so that a later pass can replace the
-    /// pod.
+    /// The names of the nodes whose failed pod is deleted now. A replacement pod is created when
+    /// the DaemonSet is reconciled again.
     pub(super) retried_nodes: Vec<String>,
 }
 
-/// Compares the eligible nodes with the `observed` pods. Returns the plan, the DaemonSet's new
-/// status, and the time until another pass is needed even if nothing changes.
+/// Compares the nodes that should run the DaemonSet's pod with the `observed` pods. Returns three
+/// values:
+///
+/// - the pods to create and delete,
+/// - the DaemonSet's new status,
+/// - the time after which the DaemonSet must be reconciled again, even if nothing changes.
 ///
 /// `hash` is the hash of the current pod template. `remaining_back_off` returns the time until the
 /// failed pod on a node may be replaced.
@@ -120,7 +124,8 @@ fn group_pods_by_node(observed: &[Arc<Pod>]) -> BTreeMap<&str, Vec<&Arc<Pod>>> {
     by_node
 }
 
-/// Plans the pods of single nodes. Its fields are the inputs that are the same for all nodes.
+/// Decides for one node at a time which pods of a DaemonSet to create and delete. Its fields are
+/// the inputs that are the same for all nodes.
 struct NodePlanner<'a> {
     /// The hash of the DaemonSet's current pod template.
     current_hash: &'a str,

@@ -105,7 +105,8 @@ fn plan_update_with_surge(
 
         let Some((old_pod, old_availability)) = state.old_pod else { continue };
         match (old_availability, state.new_pod_availability) {
-            // The old pod is no longer needed.
+            // Delete the node's pod with the outdated template if its replacement is available.
+            // Also delete it if it is not ready and a replacement exists.
             (Unready, Some(_)) | (_, Some(Available)) => plan.delete.push(Arc::clone(old_pod)),
             _ if is_new_pod_starting => {}
             // An eligible node needs a new pod. `maxSurge` applies if the old pod is available.
@@ -121,7 +122,9 @@ fn plan_update_with_surge(
     let allowed_surges = max_surge.saturating_sub(surging_nodes);
     plan.create.extend(nodes_waiting_for_surge.into_iter().take(allowed_surges));
 
-    // For each eligible node without an available pod, keep one old pod on a tainted node.
+    // Delete the outdated pods on nodes with a taint that the DaemonSet does not tolerate. These
+    // pods get no replacement, so deleting them reduces availability. Therefore keep one of them
+    // for each eligible node that has no available pod.
     let unavailable_nodes =
         nodes.iter().filter(|state| state.is_eligible && !state.has_available_pod()).count();
     plan.delete.extend(pods_on_tainted_nodes.into_iter().skip(unavailable_nodes));

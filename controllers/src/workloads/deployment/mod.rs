@@ -70,8 +70,8 @@ impl Controller for DeploymentController {
     const NAME: &'static str = "deployment";
 
     async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
-        // Observe the Deployment. Read the revisions of the caches first, so that all objects
-        // that are read afterwards are at least as new as these revisions.
+        // Read the Deployment from the cache. But first note which revision each cache has reached.
+        // All objects that are read afterwards are then at least as new as these revisions.
         let caches = &self.context.caches;
         let deployment_cache_revision = caches.deployments.revision();
         let replica_set_cache_revision = caches.replica_sets.revision();
@@ -81,7 +81,8 @@ impl Controller for DeploymentController {
             return Ok(NextReconcile::OnChange);
         };
 
-        // Wait until the caches show the writes of the last pass.
+        // Wait until the caches show what the controller wrote when it last reconciled this
+        // Deployment.
         let cache_delay =
             self.delay_for_stale_caches(key, deployment_cache_revision, replica_set_cache_revision);
         if let Some(delay) = cache_delay {
@@ -99,8 +100,9 @@ impl Controller for DeploymentController {
             return self.update_deployment_status(key, &deployment, &replica_sets, outcome).await;
         }
 
-        // Update the revision annotations. If this writes the Deployment, the cached Deployment
-        // is outdated. The watch event for the write then triggers the next pass.
+        // Update the annotations with the rollout's revision number. If this changes the
+        // Deployment, stop here, because the cached Deployment is outdated. The change makes the
+        // controller reconcile the Deployment again.
         let wrote_deployment =
             self.update_revision_annotations(key, &deployment, &mut replica_sets).await?;
         if wrote_deployment {
@@ -133,8 +135,8 @@ impl DeploymentController {
     /// Creates the controller and its work queue. Changes in the caches add Deployments to the
     /// queue.
     pub(crate) fn new(context: &Context) -> (Arc<Self>, Queue<Key>) {
-        // A Deployment needs a pass when it changes, when one of its ReplicaSets changes, and when
-        // it could adopt a ReplicaSet.
+        // Reconcile a Deployment when it changes, when one of its ReplicaSets changes, and when it
+        // could adopt a ReplicaSet.
         let queue = Queue::new();
         let caches = &context.caches;
         queue.reconciles(&caches.deployments);
@@ -150,15 +152,16 @@ impl DeploymentController {
         (Arc::new(controller), queue)
     }
 
-    /// Returns the longest time that the pass must wait for the caches to show the writes of the
-    /// last pass. Returns `None` if the caches already show these writes.
+    /// Checks whether the caches show the controller's earlier writes for the Deployment `key`.
+    /// Returns `None` if they do. Otherwise returns the longest time to wait before checking again.
     fn delay_for_stale_caches(
         &self,
         key: &Key,
         deployment_cache_revision: u64,
         replica_set_cache_revision: u64,
     ) -> Option<Duration> {
-        // This controller records no deletions in its expectations, so it waits for no deletion.
+        // This controller waits for its cache only after creations and updates, never after
+        // deletions. So the callback that checks for a pending deletion always returns false.
         let awaits_deletion = |_uid: &str| false;
         let deployment_delay = self.deployment_expectations.time_to_wait(
             key,
@@ -195,9 +198,9 @@ impl DeploymentController {
         Ok(Some(OwnedReplicaSets::classify(deployment, owned)))
     }
 
-    /// Gives the new ReplicaSet the highest revision number, and copies this number to the
-    /// Deployment. The new ReplicaSet also gets the Deployment's annotations and
-    /// `minReadySeconds`. Returns true if the function wrote the Deployment.
+    /// Updates the revision annotations: the new ReplicaSet gets the highest revision number, and
+    /// the Deployment gets the same number. The new ReplicaSet also gets the Deployment's
+    /// annotations and `minReadySeconds`. Returns true if the function wrote the Deployment.
     async fn update_revision_annotations(
         &self,
         key: &Key,
@@ -206,7 +209,8 @@ impl DeploymentController {
     ) -> Result<bool, Error> {
         let Some(new) = &replica_sets.new else { return Ok(false) };
 
-        // Compute the annotations and the `minReadySeconds` that the new ReplicaSet must have.
+        // Compute what the new ReplicaSet must have: an annotation with its revision number, copies
+        // of the Deployment's annotations, and the Deployment's `minReadySeconds`.
         let next_revision = revision::next_revision(replica_sets);
         let annotations = revision::desired_annotations(deployment, new, next_revision);
         let current_revision = annotations.get(REVISION).cloned().unwrap_or_default();
@@ -221,8 +225,9 @@ impl DeploymentController {
             if let Some(spec) = &mut desired.spec {
                 spec.min_ready_seconds = desired_min_ready;
             }
-            // Continue the pass after this write. A webhook may undo the change every time, and
-            // the rollout must still advance.
+            // Update the ReplicaSet, and then continue with the rollout instead of waiting for the
+            // watch event. An admission webhook may undo the new annotations or `minReadySeconds`
+            // in every update, and the rollout must still advance.
             let updated = self.update_replica_set(key, &desired).await?;
             replica_sets.new = Some(Arc::new(updated));
         }
@@ -284,8 +289,9 @@ impl DeploymentController {
                 Ok(NextReconcile::OnChange)
             }
             Err(err) if is_already_exists(&err) => {
-                // The name ends with a hash of the template and of `status.collisionCount`. After a
-                // collision, increase this count, so that the next pass tries another name.
+                // A ReplicaSet with this name already exists. The name ends with a hash of the pod
+                // template and of `status.collisionCount`. If the existing ReplicaSet is unrelated,
+                // increase that count, so that the retry uses another name.
                 if self.is_name_collision(key, deployment, name) {
                     let outcome = CreationOutcome::NameCollision;
                     self.update_deployment_status(key, deployment, replica_sets, outcome).await?;
@@ -313,8 +319,9 @@ impl DeploymentController {
     fn is_name_collision(&self, key: &Key, deployment: &Deployment, name: &str) -> bool {
         let existing_key = Key::new(&key.namespace, name);
         let Some(existing) = self.context.caches.replica_sets.get(&existing_key) else {
-            // A ReplicaSet that is not in the cache was either just deleted or just created. In the
-            // second case, a later pass may still adopt the ReplicaSet.
+            // The ReplicaSet is not in the cache, so it was either just deleted or just created. Do
+            // not report a collision. If it was just created, the Deployment may still adopt it
+            // later.
             return false;
         };
 
@@ -450,7 +457,7 @@ fn watch_pods_for_recreate_strategy(queue: &Queue<Key>, context: &Context) {
         let pod = old?;
         let has_just_stopped = match new {
             Some(changed) => pods::is_terminal(changed) && !pods::is_terminal(pod),
-            // A pod without a new state was deleted.
+            // `new` is `None`, which means that the pod was deleted.
             None => true,
         };
         if has_just_stopped { owning_deployment_with_recreate_strategy(&caches, pod) } else { None }

@@ -1,4 +1,4 @@
-//! Computes the status of a Deployment from the Deployment's ReplicaSets.
+//! Computes a Deployment's `status` from the ReplicaSets that the Deployment owns.
 //!
 //! Users want to know whether a rollout is complete, still advancing or stuck. Commands such as
 //! `kubectl rollout status` and `kubectl wait` find this out from the status, which contains counts
@@ -35,13 +35,14 @@ const NEW_REPLICA_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 /// The reason of the `Progressing` condition while the Deployment is paused.
 const DEPLOYMENT_PAUSED: &str = "DeploymentPaused";
 
-/// The outcome of this pass's attempt to create the new ReplicaSet. The status needs this outcome,
-/// because the observed ReplicaSets do not show it.
+/// Says whether the controller has just tried to create the Deployment's new ReplicaSet, and with
+/// what result. The Deployment's status must report this, but the cached ReplicaSets do not show
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreationOutcome<'a> {
-    /// The pass did not try to create a ReplicaSet.
+    /// The controller did not try to create a ReplicaSet this time.
     NotAttempted,
-    /// The pass created the new ReplicaSet with this name.
+    /// The controller has just created the new ReplicaSet with this name.
     Created { name: &'a str },
     /// The request to create the ReplicaSet `name` failed with this error.
     Failed { name: &'a str, error: &'a str },
@@ -92,7 +93,8 @@ pub(crate) fn plan_status(
     copy_replica_failure_condition(replica_sets, &mut conditions);
     status.conditions = Some(conditions.list);
 
-    // A higher collision count gives the new ReplicaSet another name in the next pass.
+    // The name of the new ReplicaSet is already taken. Increase `status.collisionCount`. It is part
+    // of the hash in that name, so the next try uses another name.
     if outcome == CreationOutcome::NameCollision {
         status.collision_count = Some(previous.collision_count.unwrap_or(0).saturating_add(1));
     }
@@ -161,7 +163,8 @@ fn set_progressing_condition(
     conditions: &mut DeploymentConditionEditor,
     deadline: Duration,
 ) -> Option<Duration> {
-    // If this pass created the new ReplicaSet or failed to create it, report only that.
+    // If the controller has just created the new ReplicaSet or failed to create it, report only
+    // that.
     match outcome {
         CreationOutcome::Created { name } => {
             let message = format!("Created new replica set {name:?}");
@@ -182,7 +185,9 @@ fn set_progressing_condition(
         CreationOutcome::NotAttempted | CreationOutcome::NameCollision => {}
     }
 
-    // The deadline does not run during a pause. A deadline that has already passed stays reported.
+    // While the Deployment is paused, `progressDeadlineSeconds` does not apply. Report the pause in
+    // the condition `Progressing`, unless that condition already says that the deadline was
+    // exceeded.
     if spec::is_paused(deployment) {
         if conditions.reason_of(PROGRESSING) != Some(reasons::PROGRESS_DEADLINE_EXCEEDED) {
             let message = "Deployment is paused";
@@ -191,13 +196,16 @@ fn set_progressing_condition(
         return None;
     }
 
-    // When the pause is over, the new reason renews `lastUpdateTime`, which restarts the deadline.
+    // The Deployment was paused and has now been resumed. Changing the condition's reason to
+    // `DeploymentResumed` also renews its `lastUpdateTime`, so the progress deadline starts again.
     if conditions.reason_of(PROGRESSING) == Some(DEPLOYMENT_PAUSED) {
         let message = "Deployment is resumed";
         conditions.set_condition_if_changed(PROGRESSING, "Unknown", "DeploymentResumed", message);
     }
 
-    // The new ReplicaSet can exist before the condition does, for example after an adoption.
+    // Add the condition `Progressing` if it is missing although the new ReplicaSet exists. This
+    // happens, for example, if the Deployment took over an existing ReplicaSet instead of creating
+    // one.
     if conditions.get(PROGRESSING).is_none()
         && let Some(new) = &replica_sets.new
     {
@@ -223,7 +231,8 @@ fn track_rollout_progress(
         return None;
     }
 
-    // The messages are about the new ReplicaSet. Without one, they are about the Deployment.
+    // Choose the object that the message of the condition `Progressing` names. It is the new
+    // ReplicaSet, or the Deployment if there is no new ReplicaSet.
     let subject = match &replica_sets.new {
         Some(new) => format!("ReplicaSet {:?}", meta::name(&new.metadata)),
         None => format!("Deployment {:?}", meta::name(&deployment.metadata)),

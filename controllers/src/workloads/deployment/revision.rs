@@ -114,8 +114,9 @@ fn position_of_new_replica_set(
     let candidates = oldest_first.iter().enumerate();
     let matching = candidates.filter(|(_, replica_set)| has_template(replica_set, template));
 
-    // Several ReplicaSets can have the same template, and every pass must make the same choice.
-    // Prefer the highest revision number, and among equal numbers the oldest ReplicaSet.
+    // Several ReplicaSets can have the Deployment's template, and the controller must always pick
+    // the same one as the new ReplicaSet. So prefer the highest revision number, and among equal
+    // numbers the oldest ReplicaSet.
     let (position, _) = matching.max_by_key(|(position, replica_set)| {
         (revision_of(&replica_set.metadata), Reverse(*position))
     })?;
@@ -185,7 +186,8 @@ pub(crate) fn template_hash(
     }
 
     // Convert the value back to the Rust type, because the type determines the order of the fields
-    // in the JSON text. The names of existing ReplicaSets depend on this order.
+    // in the JSON text. That text is hashed, and the hash is part of each ReplicaSet's name. With
+    // another order, the hashes would no longer match the names of existing ReplicaSets.
     let canonical: PodTemplateSpec = skiff_codec::decode(&value).map_err(to_error)?;
     let json = serde_json::to_vec(&canonical).map_err(to_error)?;
 
@@ -278,8 +280,8 @@ pub(crate) fn desired_annotations(
         return annotations;
     }
 
-    // A ReplicaSet that already has a lower number is being reused, as in a rollback. Keep the
-    // lower number in the ReplicaSet's history.
+    // If the ReplicaSet already has an earlier revision number, it is being reused, as in a
+    // rollback. Save that earlier number in the ReplicaSet's annotation `revision-history`.
     if previous_revision > 0 {
         let history = annotations.entry(REVISION_HISTORY.into()).or_default();
         append_to_revision_history(history, previous_revision);
@@ -311,9 +313,9 @@ fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the two annotations that record the Deployment's current size on a ReplicaSet. A later
-/// pass compares these annotations with the Deployment, to find out whether the Deployment was
-/// scaled.
+/// Returns the two annotations that record on a ReplicaSet how many replicas its Deployment
+/// currently wants. The controller later compares these annotations with the Deployment, to find
+/// out whether the Deployment was scaled.
 pub(crate) fn replica_count_annotations(deployment: &Deployment) -> [(String, String); 2] {
     [
         (DESIRED_REPLICAS.into(), desired_pod_count(deployment).to_string()),

@@ -140,7 +140,8 @@ impl Controller for Disruptions {
                 self.context.record_event(COMPONENT, &*budget, severity, reason, message);
             }
         }
-        // If the replicas were unknown, fail the pass so that it is retried.
+        // If the workloads' desired number of replicas could not be read, return that error now, so
+        // that the budget is reconciled again.
         workload_replicas?;
         Ok(next_pass_in.into())
     }

@@ -69,8 +69,8 @@ pub(super) fn count_pods_whose_finalizer_is_gone(status: &mut JobStatus, observe
     status.uncounted_terminated_pods = Some(uncounted);
 }
 
-/// Adds up the results in the Job's status and the results of the finished pods that the status
-/// does not contain yet.
+/// Returns how many of the Job's pods have succeeded and how many have failed. The totals include
+/// the counts in the Job's status, and the finished pods that the status does not count yet.
 pub(super) fn count_succeeded_and_failed_pods(
     spec: &JobSpec,
     status: &JobStatus,
@@ -89,7 +89,9 @@ pub(super) fn count_succeeded_and_failed_pods(
         pods::phase(pod) == "Succeeded" && !uncounted.failed.contains(meta::uid(&pod.metadata))
     };
 
-    // Counts the listed UIDs, plus the pods that have the outcome but are not listed yet.
+    // This closure counts either the succeeded or the failed pods that are not in the status's
+    // totals yet. `listed_uids` are the pods that `uncountedTerminatedPods` already lists. It adds
+    // the other pods for which `has_outcome` is true.
     let count_pods = |listed_uids: &HashSet<&str>, has_outcome: &dyn Fn(&Pod) -> bool| {
         let unlisted_pods = tracked_pods()
             .filter(|pod| !listed_uids.contains(meta::uid(&pod.metadata)) && has_outcome(pod));
@@ -146,11 +148,12 @@ pub(super) fn count_succeeded_and_failed_pods(
     results
 }
 
-/// Records the finished pods in `status`. Returns the pods whose finalizer can be removed, because
-/// their result is already stored or does not count.
+/// Records the finished pods in the Job's `status`. Returns the pods whose tracking finalizer can
+/// be removed, because their success or failure is already stored or does not count.
 ///
-/// The failed pods in `awaiting_replacement` keep their finalizer, because their replacements still
-/// have to take over their failure counts.
+/// With `backoffLimitPerIndex`, a new pod copies its failure count from the failed pod that it
+/// replaces. The failed pods in `awaiting_replacement` therefore keep their finalizer until that
+/// has happened.
 pub(super) fn record_finished_pods(
     spec: &JobSpec,
     status: &mut JobStatus,
@@ -167,7 +170,9 @@ pub(super) fn record_finished_pods(
     let listed = UncountedUids::from_status(status);
     let listed_count = listed.succeeded.len().saturating_add(listed.failed.len());
 
-    // For each finished pod, either add its UID to the status or remove its finalizer.
+    // A finished pod's UID must be stored in the status before the pod loses its finalizer, or the
+    // pod could disappear uncounted. So add the UID if it is still missing, and otherwise plan to
+    // remove the finalizer.
     let mut pods_to_untrack = Vec::new();
     let mut new_succeeded_uids = Vec::new();
     let mut new_failed_uids = Vec::new();
@@ -192,7 +197,8 @@ pub(super) fn record_finished_pods(
             && is_counted_by_index
             && completion_index(pod).is_some_and(is_newly_completed)
         {
-            // This pass writes the pod's index to the status. The next pass removes the finalizer.
+            // This pod's completion index is not stored in `status.completedIndexes` yet, and is
+            // written now. Keep the pod's finalizer until the Job is reconciled again.
             continue;
         }
 
@@ -259,7 +265,9 @@ pub(super) fn failed_pods_awaiting_replacement(
         if !is_tracked_failure || !needs_new_pod {
             continue;
         }
-        // A pod is newer if more failures came before it, or else if it finished later.
+        // Find the newest failed pod of this completion index. Each replacement pod records one
+        // more earlier failure than its predecessor, so the highest count marks the newest pod. If
+        // the counts are equal, take the pod that finished later.
         let recency = |pod: &Pod| (count_earlier_failures_of_same_index(pod), pod_finished_at(pod));
         if newest.get(&index).is_none_or(|other| recency(other) <= recency(pod)) {
             newest.insert(index, Arc::clone(pod));
@@ -285,8 +293,8 @@ impl<'a> UncountedUids<'a> {
     }
 }
 
-/// Returns whether `status.uncountedTerminatedPods` is empty, so that no recorded pod is missing
-/// from the counts.
+/// Returns whether `status.uncountedTerminatedPods` is empty. That field lists the finished pods
+/// that still have to be added to `status.succeeded` or `status.failed`.
 pub(super) fn are_all_pods_counted(status: &JobStatus) -> bool {
     let uncounted = UncountedUids::from_status(status);
     uncounted.succeeded.is_empty() && uncounted.failed.is_empty()
@@ -298,8 +306,10 @@ pub(super) fn has_tracking_finalizer(pod: &Pod) -> bool {
     meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER)
 }
 
-/// Returns whether the pod's success or failure counts for the Job. It does not count for a surplus
-/// pod, which first loses its finalizer and is then deleted.
+/// Returns whether the pod's success or failure affects the Job.
+///
+/// It does not if the controller deleted the pod because the Job had too many pods. Such a pod is
+/// terminating and no longer has the tracking finalizer.
 pub(super) fn does_pod_outcome_affect_job(pod: &Pod) -> bool {
     has_tracking_finalizer(pod) || !meta::is_deleting(&pod.metadata)
 }
@@ -326,8 +336,9 @@ pub(super) fn count_in_annotation(pod: &Pod, annotation: &str) -> i32 {
     number.filter(|number| *number >= 0).unwrap_or(0)
 }
 
-/// Returns how often the pod's index failed before this pod was created, including the ignored
-/// failures.
+/// In an indexed Job, a failed pod is replaced by a new pod with the same completion index. Returns
+/// how many pods with this pod's index have failed before it. Failures that the pod failure policy
+/// ignored are included.
 pub(super) fn count_earlier_failures_of_same_index(pod: &Pod) -> i32 {
     let counted = count_in_annotation(pod, INDEX_FAILURES_ANNOTATION);
     let ignored = count_in_annotation(pod, super::INDEX_IGNORED_FAILURES_ANNOTATION);

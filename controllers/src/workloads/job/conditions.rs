@@ -17,7 +17,7 @@ pub(super) struct JobOutcome {
     pub(super) is_success: bool,
     /// The machine-readable reason, which is one word, such as `BackoffLimitExceeded`.
     pub(super) reason: String,
-    /// The explanation of the outcome for users.
+    /// A text for users that explains why the Job has succeeded or failed.
     pub(super) message: String,
 }
 

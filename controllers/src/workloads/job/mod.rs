@@ -60,8 +60,8 @@ const COMPLETION_INDEX_KEY: &str = "batch.kubernetes.io/job-completion-index";
 /// The pod annotation that counts the earlier failures of the pod's index. It is set only if the
 /// Job has `backoffLimitPerIndex`.
 const INDEX_FAILURES_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
-/// The pod annotation that counts those earlier failures of the pod's index that the pod failure
-/// policy ignored.
+/// The pod annotation that counts ignored failures. These are earlier pods with the same completion
+/// index that failed, but that the Job's pod failure policy ignored.
 const INDEX_IGNORED_FAILURES_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
 
@@ -93,7 +93,8 @@ impl Jobs {
         let queue = Queue::new();
         let caches = &context.caches;
 
-        // A changed Job gets a pass. If the Job was deleted or replaced, its pods get a pass too.
+        // Reconcile a Job when it changes. If the Job was deleted or replaced, also check its pods,
+        // because their finalizers must be removed.
         let pod_cache = caches.pods.clone();
         queue.watches(&caches.jobs, move |old, new| {
             let mut keys = Vec::new();
@@ -110,7 +111,8 @@ impl Jobs {
             keys
         });
 
-        // A changed pod queues its Job. A pod with the tracking finalizer also gets its own pass.
+        // When a pod changes, reconcile the Job that owns it. If the pod has the Job tracking
+        // finalizer, also check whether that finalizer is still needed.
         queue.watches(&caches.pods, |old, new| {
             let owner_key =
                 |pod: &Arc<Pod>| meta::controller_key::<Job>(&pod.metadata).map(JobQueueKey::Job);
@@ -121,7 +123,7 @@ impl Jobs {
             job_keys.chain(pod_key).collect::<Vec<_>>()
         });
 
-        // A pod without a controller queues the Jobs that would adopt it.
+        // When a pod without a controlling owner changes, reconcile the Jobs that could adopt it.
         let job_cache = caches.jobs.clone();
         queue.watches(&caches.pods, move |_, new| {
             let orphan = new.filter(|pod| meta::controller_of(&pod.metadata).is_none());
@@ -196,7 +198,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// Adds the tracking finalizer to `pod` if `has_tracking_finalizer` is true, and removes it otherwise. The
+    /// Adds the tracking finalizer to `pod` if `is_tracked` is true, and removes it otherwise. The
     /// write fails if the pod has changed since it was read.
     ///
     /// Returns the updated pod, or `None` if the pod no longer exists.
@@ -229,8 +231,9 @@ impl Jobs {
         let untrack_results =
             join_all(pods_to_untrack.map(|pod| self.remove_tracking_finalizer(key, pod))).await;
 
-        // The result of a pod without the finalizer would be lost. So every surplus pod that has
-        // lost its finalizer must be deleted, even if the requests for other pods failed.
+        // Delete every surplus pod whose tracking finalizer was just removed, even if the removal
+        // failed for other pods. Without the finalizer, the Job would never count whether such a
+        // pod succeeded or failed.
         let mut pods_to_delete = Vec::new();
         for (pod, result) in plan.surplus.into_iter().zip(&untrack_results) {
             if result.is_ok() {
@@ -240,8 +243,9 @@ impl Jobs {
         let untrack_result = untrack_results.into_iter().collect::<Result<(), _>>();
         let pods = self.pods.for_owner(key, job);
 
-        // After a conflict, the rest of the plan is outdated. Other errors may be permanent, so
-        // they must not block the work on the other pods.
+        // If the removal of a finalizer failed with a conflict, the cached pods are stale, and the
+        // remaining deletions and creations in `plan` may be wrong. So skip them. Other errors may
+        // be permanent, so they must not block the work on the other pods.
         if untrack_result.as_ref().is_err_and(Error::is_routine_failure) {
             pods.delete(&pods_to_delete).await?;
             return untrack_result;
@@ -296,7 +300,7 @@ impl Jobs {
             .is_some_and(|job| meta::is_controlled_by(&pod.metadata, meta::uid(&job.metadata))))
     }
 
-    /// Runs one pass for the Job `key`: writes its status, and creates and deletes its pods.
+    /// Reconciles the Job `key` once: writes its status, and creates and deletes its pods.
     async fn reconcile_job(&self, key: &Key) -> Result<NextReconcile, Error> {
         let caches = &self.context.caches;
         let job_revision = caches.jobs.revision();
@@ -344,7 +348,9 @@ impl Jobs {
         }
         let selector = meta::selector(spec.selector.as_ref().unwrap_or(&LabelSelector::default()))?;
         if meta::is_deleting(&job.metadata) {
-            // The pods of a terminating Job are deleted too, so they do not need to be counted.
+            // The Job is terminating, so it no longer needs to count its succeeded and failed pods.
+            // Remove the pods' tracking finalizers, so that the pods can be deleted together with
+            // the Job.
             let owned_pods =
                 candidates.iter().filter(|pod| meta::is_controlled_by(&pod.metadata, uid));
             let results =
@@ -357,16 +363,16 @@ impl Jobs {
         let mut claim =
             plan_adoptions_and_releases(uid, job::end_of(&job).is_some(), &selector, candidates);
         for pod in claim.adopt.iter_mut().filter(|pod| !accounting::has_tracking_finalizer(pod)) {
-            // Add the tracking finalizer before the adoption, because only pods with the finalizer
-            // are counted.
+            // Add the tracking finalizer before adopting the pod. The Job's status counts a pod as
+            // succeeded or failed only if the pod has this finalizer.
             if let Some(tracked) = self.set_tracking_finalizer(pod, true).await? {
                 *pod = Arc::new(tracked);
             }
         }
         let owned_pods = apply_adoptions_and_releases(&self.context.client, &*job, claim).await?;
 
-        // Plan with the back-off of the previous pass, unless it belongs to an earlier Job with
-        // the same name.
+        // Load the Job's back-off state, which delays the replacement of failed pods. Start with a
+        // new state if the stored one belongs to an earlier Job with the same name.
         let previous = self.back_offs.lock().remove(key);
         let mut back_off = match previous {
             Some((previous_uid, back_off)) if previous_uid == uid => back_off,
@@ -378,8 +384,9 @@ impl Jobs {
             self.write_status(key, &job, plan.status.clone()).await?;
         }
 
-        // Set the timer before writing pods. If the API server rejects a pod, this pass fails,
-        // and its retry may come later than the Job's deadline.
+        // Schedule the Job's next reconciliation now, before any pod is created or deleted. If the
+        // API server rejects a pod, this function returns an error, and the retry may come later
+        // than the Job's deadline.
         let earliest_timer = [plan.next_pass_in, expires_in].into_iter().flatten().min();
         if let Some(delay) = earliest_timer {
             self.queue.add_after(JobQueueKey::Job(key.clone()), delay);

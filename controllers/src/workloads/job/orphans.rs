@@ -27,7 +27,8 @@ pub(super) enum JobFinalizerState {
     Orphaned,
 }
 
-/// Decides whether a Job will count `pod`. `jobs` contains the Jobs in the pod's namespace.
+/// Decides whether `pod` still needs its Job tracking finalizer. It does if a Job will still record
+/// the pod's success or failure in its status. `jobs` contains the Jobs in the pod's namespace.
 pub(super) fn job_finalizer_state_of_pod(pod: &Pod, jobs: &[Arc<Job>]) -> JobFinalizerState {
     if !meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER) {
         return JobFinalizerState::KeepFinalizer;
@@ -50,7 +51,8 @@ pub(super) fn job_finalizer_state_of_pod(pod: &Pod, jobs: &[Arc<Job>]) -> JobFin
 /// Returns whether `job` would adopt `pod` if the pod had no controller.
 pub(super) fn would_adopt_pod(job: &Job, pod: &Pod) -> bool {
     let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    // An invalid selector matches no pod. The Job's own pass adopts nothing in this case either.
+    // A Job with an invalid selector adopts no pods when it is reconciled, so return false for such
+    // a Job.
     let Some(Ok(selector)) = selector.map(meta::selector) else { return false };
     !meta::is_deleting(&job.metadata)
         && skiff_api::job::end_of(job).is_none()

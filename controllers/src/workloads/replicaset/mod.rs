@@ -70,8 +70,8 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
             return Ok(NextReconcile::OnChange);
         };
 
-        // Wait until the cache shows the status that the last pass wrote. This controller never
-        // deletes a ReplicaSet, so there is no deletion to wait for.
+        // Wait until the cache shows the status that the controller last wrote for this ReplicaSet.
+        // This controller never deletes a ReplicaSet, so there is no deletion to wait for.
         let awaits_deletion = |_uid: &str| false;
         if let Some(delay) =
             self.status_expectations.time_to_wait(key, replica_set_cache_revision, awaits_deletion)
@@ -141,8 +141,8 @@ impl<O: Replicated> ReplicaSetController<O> {
     /// Creates the controller and its work queue. Changes in the caches add ReplicaSets to the
     /// queue.
     pub(crate) fn new(context: &Context, replica_sets: &Cache<O>) -> (Arc<Self>, Queue<Key>) {
-        // A ReplicaSet needs a pass when it changes, when one of its pods changes, and when it
-        // could adopt a pod.
+        // Reconcile a ReplicaSet when it changes, when one of its pods changes, and when it could
+        // adopt a pod.
         let queue = Queue::new();
         queue.reconciles(replica_sets);
         queue.owns::<O>(&context.caches.pods);
@@ -179,7 +179,7 @@ impl<O: Replicated> ReplicaSetController<O> {
         related
     }
 
-    /// Sends the requests that create or delete the pods in `plan`.
+    /// Creates or deletes the ReplicaSet's pods through the API server, as `plan` specifies.
     async fn apply_pod_plan(
         &self,
         key: &Key,
@@ -225,8 +225,9 @@ impl<O: Replicated> ReplicaSetController<O> {
         if plan.status != replica_set.status() {
             let desired = replica_set.with_status(&plan.status);
             let updated = self.context.write_status(&O::kind(&()), key, &desired).await?;
-            // A change of a pod often triggers the next pass before the cache shows this write.
-            // That pass must wait, because its own status update would fail with a conflict.
+            // Remember this status update, so that the controller waits for the cache to show it. A
+            // pod's change often triggers the next reconciliation earlier than that. With a stale
+            // ReplicaSet, its status update would fail with a conflict.
             self.status_expectations.expect_write(key, updated.meta());
         }
         Ok(plan.recheck_after)
@@ -246,7 +247,7 @@ struct PodWriteError {
     error: Error,
 }
 
-/// The pods that one pass must create or delete.
+/// The pods that the controller must now create or delete for a ReplicaSet.
 #[derive(Debug, PartialEq)]
 enum PodPlan {
     /// No pod must be created or deleted.
@@ -296,8 +297,8 @@ struct StatusPlan {
     recheck_after: Option<Duration>,
 }
 
-/// Computes the ReplicaSet's status from its `observed` pods. `failure` is the error that this
-/// pass got when it created or deleted pods.
+/// Computes the ReplicaSet's status from its `observed` pods. `failure` is the error, if any, that
+/// the controller has just got while it created or deleted pods.
 fn plan_status<O: Replicated>(
     replica_set: &O,
     observed: &[Arc<Pod>],
@@ -343,8 +344,9 @@ fn plan_status<O: Replicated>(
         status.terminating = 0;
     }
 
-    // If the same kind of failure repeats, keep its first time and message. Each error mentions
-    // another pod, so the status would otherwise change and be written after every attempt.
+    // If the same kind of failure repeats, keep its first time and message. Each new error message
+    // contains a different pod name, so the status would otherwise change and be written after
+    // every attempt.
     let previous_failure = replica_set.status().failure;
     status.failure = match (previous_failure, failure) {
         (Some(previous), Some(current)) if previous.reason == current.reason => Some(previous),

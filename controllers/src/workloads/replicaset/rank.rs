@@ -42,7 +42,7 @@ pub(crate) fn choose_pods_to_delete(
         return pods;
     }
 
-    // Count the active related pods on each node.
+    // For each node, count the active pods that belong to the same Deployment.
     let mut related_by_node: HashMap<&str, usize> = HashMap::new();
     for pod in related.iter().filter(|pod| pods::is_active(pod)) {
         *related_by_node.entry(pods::node_name(pod)).or_default() += 1;
@@ -56,7 +56,7 @@ pub(crate) fn choose_pods_to_delete(
         ranked.push((rank, pod));
     }
 
-    // Take the pods with the lowest ranks.
+    // Sort the pods so that the least useful pods come first, and take the first `count` of them.
     ranked.sort_by(|(left, _), (right, _)| left.cmp(right));
     ranked.into_iter().take(count).map(|(_, pod)| pod).collect()
 }
@@ -75,13 +75,14 @@ struct DeletionRank {
     deletion_cost: i32,
     /// The number of active pods of the same Deployment on the pod's node.
     related_on_node: Reverse<usize>,
-    /// The order of magnitude of the time for which the pod has been ready.
+    /// Roughly how long the pod has been ready. The value grows by one whenever that time doubles,
+    /// so that similar times compare as equal.
     ready_magnitude: u32,
     /// The highest restart count of the pod's main containers, followed by that of its sidecars.
     restarts: Reverse<[i32; 2]>,
     /// The order of magnitude of the pod's age.
     age_magnitude: u32,
-    /// The pod's UID, which decides if all other fields are equal.
+    /// The pod's UID. It is the tie-breaker between two pods whose other fields are all equal.
     uid: String,
 }
 
@@ -95,7 +96,8 @@ impl DeletionRank {
         let cost_annotation = meta::annotation(&pod.metadata, DELETION_COST);
         let deletion_cost = cost_annotation.and_then(|cost| cost.parse().ok()).unwrap_or(0);
 
-        // A missing timestamp counts as the current time, which gives the lowest magnitude.
+        // If a timestamp is missing, use the current time. The pod then counts as just created or
+        // just ready, which makes it more likely to be deleted.
         let ready_since = pods::ready_since(pod).unwrap_or(now);
         let created = pod.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
 

@@ -56,12 +56,13 @@ pub(crate) trait RevisionedWorkload:
     fn history_limit(&self) -> Option<i32>;
 }
 
-/// The result of making sure that a workload's newest revision has the current pod template.
+/// The result of `ensure_newest_revision_has_template`. It says whether the workload's newest
+/// ControllerRevision already had the current pod template, or what was done about it.
 pub(crate) enum NewestRevision {
     /// This revision is the newest, and it already has the current pod template.
     Current(Arc<ControllerRevision>),
-    /// The revision was just created or renumbered. The watch event of that write queues the next
-    /// pass.
+    /// The ControllerRevision was just created or renumbered. The caller should stop, because this
+    /// write makes the controller reconcile the workload again.
     JustWritten,
     /// Another object has the name of the new revision. The caller must set `status.collisionCount`
     /// to this number.
@@ -76,13 +77,14 @@ pub(crate) struct ControllerRevisionManager<O> {
 }
 
 impl<O: RevisionedWorkload> ControllerRevisionManager<O> {
-    /// Creates a `RevisionControl` that does not wait for any earlier writes.
+    /// Creates the manager of ControllerRevisions for one controller.
     pub(crate) fn new(context: &Context) -> Self {
         Self { context: context.clone(), expectations: Expectations::new(), kind: PhantomData }
     }
 
-    /// Returns the longest time to wait until the cache shows the revisions that the previous pass
-    /// for `key` wrote. Returns `None` if the pass may run now.
+    /// Checks whether the cache shows the ControllerRevisions that were last written for the
+    /// workload `key`. Returns `None` if it does. Otherwise returns the longest time to wait before
+    /// checking again.
     pub(crate) fn time_to_wait_for_cache(&self, key: &Key) -> Option<Duration> {
         self.expectations.time_to_wait(
             key,
@@ -91,7 +93,8 @@ impl<O: RevisionedWorkload> ControllerRevisionManager<O> {
         )
     }
 
-    /// Forgets the expectations of a workload that was deleted.
+    /// Stops waiting for the cache to show the writes for the workload `key`. Call this when the
+    /// workload was deleted.
     pub(crate) fn forget(&self, key: &Key) {
         self.expectations.forget(key);
     }

@@ -64,7 +64,8 @@ pub(super) fn plan_revision_change<O: RevisionedWorkload>(
         return Ok(RevisionChange::Renumber(Arc::clone(revision), next_number));
     }
 
-    // No revision has the current template, so build a new revision.
+    // No existing ControllerRevision contains the workload's current pod template, so build a new
+    // one. Its name ends with a hash of the template.
     let hash = template_hash(template, owner.collision_count())?;
     let name = meta::name_with_suffix(meta::name(owner.meta()), &hash, O::MAX_REVISION_NAME_LENGTH);
     let template_labels = template.metadata.as_ref().map(meta::labels);

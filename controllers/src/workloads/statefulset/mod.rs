@@ -132,11 +132,11 @@ impl StatefulSets {
         (meta::uid(&set.metadata).to_owned(), set.metadata.generation.unwrap_or(0), ordinal)
     }
 
-    /// Returns the longest time to wait until the caches show the writes of the previous pass, or
-    /// `None` if the pass may run now.
+    /// Checks whether the caches show the controller's earlier writes for the StatefulSet `key`.
+    /// Returns `None` if they do. Otherwise returns the longest time to wait before checking again.
     ///
-    /// The array contains the revisions of the three caches. `candidates` are the StatefulSet's
-    /// pods as of `pod_revision`.
+    /// The array contains the revisions that the caches of StatefulSets, claims and pods have
+    /// reached. `candidates` are the StatefulSet's pods as of `pod_revision`.
     fn time_to_wait_for_caches(
         &self,
         key: &Key,
@@ -205,7 +205,8 @@ impl Controller for StatefulSets {
         let pods_by_ordinal: BTreeMap<i32, Arc<Pod>> =
             owned_pods.into_iter().filter_map(|pod| Some((ordinal_of_pod(&pod)?, pod))).collect();
 
-        // The update revision is the ControllerRevision with the template in the spec.
+        // Find or create the ControllerRevision that stores the StatefulSet's current pod template.
+        // It is called the *update revision*, because pods are updated to it.
         let history = self.revisions.adopt_and_release_revisions(key, &set, &selector).await?;
         let update_revision =
             match self.revisions.ensure_newest_revision_has_template(key, &set, &history).await? {
@@ -286,7 +287,7 @@ impl Controller for StatefulSets {
     }
 }
 
-/// Performs the writes that one pass has planned for a StatefulSet.
+/// Sends the planned changes to a StatefulSet's pods and claims to the API server.
 struct PlanExecutor<'a> {
     controller: &'a StatefulSets,
     key: &'a Key,
@@ -321,8 +322,9 @@ impl PlanExecutor<'_> {
                 repair => repairs.push(repair),
             }
         }
-        // Do the repairs first. The claim of a surplus pod must get its owner reference before the
-        // pod is deleted.
+        // First correct the claims and the labels of existing pods. This must happen before any
+        // deletion: if a pod is removed by scaling down, its claim may have to get an owner
+        // reference to the pod first.
         let repair_results =
             join_all(repairs.into_iter().map(|repair| self.repair_claims_or_labels_of_pod(repair)))
                 .await;
@@ -339,8 +341,8 @@ impl PlanExecutor<'_> {
         failed_pods_result.and(delete_result)
     }
 
-    /// Applies a step that repairs the claims or the labels of an existing pod. Ignores all other
-    /// steps.
+    /// Applies one planned change that corrects the claims or the labels of an existing pod. Does
+    /// nothing if `step` creates or deletes a pod.
     async fn repair_claims_or_labels_of_pod(&self, step: StatefulSetAction) -> Result<(), Error> {
         match step {
             StatefulSetAction::CreateClaims(ordinal) => {
@@ -493,7 +495,8 @@ fn would_adopt_pod(set: &StatefulSet, pod: &Pod) -> bool {
         && selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }
 
-/// Returns the keys of the StatefulSets that would give the name of `claim` to one of their claims.
+/// Returns the keys of the StatefulSets to which `claim` may belong, judging by its name. A
+/// StatefulSet names its claims `TEMPLATE-STATEFULSET-ORDINAL`.
 fn stateful_sets_for_claim(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
     let namespace = meta::namespace(&claim.metadata);
     let name = meta::name(&claim.metadata);

@@ -74,7 +74,8 @@ pub(super) enum StatefulSetAction {
     RestoreLabels(i32, Arc<Pod>),
     /// Replace the owner references of this claim with these references.
     SetClaimOwners(Arc<PersistentVolumeClaim>, Vec<OwnerReference>),
-    /// Delete the failed pod with this ordinal. A later pass creates its replacement.
+    /// Delete the failed pod with this ordinal. Its replacement is created later, after the pod is
+    /// gone.
     DeleteFailedPod(i32, Arc<Pod>),
     /// Delete a pod that the StatefulSet no longer needs, or that has an outdated template.
     DeletePod(Arc<Pod>),
@@ -88,16 +89,20 @@ pub(super) struct StatefulSetPlan {
     pub(super) next_pass_in: Option<Duration>,
 }
 
-/// Compares the StatefulSet's spec with its pods and claims, and plans the writes of one pass.
+/// Compares the StatefulSet's spec with its pods and claims, and decides which of them to create,
+/// change or delete next.
 pub(super) fn plan_stateful_set(view: &ObservedState<'_>) -> StatefulSetPlan {
     let mut plan = StatefulSetPlan::default();
-    // Correct the owners of the claims first, without waiting for any pod. A pod that was surplus a
-    // moment ago still owns its claims, so its deletion would delete the claims too.
+    // Correct the owner references of the claims first, without waiting for any pod. During a
+    // scale-down, a pod can become the owner of its claims, so that they are deleted with it. If
+    // the StatefulSet was scaled up again, this must be undone before the pod is deleted for any
+    // other reason.
     for (ordinal, pod) in view.pods.range(view.desired_ordinals()) {
         plan.plan_claim_owners(view, *ordinal, pod);
     }
 
-    // Each stage returns whether the next stage may run in this pass.
+    // First create the missing pods, then delete the surplus pods, and then update the outdated
+    // pods. Each of the first two functions returns false if the later work must wait.
     if !plan.plan_desired_pods(view) {
         return plan;
     }
@@ -140,11 +145,12 @@ impl ObservedState<'_> {
         start.saturating_add(partition).min(end)..end
     }
 
-    /// Returns whether a missing pod with this `ordinal` is recreated with the old template.
+    /// Returns whether a missing pod with this `ordinal` is recreated with the old pod template
+    /// instead of the new one. All of these conditions must be true:
     ///
-    /// This happens only if the update strategy has no `rollingUpdate` field. In addition, the
-    /// update must not have reached this ordinal, and must be waiting for an updated pod to become
-    /// available.
+    /// - The update strategy has no `rollingUpdate` field.
+    /// - The update, which starts at the highest ordinal, has not reached this ordinal yet.
+    /// - The update is waiting for an already updated pod to become available.
     fn is_recreated_with_old_template(&self, ordinal: i32) -> bool {
         let has_no_partition = self.spec.update_strategy.as_ref().is_some_and(|strategy| {
             strategy.type_.as_deref() == Some("RollingUpdate") && strategy.rolling_update.is_none()
@@ -172,12 +178,14 @@ impl ObservedState<'_> {
         if !is_candidate {
             return false;
         }
-        // The pod comes from an update that the user has undone or corrected.
+        // The pod has neither the original template nor the desired one. So it was created for a
+        // template that the user has since rolled back or corrected. Replace it at once.
         if pod_revision_name(pod) != self.current_revision {
             return true;
         }
-        // A pod of the current revision may only be slow. So it is replaced only when the update
-        // has reached its ordinal, or if its status shows an error.
+        // The pod has the template from before the update, so it is probably just slow and not
+        // broken. Replace it only if all pods with higher ordinals are already updated, or if its
+        // status shows an error.
         let mut higher_pods = self.pods.range(ordinal + 1..self.desired_ordinals().end);
         let has_update_reached_pod = higher_pods
             .all(|(_, higher)| !self.has_outdated_template(higher) && self.is_available(higher));
@@ -190,36 +198,43 @@ impl ObservedState<'_> {
         let mut others = self.pods.range(self.desired_ordinals()).map(|(_, other)| other);
         let is_update_in_doubt =
             others.any(|other| !self.has_outdated_template(other) && has_never_run(other));
-        // If the replacement got the old template again, the controller would delete it again and
-        // again.
+        // Check whether a replacement for `pod` would be created from the old pod template too. The
+        // replacement would then be stuck in the same way, and the controller would delete and
+        // recreate the pod forever.
         let keeps_old_template = self.is_recreated_with_old_template(ordinal + 1);
         cannot_start(pod, self.spec.template.spec.as_ref())
             && !is_update_in_doubt
             && !keeps_old_template
     }
 
-    /// Returns whether the replacement of `pod` must wait for the ordinal `ahead`. `pod` is
-    /// outdated and unready. `ahead` has no available pod, and comes earlier in the order of the
-    /// update.
+    /// Returns whether the update of `pod`, which is outdated and unready, must wait for another
+    /// pod of the StatefulSet.
+    ///
+    /// `ahead` is the ordinal of that other pod. The other pod is missing or unavailable, and its
+    /// turn in the rolling update comes before the turn of `pod`.
     fn must_pod_update_wait_for_ordinal(&self, ahead: i32, pod: &Pod) -> bool {
         let Some(other) = self.pods.get(&ahead) else { return true };
         if !pods::is_active(other) {
             return true;
         }
-        // The pod has the template of a failed update, which the user has abandoned with a rollback
-        // or a correction.
+        // `pod` is outdated. If it does not have the template from before the update either, it
+        // comes from an update that the user has since rolled back or corrected.
         let is_abandoned = pod_revision_name(pod) != self.current_revision;
         let is_broken = is_crashing(pod) || cannot_start(pod, self.spec.template.spec.as_ref());
         let needs_repair = is_abandoned && is_broken;
         if self.has_outdated_template(other) {
-            // If the failed update never reached the other pod, that pod may be unready only
-            // because it depends on `pod`.
+            // The pod `other` is outdated too. If it still has the template from before the update,
+            // it may be unready only because it depends on the broken `pod`. In that case, do not
+            // wait for it.
             let was_never_reached = pod_revision_name(other) == self.current_revision;
             return !(needs_repair && was_never_reached);
         }
-        // The other pod has the desired template, and may also be unready only because it depends
-        // on `pod`. But if the other pod is newer than `pod`, it may be a replacement that is still
-        // starting.
+        // The pod `other`, whose turn comes before `pod`, already has the desired template. It may
+        // be unready only because it depends on `pod`, and waiting would then never end. So do not
+        // wait if `pod` is broken by an abandoned update, or if `other` was never replaced before a
+        // rollback.
+        //
+        // If `other` is newer than `pod`, it may have been replaced and may still be starting.
         let is_rollback = self.current_revision == self.update_revision;
         let is_newer = other.metadata.creation_timestamp > pod.metadata.creation_timestamp;
         let was_never_reached = is_rollback && !is_newer;
@@ -331,8 +346,8 @@ impl StatefulSetPlan {
         view.is_available(pod)
     }
 
-    /// Plans to delete the pods whose ordinals are no longer desired. Returns whether this pass may
-    /// continue with the outdated pods.
+    /// Plans to delete the pods whose ordinals are no longer desired. Returns true if the caller
+    /// may now go on to plan the rolling update, and false if the scale-down must finish first.
     fn plan_scale_down(&mut self, view: &ObservedState<'_>) -> bool {
         let surplus: Vec<(i32, &Arc<Pod>)> = view
             .pods
@@ -343,10 +358,12 @@ impl StatefulSetPlan {
         for (ordinal, pod) in &surplus {
             self.plan_claim_owners(view, *ordinal, pod);
         }
-        // An ordered StatefulSet waits until a surplus pod is available before it deletes the pod,
-        // with two exceptions. It does not wait for the lowest unavailable pod, because the other
-        // pods may need all pods that are left. It also does not wait for a finished pod, which
-        // would never become available.
+        // An ordered StatefulSet normally deletes a surplus pod only when that pod is available.
+        // There are two exceptions:
+        //
+        // - The unavailable pod with the lowest ordinal is deleted without waiting. For the other
+        //   unavailable pods it waits, because the application may need all pods that are left.
+        // - A finished pod is deleted without waiting, because it would never become available.
         let may_become_available = |pod: &Pod| !view.is_available(pod) && !pods::is_terminal(pod);
         let lowest_unavailable = surplus.iter().find(|(_, pod)| may_become_available(pod));
         let lowest_unavailable_ordinal = lowest_unavailable.map(|(ordinal, _)| *ordinal);
@@ -380,16 +397,20 @@ impl StatefulSetPlan {
         };
         let max_unavailable = usize::try_from(max_unavailable).unwrap_or(1);
 
-        // Every desired ordinal counts against the limit, even if it has no pod or is below the
-        // partition. Both lists begin with the highest ordinal.
+        // Split the desired ordinals into two lists, `available` and `unavailable`, each with the
+        // highest ordinal first. Every unavailable ordinal counts against `maxUnavailable`, even if
+        // it has no pod or is below the partition.
         let has_available_pod =
             |ordinal: &i32| view.pods.get(ordinal).is_some_and(|pod| view.is_available(pod));
         let (available, mut unavailable): (Vec<i32>, Vec<i32>) =
             view.desired_ordinals().rev().partition(has_available_pod);
 
-        // An ordinal whose pod is already being replaced stays in front until its new pod is
-        // available. A rollback keeps the highest ordinals in front instead, because the update
-        // may never have reached the lower ordinals.
+        // The order of `unavailable` decides which pods may be replaced first. Move the ordinals
+        // whose pods are already being replaced to the front of that list, so that other pods wait
+        // for them.
+        //
+        // During a rollback, keep the highest ordinals first instead, because the failed update may
+        // never have changed the pods with lower ordinals.
         if view.current_revision != view.update_revision {
             let is_not_replaced_yet =
                 |pod: &Arc<Pod>| view.has_outdated_template(pod) && pods::is_active(pod);
@@ -406,14 +427,16 @@ impl StatefulSetPlan {
                 .filter(|pod| view.has_outdated_template(pod) && pods::is_active(pod))
         };
 
-        // First delete the outdated pods that are unready, unless too many ordinals are ahead.
+        // First delete the outdated pods that are unready. Skip a pod if it must wait for
+        // `maxUnavailable` or more pods that come before it in the list `unavailable`.
         for (position, ordinal) in unavailable.iter().enumerate() {
             let Some(pod) = outdated_pod(ordinal) else { continue };
             let delaying_ordinals = unavailable[..position]
                 .iter()
                 .filter(|ahead| view.must_pod_update_wait_for_ordinal(**ahead, pod));
             let is_within_limit = delaying_ordinals.take(max_unavailable).count() < max_unavailable;
-            // A ready pod already serves requests, even before its `minReadySeconds` have passed.
+            // Do not delete a pod here if it is ready but not yet available. It already serves
+            // requests, even before its `minReadySeconds` have passed.
             let is_unready = view.availability(pod) == Availability::Unready;
             if is_within_limit && is_unready {
                 self.steps.push(StatefulSetAction::DeletePod(Arc::clone(pod)));

@@ -52,8 +52,10 @@ pub(super) fn plan_claim_owner_references(
         None
     };
 
-    // Among the StatefulSet and the pod, only the desired owner may own the claim, and its
-    // reference must be a controller reference.
+    // Check whether the claim's owner references are already correct. Only references to the
+    // StatefulSet and to the pod matter here. If `desired_owner` is `None`, there must be no such
+    // reference. Otherwise there must be exactly one, which points to `desired_owner` and has
+    // `controller: true`.
     let mut managed_owners = observed
         .iter()
         .filter(|owner| refers_to_set_or_pod(owner))

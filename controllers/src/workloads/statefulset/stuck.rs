@@ -19,7 +19,8 @@ const IMAGE_ERROR_REASONS: [&str; 4] = [
     reasons::INVALID_IMAGE_NAME,
 ];
 
-/// Returns whether the pod is pending and none of its containers has ever started.
+/// Returns whether the pod is in the phase `Pending`, and its status shows no container that is
+/// running or has run before.
 pub(super) fn has_never_run(pod: &Pod) -> bool {
     let mut states = all_container_statuses(pod)
         .flat_map(|status| status.state.iter().chain(&status.last_state));
@@ -27,22 +28,24 @@ pub(super) fn has_never_run(pod: &Pod) -> bool {
         && states.all(|state| state.running.is_none() && state.terminated.is_none())
 }
 
-/// Returns whether the pod is waiting because of an error. `template` is the spec that a
-/// replacement of the pod would get.
+/// Returns whether the pod cannot start because of an error, such as a wrong image name.
+///
+/// `template` is the spec that a replacement of the pod would get. An unschedulable pod counts as
+/// an error only if `template` has different scheduling requirements.
 pub(super) fn cannot_start(pod: &Pod, template: Option<&PodSpec>) -> bool {
     let would_be_scheduled_differently = || {
         let specs = pod.spec.as_ref().zip(template);
         specs.is_some_and(|(spec, template)| is_scheduled_differently(spec, template))
     };
-    // A pod is also unschedulable while its node restarts, and then a replacement would have to
-    // wait too. So an unschedulable pod counts only if the replacement has other scheduling
-    // requirements.
+    // Being unschedulable is not always the fault of the pod's spec. For example, the pod's node
+    // may be restarting, and a replacement would then have to wait too. So treat an unschedulable
+    // pod as unable to start only if its replacement would have different scheduling requirements.
     waiting_states(pod).any(is_waiting_due_to_error)
         || (is_unschedulable(pod) && would_be_scheduled_differently())
 }
 
-/// Returns whether a container of the pod has failed repeatedly and is waiting for its next start
-/// (`CrashLoopBackOff`).
+/// Returns whether a container of the pod is in the state `CrashLoopBackOff`. This means that the
+/// container has crashed repeatedly and is waiting to be restarted.
 pub(super) fn is_crashing(pod: &Pod) -> bool {
     waiting_states(pod).any(|state| state.reason.as_deref() == Some(reasons::CRASH_LOOP_BACK_OFF))
 }

@@ -38,8 +38,8 @@ const DEFAULT_TOLERANCE: f64 = 0.1;
 /// appear soon.
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// The result of one pass: the autoscaler's new status, the Events to record, and the change of the
-/// target's replicas.
+/// The result of reconciling an autoscaler once: its new status, the Events to record, and the new
+/// number of replicas for the scaled workload.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AutoscalerPlan {
     pub(super) status: HorizontalPodAutoscalerStatus,
@@ -47,8 +47,9 @@ pub(super) struct AutoscalerPlan {
     /// The new number of replicas and the reason for the change, or `None` if the target is not
     /// scaled.
     pub(super) rescale: Option<(i32, String)>,
-    /// Whether the target or its metrics are missing while the autoscaler or one of the pods is
-    /// still new. The next pass then comes sooner.
+    /// True if the scaled workload or its metrics are missing, but will probably appear soon
+    /// because the autoscaler or one of the pods was just created. The controller then checks again
+    /// sooner than usual.
     pub(super) is_starting_up: bool,
     now: Timestamp,
 }
@@ -66,9 +67,11 @@ pub(super) struct CurrentTime {
 pub(super) enum MinMaxReplicasDecision {
     /// Do nothing, because somebody has scaled the target to zero to turn autoscaling off.
     ScalingDisabled,
-    /// The target is outside the bounds. Scale it to this number of replicas, for this reason.
+    /// The workload has fewer replicas than `minReplicas` or more than `maxReplicas`. Scale it to
+    /// this number of replicas. The string is the reason, for the Event.
     ScaleToBound(i32, &'static str),
-    /// The target is within the bounds, so the metrics decide.
+    /// The workload's number of replicas is between `minReplicas` and `maxReplicas`, so the metrics
+    /// decide how to scale it.
     FollowMetrics,
 }
 

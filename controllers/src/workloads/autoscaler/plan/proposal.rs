@@ -20,7 +20,7 @@ use crate::workloads::autoscaler::replicas::{
 
 /// The number of replicas that one metric proposes, and the measurement behind this number.
 pub(super) struct ReplicaProposal {
-    /// The proposed number of replicas.
+    /// The number of replicas that the workload needs according to this one metric.
     pub(super) replicas: i32,
     /// The metric's entry in `status.currentMetrics`, which contains the measured value.
     pub(super) status: MetricStatus,
@@ -126,8 +126,8 @@ fn propose_replicas_for_single_value_metric(
     Ok(ReplicaProposal { replicas, status, metric_name })
 }
 
-/// Builds the proposal for a metric that is measured per pod. Adds the metric's name and its
-/// current usage to the computed number of `replicas`.
+/// Builds the result for a metric that is measured per pod. It contains the number of `replicas`
+/// that this metric asks for, the metric's name, and the current usage for the autoscaler's status.
 fn build_replica_proposal_for_per_pod_metric(
     metric: &MetricSpec,
     status: MetricStatus,

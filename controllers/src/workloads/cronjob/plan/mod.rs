@@ -27,7 +27,8 @@ pub(super) struct CronJobPlan {
     /// The running Jobs to delete, because the new Job replaces them (concurrency policy
     /// `Replace`).
     pub(super) replaced: Vec<Arc<Job>>,
-    /// The run to start, if a run is due.
+    /// The Job to create and the time for which it is scheduled, if the CronJob's schedule says
+    /// that a Job must start now.
     pub(super) start: Option<ScheduledRun>,
     /// The CronJob's new status. If the controller starts a run, it adds the run to this status.
     pub(super) status: CronJobStatus,
@@ -46,8 +47,9 @@ pub(super) struct ScheduledRun {
     pub(super) job: Job,
 }
 
-/// Compares a CronJob with its Jobs, and plans the writes of one pass. `schedule_changed_at` is the
-/// time at which the schedule last changed, if that time is known.
+/// Compares a CronJob with its Jobs. Decides which Jobs to create and delete, and computes the
+/// CronJob's new status. `schedule_changed_at` is the time at which the schedule last changed, if
+/// that time is known.
 pub(super) fn plan_cron_job(
     cron: &CronJob,
     jobs: &[Arc<Job>],
@@ -77,7 +79,9 @@ impl CronJobPlan {
         for job in jobs {
             let name = meta::name(&job.metadata);
 
-            // The stored status lacks this Job's run if an earlier pass could not write the status.
+            // The controller may have created this Job but then failed to write the CronJob's
+            // status. In that case, update `lastScheduleTime` now from the time for which the Job
+            // was scheduled.
             let scheduled_at = scheduled_time_of_job(meta::name(&cron.metadata), job);
             let unrecorded_run = scheduled_at.filter(|time| Some(*time) > last_recorded);
             if let Some(time) = unrecorded_run
@@ -134,8 +138,11 @@ impl CronJobPlan {
         self.status.active = (!existing.is_empty()).then_some(existing);
     }
 
-    /// Plans the run that is due, if there is such a run, and the time until the next run. The
-    /// error is the Event that explains why no run can start.
+    /// Plans a new Job if the CronJob's schedule says that one must start now. Also computes the
+    /// time until the next scheduled Job.
+    ///
+    /// If something prevents the start, such as an invalid schedule, returns `Err` with an Event
+    /// that explains the reason to the user.
     fn plan_next_scheduled_job(
         &mut self,
         cron: &CronJob,
@@ -154,8 +161,9 @@ impl CronJobPlan {
             PlannedEvent::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
         })?;
 
-        // Runs count from the last run, or from the CronJob's creation if it has never run.
-        // If the schedule was changed later, runs count from that change.
+        // Find the time `since`, after which scheduled times are considered. It is the time of the
+        // last scheduled Job, or the CronJob's creation time if there was none. If the schedule was
+        // changed later than that, it is the time of that change.
         let created_at = cron.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let last_run_or_creation = last_schedule_time(&self.status).or(created_at);
         let since = last_run_or_creation.max(schedule_changed_at).unwrap_or(now);
@@ -206,9 +214,10 @@ impl CronJobPlan {
                         message.into(),
                     ));
                 }
-                // If the stored status lacks a run, the Job is the only evidence of that run and
-                // must not be deleted yet. This pass writes the status. The write queues another
-                // pass, which then replaces the Job.
+                // Do not replace the active Job while the stored `lastScheduleTime` does not record
+                // its start. If the Job were deleted now, nothing would show that it ever ran. The
+                // controller first writes the status. That write triggers another reconciliation,
+                // which replaces the Job.
                 Some("Replace") if last_schedule_time(&self.status) > last_recorded_run(cron) => {
                     return Ok(());
                 }

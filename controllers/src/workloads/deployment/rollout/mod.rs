@@ -59,8 +59,10 @@ impl Resize {
     }
 }
 
-/// Plans the next step for a Deployment. `old_pods_running` must return true while a pod of an old
-/// ReplicaSet has not stopped. It is called only for the strategy `Recreate`.
+/// Decides which ReplicaSet of a Deployment must be created or resized next.
+///
+/// The callback `old_pods_running` must return true if any pod with an earlier pod template has not
+/// stopped yet. It is called only for the strategy `Recreate`.
 pub(crate) fn plan_rollout(
     deployment: &Deployment,
     replica_sets: &OwnedReplicaSets,
@@ -117,15 +119,17 @@ fn next_size_of_new_replica_set(deployment: &Deployment, replica_sets: &OwnedRep
         return desired;
     }
 
-    // Add the missing pods, but only as many as fit into the limit for all ReplicaSets together.
+    // Add the missing pods to the new ReplicaSet. But all ReplicaSets together must not exceed
+    // `replicas + maxSurge` pods.
     let missing = desired.saturating_sub(current_size);
     let total_size = replica_sets.sum_over_all(replica_set_size);
     let room = max_total_pod_count(deployment).saturating_sub(total_size).max(0);
     current_size.saturating_add(missing.min(room))
 }
 
-/// Plans how far each old ReplicaSet can shrink without exceeding `maxUnavailable`. The result
-/// lists only the ReplicaSets whose size changes.
+/// Decides how many replicas can be removed from each old ReplicaSet, so that no more than
+/// `maxUnavailable` pods are unavailable. The result lists only the ReplicaSets whose
+/// `spec.replicas` changes.
 fn plan_scale_down_of_old_replica_sets(
     deployment: &Deployment,
     new: &ReplicaSet,
@@ -148,7 +152,8 @@ fn plan_scale_down_of_old_replica_sets(
         reduced_sizes.push(size - removed);
     }
 
-    // Then remove serving pods, as long as the minimum number of pods stays available.
+    // The unavailable old pods were removed above. Now also remove available old pods, as long as
+    // `replicas - maxUnavailable` pods stay available.
     let total_serving = replica_sets.sum_over_all(serving_pod_count);
     let mut removable_serving = total_serving.saturating_sub(min_available).min(removable);
     let mut resizes = Vec::new();
@@ -204,7 +209,8 @@ fn plan_zero_size_for_old_replica_sets(replica_sets: &OwnedReplicaSets) -> Vec<R
     resizes
 }
 
-/// Returns true if the ReplicaSet requests no pods, and its up-to-date status reports no pods.
+/// Returns true if the ReplicaSet has finished scaling to zero: both `spec.replicas` and
+/// `status.replicas` are 0, and the status belongs to the current spec.
 fn is_fully_scaled_to_zero(replica_set: &ReplicaSet) -> bool {
     let status = replica_set.status.as_ref();
     let observed_generation = status.and_then(|status| status.observed_generation).unwrap_or(0);
@@ -250,8 +256,9 @@ fn plan_scale(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> Vec<R
     plan_proportional_scale(deployment, active)
 }
 
-/// Returns true if the ReplicaSet was sized for a Deployment with `desired` replicas, and has
-/// exactly this many available pods.
+/// Returns true if the ReplicaSet has exactly `desired` replicas, and all of them are available.
+/// Its annotation `desired-replicas` must also be `desired`, which shows that it was last resized
+/// for the Deployment's current number of replicas.
 fn has_all_desired_pods(replica_set: &ReplicaSet, desired: i32) -> bool {
     revision::annotated_desired_replicas(replica_set) == Some(desired)
         && replica_set_size(replica_set) == desired
@@ -280,7 +287,8 @@ fn plan_proportional_scale(
         larger_first.then(by_age)
     });
 
-    // Give each ReplicaSet its share of the change, but never more than what remains to be given.
+    // Divide the pods to add or remove (`total_change`) among the ReplicaSets, in proportion to
+    // their sizes. Never add or remove more than `total_change` pods in total.
     let mut distributed: i32 = 0;
     let mut next_sizes = Vec::with_capacity(active.len());
     for replica_set in &active {
@@ -294,7 +302,8 @@ fn plan_proportional_scale(
         next_sizes.push(replica_set_size(replica_set).saturating_add(change));
     }
 
-    // The shares are rounded, so a part of the change can remain. The largest ReplicaSet gets it.
+    // Because of rounding, some of the pods to add or remove may not have been assigned to a
+    // ReplicaSet. Assign them to the largest ReplicaSet.
     if let Some(largest_size) = next_sizes.first_mut() {
         let remaining = total_change.saturating_sub(distributed);
         *largest_size = largest_size.saturating_add(remaining).max(0);
@@ -363,14 +372,15 @@ pub(crate) fn plan_cleanup(
         return Vec::new();
     };
 
-    // Terminating ReplicaSets do not count towards the limit.
+    // Terminating ReplicaSets do not count towards `revisionHistoryLimit`.
     let mut history: Vec<_> =
         replica_sets.old.iter().filter(|old| !meta::is_deleting(&old.metadata)).collect();
     history.sort_by_key(|old| revision::revision_of(&old.metadata));
     let surplus_count = history.len().saturating_sub(limit);
     let surplus = history.into_iter().take(surplus_count);
 
-    // Keep a surplus ReplicaSet while it has or requests pods, or while its status is outdated.
+    // Of the ReplicaSets beyond `revisionHistoryLimit`, delete only those that have finished
+    // scaling to zero: `spec.replicas` is 0, and an up-to-date status shows no pods.
     surplus.filter(|old| is_fully_scaled_to_zero(old)).cloned().collect()
 }
 

@@ -44,13 +44,14 @@ pub(crate) struct JobPlan {
     pub(crate) next_pass_in: Option<Duration>,
 }
 
-/// A pod that the plan creates.
+/// A pod that the Job controller has decided to create.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PlannedPod {
     /// The pod's completion index, if the Job is indexed.
     pub(crate) index: Option<i32>,
-    /// The numbers of counted and of ignored failures that this index has had so far. This is
-    /// `None` unless the Job has `backoffLimitPerIndex`.
+    /// Two counts of the earlier failed pods with the same completion index. The first is the
+    /// failures that count towards `backoffLimitPerIndex`. The second is the failures that the pod
+    /// failure policy ignored. This is `None` unless the Job has `backoffLimitPerIndex`.
     pub(crate) failures: Option<(i32, i32)>,
 }
 
@@ -62,7 +63,8 @@ pub(crate) fn time_until_expiry(job: &Job, now: Timestamp) -> Option<Duration> {
     Some(skiff_clock::elapsed(now, skiff_clock::later(finished_at.0, meta::seconds(ttl))))
 }
 
-/// Compares a Job with the `observed` pods that it owns, and plans the writes of one pass.
+/// Compares a Job with the `observed` pods that it owns. Computes the Job's new status, and decides
+/// which pods to create and delete.
 pub(crate) fn plan_job(
     job: &Job,
     observed: &[Arc<Pod>],
@@ -75,7 +77,8 @@ pub(crate) fn plan_job(
     let mut active: Vec<Arc<Pod>> =
         observed.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     if job::end(&plan.status).is_some() {
-        // The Job has already finished. Release and delete the pods that are still left.
+        // The Job has already finished. Remove the tracking finalizer from its remaining pods, and
+        // delete the pods that are still active.
         plan.untrack = observed
             .iter()
             .filter(|pod| has_tracking_finalizer(pod))
@@ -152,7 +155,7 @@ pub(crate) fn plan_job(
             || observed.iter().any(|pod| has_tracking_finalizer(pod));
         outcome.set_conditions(&mut plan.status, has_pods_left, now);
     } else if let Some(time_to_deadline) = time_to_deadline {
-        // Run another pass when the deadline has just passed.
+        // Reconcile the Job again when its `activeDeadlineSeconds` have just passed.
         let delay = time_to_deadline.max(Duration::from_secs(1));
         plan.next_pass_in = Some(plan.next_pass_in.map_or(delay, |earlier| earlier.min(delay)));
     }
@@ -290,7 +293,8 @@ impl PodPlanner<'_> {
             return;
         }
 
-        // If the Job replaces only failed pods, a terminating pod still occupies its place.
+        // If the Job's `podReplacementPolicy` is `Failed`, a terminating pod must not be replaced
+        // until it has stopped. So count such pods as existing pods.
         let mut terminating: Vec<&Arc<Pod>> = Vec::new();
         if replaces_only_failed_pods(self.spec) {
             let is_terminating =
@@ -369,12 +373,14 @@ impl PodPlanner<'_> {
     /// It first selects the pods whose index is out of range or is taken by another pod. Then it
     /// selects the pods that have made the least progress.
     fn select_surplus_pods(&self, active: &[Arc<Pod>], desired: usize) -> Vec<Arc<Pod>> {
-        // Sort the pods that have made the most progress first.
+        // Sort the pods so that the pods to keep come first. Prefer pods that have a node, then
+        // running pods, and then ready pods.
         let mut sorted = active.to_vec();
         sorted.sort_by_key(|pod| {
             let is_bound = !pods::node_name(pod).is_empty();
-            // A pod without the finalizer sorts last. An earlier pass may have removed its
-            // finalizer and then failed to delete it.
+            // A pod without the Job's tracking finalizer sorts last, so that it is deleted first.
+            // The controller may already have chosen it for deletion, removed its finalizer, and
+            // then failed to delete it.
             let progress = (
                 has_tracking_finalizer(pod),
                 is_bound,
