@@ -111,7 +111,8 @@ where
         // purpose. So do not adopt them. Return an error, because the controller would otherwise
         // continue and create replacements for them.
         return Err(Error::Unfinished(format!(
-            "cannot adopt orphans, because {} {owner_name} is deleted or terminating",
+            "cannot adopt orphans, because {} {owner_name} is deleted or terminating; orphans \
+             are objects that match its selector and have no controller",
             O::kind(&())
         )));
     }

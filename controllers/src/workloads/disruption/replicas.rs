@@ -105,7 +105,7 @@ async fn fetch_replicas_from_scale(
     };
     Err(Error::Unfinished(format!(
         "cannot read the scale of {} {}: {cause}; if you set minAvailable to a whole number, \
-         the budget does not need the scale",
+         the budget does not need the scale (the workload's desired number of replicas)",
         owner.kind, owner.name
     )))
 }
