@@ -22,11 +22,11 @@ use skiff_client::{Api, Cache, Reflector, warnings};
 use skiff_hostnet::local;
 use socket2::{Domain, Socket, Type};
 
-use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, Service, View};
+use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, Service, View};
 
 /// Decides which ports at the external IPs of Services get a lower priority (a rank), or no rules
 /// at all.
-pub(crate) struct ExternalIpRanker {
+pub(crate) struct ExternalIpConflictResolver {
     client: Client,
     /// The names of the Services that have external IPs.
     services: BTreeSet<ObjectName>,
@@ -39,7 +39,7 @@ pub(crate) struct ExternalIpRanker {
     account_namespaces: Cache<()>,
 }
 
-impl ExternalIpRanker {
+impl ExternalIpConflictResolver {
     pub(crate) fn new(client: Client) -> Self {
         Self {
             client,
@@ -83,7 +83,11 @@ impl ExternalIpRanker {
     ///
     /// `dirty` contains the Services that have changed. This method adds the Services whose ranks
     /// have changed.
-    pub(crate) fn update_ranks(&mut self, view: &mut View, dirty: &mut BTreeSet<ObjectName>) {
+    pub(crate) fn update_external_ip_priorities(
+        &mut self,
+        view: &mut View,
+        dirty: &mut BTreeSet<ObjectName>,
+    ) {
         // Update the set of Services that have external IPs.
         let has_external_ips = |name: &ObjectName| {
             view.service(name).is_some_and(|service| !service.external_ips.is_empty())
@@ -96,7 +100,7 @@ impl ExternalIpRanker {
             self.watches = None;
             self.node_ips = Cache::default();
             self.account_namespaces = Cache::default();
-            view.ranks.clear();
+            view.external_ip_priorities.clear();
             return;
         }
         self.ensure_watches();
@@ -114,14 +118,14 @@ impl ExternalIpRanker {
         let mut desired = BTreeMap::new();
         for name in &self.services {
             let Some(service) = view.service(name) else { continue };
-            let observed = view.ranks.get(name);
-            let ranks = self.rank_service_ports(name, service, &node_port_owners, observed);
-            if observed != Some(&ranks) {
+            let observed = view.external_ip_priorities.get(name);
+            let priorities = self.plan_port_priorities(name, service, &node_port_owners, observed);
+            if observed != Some(&priorities) {
                 dirty.insert(name.clone());
             }
-            desired.insert(name.clone(), ranks);
+            desired.insert(name.clone(), priorities);
         }
-        view.ranks = desired;
+        view.external_ip_priorities = desired;
     }
 
     /// Starts the watches of Nodes and of the accounts' namespaces, unless they already run.
@@ -137,20 +141,20 @@ impl ExternalIpRanker {
 
     /// Returns the ranks of the ports at one Service's external IPs. A port with normal priority
     /// gets no rank. `observed` contains the Service's previous ranks.
-    fn rank_service_ports(
+    fn plan_port_priorities(
         &self,
         name: &ObjectName,
         service: &Service,
         node_port_owners: &HashMap<(Protocol, u16), &Service>,
-        observed: Option<&ExternalIpRanks>,
-    ) -> ExternalIpRanks {
+        observed: Option<&ExternalIpPriorities>,
+    ) -> ExternalIpPriorities {
         let namespace = skiff_client::Key::new("", &name.namespace);
         let is_account = self
             .account_namespaces
             .objects()
             .is_some_and(|namespaces| namespaces.contains_key(&namespace));
 
-        let mut ranks = ExternalIpRanks::new();
+        let mut priorities = ExternalIpPriorities::new();
         for &ip in service.external_ips.difference(&service.balancer_ips) {
             let is_on_this_node = is_address_of_this_node(ip);
             let is_on_any_node =
@@ -170,30 +174,30 @@ impl ExternalIpRanker {
                 // Once a server was seen on the port, the rank remains `Served`. Otherwise, the
                 // Service could take the port while the server restarts.
                 let is_used_by_local_server = || {
-                    let previous_rank = observed.and_then(|previous| previous.get(&key));
-                    previous_rank == Some(&ExternalIpRank::Served)
+                    let previous_priority = observed.and_then(|previous| previous.get(&key));
+                    previous_priority == Some(&ExternalIpPriority::Served)
                         || is_port_in_use(ip, protocol, port)
                 };
 
-                let rank = if is_on_any_node && yields_to_node_port {
-                    ExternalIpRank::Ignored
+                let priority = if is_on_any_node && yields_to_node_port {
+                    ExternalIpPriority::Ignored
                 } else if !is_account {
                     // An administrator's Service has normal priority on all other ports.
                     continue;
                 } else if is_on_this_node && is_used_by_local_server() {
-                    ExternalIpRank::Served
+                    ExternalIpPriority::Served
                 } else if is_on_this_node {
-                    ExternalIpRank::AfterNode
+                    ExternalIpPriority::AfterNode
                 } else if is_on_any_node {
                     // The address belongs to another node, which decides about the port.
-                    ExternalIpRank::Ignored
+                    ExternalIpPriority::Ignored
                 } else {
-                    ExternalIpRank::AfterServices
+                    ExternalIpPriority::AfterServices
                 };
-                ranks.insert(key, rank);
+                priorities.insert(key, priority);
             }
         }
-        ranks
+        priorities
     }
 }
 

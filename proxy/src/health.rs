@@ -68,7 +68,7 @@ impl HealthChecks {
     }
 
     /// Opens, updates or closes the health check node port of each Service in `changed`.
-    pub(crate) fn update<'a>(
+    pub(crate) fn update_health_check_servers<'a>(
         &mut self,
         view: &View,
         changed: impl Iterator<Item = &'a ObjectName>,

@@ -133,7 +133,7 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
 /// Adds a route to each of the `service_ips` that this machine serves itself, such as the address
 /// of cluster DNS. Removes such routes to all other addresses.
 pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Result<(), HostError> {
-    ensure_routes_with_source(Family::V4.private(), LOOPBACK_INDEX, service_ips).await?;
+    ensure_routes_with_source_ip(Family::V4.private(), LOOPBACK_INDEX, service_ips).await?;
 
     // The IPv6 routes need a source address that is on an interface. Skip them if no interface has
     // the offline address.
@@ -143,12 +143,12 @@ pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Resul
     let Ok(interface_index) = nix::net::if_::if_nametoindex(interface.as_str()) else {
         return Ok(());
     };
-    ensure_routes_with_source(offline_ip, interface_index, service_ips).await
+    ensure_routes_with_source_ip(offline_ip, interface_index, service_ips).await
 }
 
 /// Ensures a route with the source address `source_ip` to each of the `service_ips` of the same IP
 /// family. Removes the proxy's routes with that source to all other single addresses.
-async fn ensure_routes_with_source(
+async fn ensure_routes_with_source_ip(
     source_ip: IpAddr,
     interface_index: u32,
     service_ips: &[IpAddr],

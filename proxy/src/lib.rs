@@ -137,15 +137,18 @@ async fn serve_until_cancelled(
     // without updates of its rules should restart.
     let cancel = cancel.child_token();
     let dns_settings_file = config.data_dir.join("network/dns.json");
-    let serving =
-        server.serve_with_custom_names(client.clone(), Some(dns_settings_file), cancel.clone());
+    let serving = server.serve_and_watch_dns_settings(
+        client.clone(),
+        Some(dns_settings_file),
+        cancel.clone(),
+    );
     let dns_task = async {
         let result = serving.await.context("the DNS server stopped");
         cancel.cancel();
         result
     };
     let rules_task = async {
-        let signals = watch::StartupSignals { listed_tx, ready_tx: ready };
+        let signals = watch::StartupProgressSenders { listed_tx, ready_tx: ready };
         let result =
             watch::run(&config.node_name, tables, health, view, client, signals, cancel.clone())
                 .await;
@@ -220,12 +223,13 @@ async fn set_up_ip_family(
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let routes_result =
         host::remove_service_routes().await.context("cannot remove the route to the service range");
-    let rules_result = remove_rules(data_dir).await.context("cannot remove the proxy's rules");
+    let rules_result =
+        remove_proxy_nftables_tables(data_dir).await.context("cannot remove the proxy's rules");
     routes_result.and(rules_result)
 }
 
 /// Restores the kernel settings, and then deletes the proxy's table of each IP family.
-async fn remove_rules(data_dir: &Path) -> anyhow::Result<()> {
+async fn remove_proxy_nftables_tables(data_dir: &Path) -> anyhow::Result<()> {
     host::restore_settings(data_dir).await?;
     for family in Family::ALL.map(Family::nft) {
         let saved_chain = nft::observe(&["list", "chain", family, TABLE, "saved"]).await?;

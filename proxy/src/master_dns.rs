@@ -59,7 +59,7 @@ async fn run_dns_server(
     let server = DnsServer::bind_at(address, zone, Arc::clone(&view), listed_rx, Some(kubelets))?;
     info!(%address, "serving cluster DNS for kubelets");
     tokio::select! {
-        result = server.serve_with_custom_names(client.clone(), None, CancellationToken::new()) => result?,
+        result = server.serve_and_watch_dns_settings(client.clone(), None, CancellationToken::new()) => result?,
         never = crate::watch::follow_services(client, view, listed_tx) => match never {},
     }
     anyhow::bail!("the DNS server stopped unexpectedly")

@@ -21,11 +21,17 @@ use skiff_hostnet::nft::{self, NftError, Table};
 use skiff_ip::Family;
 use tracing::{debug, warn};
 
-use crate::applied::{AppliedRules, FullPlan, all_flows_to_check, plan_full_load};
+use crate::applied::{
+    AppliedRules, CompleteRulesetPlan, plan_full_udp_conntrack_cleanup, plan_rules_for_all_services,
+};
 use crate::host;
-use crate::rules::base::{BaseConfig, exempt_host_networks, masquerade_vpn_addresses, plan_base};
+use crate::rules::base::{
+    BaseConfig, allow_packets_to_host_networks, masquerade_vpn_addresses, plan_base,
+};
 use crate::rules::reserved::{api_service, observe_masters};
-use crate::rules::reserved::{needs_late_chains, plan_local_server_rule};
+use crate::rules::reserved::{
+    needs_external_ip_fallback_chains, plan_rule_preferring_host_servers,
+};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
 use crate::view::{ObjectName, View, lock_for_reading};
@@ -48,7 +54,7 @@ pub struct Rules {
 
 /// Returns the complete ruleset for all Services in the view.
 pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragment {
-    plan_full_load(view, base, node).ruleset
+    plan_rules_for_all_services(view, base, node).ruleset
 }
 
 impl Rules {
@@ -155,24 +161,24 @@ impl Rules {
     pub async fn apply_base(&self) -> Result<(), NftError> {
         let family = self.family();
         let mut base = plan_base(&self.base_config);
-        exempt_host_networks(&mut base, &self.host_networks);
+        allow_packets_to_host_networks(&mut base, &self.host_networks);
 
         // Every table of the proxy has the chain `saved`.
         let table_exists =
             nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_some();
         if table_exists {
-            nft::apply(self.plan_base_update(base)).await
+            nft::apply(self.plan_host_rules_update(base)).await
         } else {
-            self.apply_with_host_addresses(plan_replacement(family, &base)).await
+            self.apply_commands_and_fill_address_sets(plan_replacement(family, &base)).await
         }
     }
 
     /// Plans the commands that update the host-specific parts of an existing table to `base`.
-    fn plan_base_update(&self, base: Fragment) -> Vec<Json> {
+    fn plan_host_rules_update(&self, base: Fragment) -> Vec<Json> {
         let family = self.family();
         let table = Table::of(family, TABLE);
 
-        // `exempt_host_networks` may have renamed the chain `dns` in `base`. The existing table
+        // `allow_packets_to_host_networks` may have renamed the chain `dns` in `base`. The existing table
         // can use either name, so the chain is also updated under its original name.
         let dns_chain = plan_base(&self.base_config).chains.remove_entry("dns");
 
@@ -222,12 +228,12 @@ impl Rules {
         let previous = self.applied.take();
 
         // Update the table. Only a full load can add or remove the late chains.
-        let with_late_chains = needs_late_chains(&lock_for_reading(view));
+        let with_fallback_chains = needs_external_ip_fallback_chains(&lock_for_reading(view));
         let flows_to_check = match previous {
-            Some(applied) if applied.has_late_chains == with_late_chains => {
-                self.apply_difference(applied, view, dirty).await?
+            Some(applied) if applied.has_fallback_chains == with_fallback_chains => {
+                self.apply_changed_service_rules(applied, view, dirty).await?
             }
-            _ => self.apply_full_load(view, with_late_chains).await?,
+            _ => self.load_all_service_rules(view, with_fallback_chains).await?,
         };
 
         // New rules do not affect existing UDP flows, so delete the flows that are now wrong.
@@ -236,7 +242,7 @@ impl Rules {
     }
 
     /// Applies only the changes of the Services in `dirty`. Returns the UDP flows to check.
-    async fn apply_difference(
+    async fn apply_changed_service_rules(
         &mut self,
         mut applied: AppliedRules,
         view: &RwLock<View>,
@@ -251,31 +257,31 @@ impl Rules {
     }
 
     /// Plans and loads the rules of all Services. Returns the UDP flows to check.
-    async fn apply_full_load(
+    async fn load_all_service_rules(
         &mut self,
         view: &RwLock<View>,
-        with_late_chains: bool,
+        with_fallback_chains: bool,
     ) -> Result<Judged, NftError> {
         // Plan the ruleset, and adapt it to the networks of this host.
-        let FullPlan { mut ruleset, applied } =
-            plan_full_load(&lock_for_reading(view), &self.base_config, &self.node);
-        exempt_host_networks(&mut ruleset, &self.host_networks);
+        let CompleteRulesetPlan { mut ruleset, applied } =
+            plan_rules_for_all_services(&lock_for_reading(view), &self.base_config, &self.node);
+        allow_packets_to_host_networks(&mut ruleset, &self.host_networks);
         masquerade_vpn_addresses(&mut ruleset, &host::vpn_addresses(self.family()));
 
         self.replace_table(&ruleset).await?;
-        if with_late_chains {
-            self.add_local_server_rule().await;
+        if with_fallback_chains {
+            self.add_rule_preferring_host_servers().await;
         }
 
-        let flows_to_check = all_flows_to_check(&ruleset, &self.node);
+        let flows_to_check = plan_full_udp_conntrack_cleanup(&ruleset, &self.node);
         self.applied = Some(applied);
         Ok(flows_to_check)
     }
 
     /// Adds the rule that gives servers on this host priority over the late chains. A failure is
     /// only logged, because the rule needs an optional feature of the kernel.
-    async fn add_local_server_rule(&self) {
-        if let Err(err) = nft::apply(plan_local_server_rule(self.family())).await {
+    async fn add_rule_preferring_host_servers(&self) {
+        if let Err(err) = nft::apply(plan_rule_preferring_host_servers(self.family())).await {
             debug!(
                 error = chain(&err),
                 "cannot add the nftables rule that detects servers on this host, so new servers \
@@ -294,7 +300,7 @@ impl Rules {
                 nft::observe(&["-t", "list", "table", family.nft(), TABLE]).await?
         {
             let commands = plan_reload(family, ruleset, &old_table);
-            match self.apply_with_host_addresses(commands).await {
+            match self.apply_commands_and_fill_address_sets(commands).await {
                 Ok(()) => return Ok(()),
                 // This happens, for example, if an older version gave a set another type.
                 Err(err) => warn!(
@@ -304,12 +310,15 @@ impl Rules {
                 ),
             }
         }
-        self.apply_with_host_addresses(plan_replacement(family, ruleset)).await
+        self.apply_commands_and_fill_address_sets(plan_replacement(family, ruleset)).await
     }
 
     /// Runs `commands`, which must create the table's sets again. The same transaction adds the
     /// host's addresses to the new sets.
-    async fn apply_with_host_addresses(&self, mut commands: Vec<Json>) -> Result<(), NftError> {
+    async fn apply_commands_and_fill_address_sets(
+        &self,
+        mut commands: Vec<Json>,
+    ) -> Result<(), NftError> {
         if let Some(addresses) = &self.host_addresses {
             let table = Table::of(self.family(), TABLE);
             commands.extend(addresses.plan_fill(table));

@@ -193,12 +193,12 @@ pub struct Entry {
 
 /// The ranks of one Service's external IPs, by address, protocol and port. The map contains only
 /// the entries that have a lower priority than usual.
-pub(crate) type ExternalIpRanks = BTreeMap<(IpAddr, Protocol, u16), ExternalIpRank>;
+pub(crate) type ExternalIpPriorities = BTreeMap<(IpAddr, Protocol, u16), ExternalIpPriority>;
 
 /// The reduced priority of one port at an external IP. The module `external_ips` assigns the ranks.
 /// Most ranks apply only to Services in the namespace of a `skiff user` account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExternalIpRank {
+pub(crate) enum ExternalIpPriority {
     /// The Services of administrators have priority for this address and port, even if those
     /// Services are newer.
     AfterServices,
@@ -228,7 +228,7 @@ pub struct View {
     /// The number of Services in each namespace that has any.
     services_per_namespace: HashMap<String, u32>,
     /// For each Service with external IPs, the addresses and ports that have a reduced priority.
-    pub(crate) ranks: BTreeMap<ObjectName, ExternalIpRanks>,
+    pub(crate) external_ip_priorities: BTreeMap<ObjectName, ExternalIpPriorities>,
 }
 
 impl View {
@@ -451,7 +451,7 @@ pub fn read_service(service: &core::Service) -> Service {
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local: spec.external_traffic_policy.as_deref() == Some("Local"),
         publish_not_ready: spec.publish_not_ready_addresses.unwrap_or(false),
-        foreign_proxy: has_not_proxied_label(service),
+        foreign_proxy: has_label_that_disables_proxy(service),
     }
 }
 
@@ -473,7 +473,9 @@ fn read_balancer_ips(service: &core::Service, spec: &core::ServiceSpec) -> BTree
 
     for ingress in balancer.ingress.iter().flatten() {
         // `ipMode: Proxy` means that packets must pass through the load balancer itself.
-        if ingress.ip_mode.as_deref() == Some("Proxy") || !is_granted_for_all_ports(ingress, spec) {
+        if ingress.ip_mode.as_deref() == Some("Proxy")
+            || !load_balancer_covers_all_ports(ingress, spec)
+        {
             continue;
         }
         if let Some(text) = &ingress.ip
@@ -497,7 +499,7 @@ fn read_affinity_seconds(spec: &core::ServiceSpec) -> Option<u32> {
 }
 
 /// Returns whether a label of the Service tells the proxy to create no rules for the Service.
-fn has_not_proxied_label(service: &core::Service) -> bool {
+fn has_label_that_disables_proxy(service: &core::Service) -> bool {
     let Some(labels) = &service.metadata.labels else { return false };
     NOT_PROXIED_LABELS.iter().any(|label| labels.contains_key(*label))
 }
@@ -507,7 +509,10 @@ fn has_not_proxied_label(service: &core::Service) -> bool {
 ///
 /// The address may belong to a node, which has ports of its own. So after a port of the Service
 /// changes, the proxy must wait until the controller has granted the new port.
-fn is_granted_for_all_ports(ingress: &core::LoadBalancerIngress, spec: &core::ServiceSpec) -> bool {
+fn load_balancer_covers_all_ports(
+    ingress: &core::LoadBalancerIngress,
+    spec: &core::ServiceSpec,
+) -> bool {
     let granted: BTreeSet<_> =
         ingress.ports.iter().flatten().map(|port| (port.port, port.protocol.as_str())).collect();
     let is_granted = |port: &core::ServicePort| {

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::external_ips::ExternalIpRanker;
+use crate::external_ips::ExternalIpConflictResolver;
 use crate::health::HealthChecks;
 use crate::host::{self, DEBOUNCE_DELAY};
 use crate::rules::TABLE;
@@ -52,7 +52,7 @@ const MAX_BATCH_SIZE: usize = 4096;
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The channels through which the main loop reports how far the proxy's start has progressed.
-pub(crate) struct StartupSignals {
+pub(crate) struct StartupProgressSenders {
     /// Becomes true when the view contains all Services and EndpointSlices.
     pub(crate) listed_tx: tokio::sync::watch::Sender<bool>,
     /// Becomes true when the kernel has the rules of all Services.
@@ -71,7 +71,7 @@ struct ClusterWatches {
     /// The watch on all EndpointSlices.
     slices: Reflector<EndpointSlice, ObjectName>,
     /// Decides which ports of external IPs have a reduced priority.
-    external_ips: ExternalIpRanker,
+    external_ips: ExternalIpConflictResolver,
     /// The highest revisions of Services and EndpointSlices that were received. Traces use them.
     newest_revisions: passes::Revisions,
     /// The Services that have changed since the last pass.
@@ -87,7 +87,7 @@ impl ClusterWatches {
         let slices = Reflector::new(Api::all(client.clone()), Config::default());
         Self {
             view,
-            external_ips: ExternalIpRanker::new(client.clone()),
+            external_ips: ExternalIpConflictResolver::new(client.clone()),
             node: Reflector::new(Api::all(client), only_this_node).logging(warnings!()),
             services: services.keyed(object_name).logging(warnings!()),
             slices: slices.keyed(object_name).logging(warnings!()),
@@ -108,13 +108,13 @@ impl ClusterWatches {
                 break;
             }
         }
-        self.rank_external_ips();
+        self.update_external_ip_priorities();
     }
 
     /// Updates the ranks of external IPs in the view. A Service whose ranks change becomes dirty.
-    fn rank_external_ips(&mut self) {
+    fn update_external_ip_priorities(&mut self) {
         let mut view = lock_for_writing(&self.view);
-        self.external_ips.update_ranks(&mut view, &mut self.dirty);
+        self.external_ips.update_external_ip_priorities(&mut view, &mut self.dirty);
     }
 
     /// Waits until any watch delivers one change, and records that change.
@@ -187,13 +187,15 @@ impl ClusterWatches {
     }
 
     /// Returns whether all Services and EndpointSlices have been listed, which is enough for DNS.
-    fn has_listed_services(&self) -> bool {
+    fn are_services_and_slices_synced(&self) -> bool {
         self.services.is_synced() && self.slices.is_synced()
     }
 
     /// Returns whether all objects that the rules depend on have been listed.
-    fn has_listed_everything(&self) -> bool {
-        self.has_listed_services() && self.node.is_synced() && self.external_ips.is_synced()
+    fn are_all_watches_synced(&self) -> bool {
+        self.are_services_and_slices_synced()
+            && self.node.is_synced()
+            && self.external_ips.is_synced()
     }
 }
 
@@ -225,7 +227,7 @@ pub(crate) async fn follow_services(
             change = watches.slices.next() => watches.record_slice_change(change),
         }
         watches.dirty.clear();
-        listed.send_replace(watches.has_listed_services());
+        listed.send_replace(watches.are_services_and_slices_synced());
     }
 }
 
@@ -237,7 +239,7 @@ pub(crate) async fn run(
     health: HealthChecks,
     view: Arc<RwLock<View>>,
     client: Client,
-    signals: StartupSignals,
+    signals: StartupProgressSenders,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     // Subscribe to changes in the cluster and in the kernel.
@@ -247,7 +249,7 @@ pub(crate) async fn run(
     let service_ranges = tables.iter().map(Rules::service_cidr).collect();
     let mut network_notices = host::subscribe_to_route_changes(service_ranges)?;
 
-    let schedule = PassSchedule::new();
+    let schedule = RuleUpdateSchedule::new();
     let mut proxy =
         ProxyState { watches, signals, view, health, tables, schedule, routed_ips: None };
     proxy.refresh_host_networks().await;
@@ -279,12 +281,12 @@ pub(crate) async fn run(
         }
 
         // Update the routes and the rules. A pass is outside `select!`, so it is never interrupted.
-        if proxy.watches.has_listed_everything() {
+        if proxy.watches.are_all_watches_synced() {
             ensure_routes_to_local_services(&proxy.tables, &proxy.view, &mut proxy.routed_ips)
                 .await;
         }
-        if proxy.is_pass_due() {
-            proxy.run_pass().await?;
+        if proxy.is_rule_update_due() {
+            proxy.update_nftables_rules().await?;
         }
     }
 }
@@ -294,7 +296,7 @@ struct ProxyState {
     /// The watches, which update the view and record the changed Services.
     watches: ClusterWatches,
     /// The channels that report the progress of the proxy's start.
-    signals: StartupSignals,
+    signals: StartupProgressSenders,
     /// The cache of Services and EndpointSlices.
     view: Arc<RwLock<View>>,
     /// The health check node ports, at which load balancers check this node.
@@ -302,14 +304,14 @@ struct ProxyState {
     /// The nftables table of each IP family.
     tables: Vec<Rules>,
     /// The delays before retries and repairs.
-    schedule: PassSchedule,
+    schedule: RuleUpdateSchedule,
     /// The locally served cluster IPs for which routes were requested last. `None` means that the
     /// kernel's routes are unknown, and must be checked again.
     routed_ips: Option<Vec<IpAddr>>,
 }
 
 /// Delays the next pass after a failed transaction, or after damage to a table.
-struct PassSchedule {
+struct RuleUpdateSchedule {
     /// The time before which no pass starts, or `None` if a pass may start now.
     paused_until: Option<Instant>,
     /// The length of the pause after the next failed transaction.
@@ -320,7 +322,7 @@ struct PassSchedule {
     repair_back_off: Pace,
 }
 
-impl PassSchedule {
+impl RuleUpdateSchedule {
     fn new() -> Self {
         Self {
             paused_until: None,
@@ -332,7 +334,7 @@ impl PassSchedule {
 
     /// Requests a pass that repairs the tables. The pass waits at least for a short time, because
     /// changes by other processes come in bursts.
-    fn request_repair(&mut self) {
+    fn schedule_nftables_repair(&mut self) {
         self.needs_repair = true;
 
         let now = Instant::now();
@@ -358,14 +360,14 @@ impl ProxyState {
         for rules in &mut self.tables {
             rules.set_zone(self.watches.zone.clone());
         }
-        self.signals.listed_tx.send_replace(self.watches.has_listed_services());
+        self.signals.listed_tx.send_replace(self.watches.are_services_and_slices_synced());
     }
 
     /// Updates everything that depends on the host's addresses and routes.
     async fn handle_changed_network(&mut self) {
         self.routed_ips = None;
         self.refresh_host_networks().await;
-        self.watches.rank_external_ips();
+        self.watches.update_external_ip_priorities();
     }
 
     /// Prepares the repair of the tables after another process has damaged one of them.
@@ -375,13 +377,13 @@ impl ProxyState {
         if self.has_ipv4_table() {
             host::close_loopback()?;
         }
-        self.request_full_load();
-        self.schedule.request_repair();
+        self.request_reload_of_all_rules();
+        self.schedule.schedule_nftables_repair();
         Ok(())
     }
 
     /// Returns whether the rules need an update, and no pause delays the update.
-    fn is_pass_due(&self) -> bool {
+    fn is_rule_update_due(&self) -> bool {
         if self.schedule.paused_until.is_some() {
             return false;
         }
@@ -389,7 +391,7 @@ impl ProxyState {
         if self.schedule.needs_repair {
             return true;
         }
-        if !self.watches.has_listed_everything() {
+        if !self.watches.are_all_watches_synced() {
             return false;
         }
         !self.watches.dirty.is_empty() || self.tables.iter().any(Rules::is_stale)
@@ -397,11 +399,11 @@ impl ProxyState {
 
     /// Applies the pending changes to the kernel. A failed transaction is retried later, and does
     /// not make this method return an error.
-    async fn run_pass(&mut self) -> anyhow::Result<()> {
+    async fn update_nftables_rules(&mut self) -> anyhow::Result<()> {
         let started = Instant::now();
 
         // Take the changed Services. `None` means that some objects have not been listed yet.
-        let dirty = if self.watches.has_listed_everything() {
+        let dirty = if self.watches.are_all_watches_synced() {
             Some(std::mem::take(&mut self.watches.dirty))
         } else {
             None
@@ -411,14 +413,15 @@ impl ProxyState {
         // process of the other family.
         let mut updates = Vec::new();
         for rules in &mut self.tables {
-            updates.push(apply_to_table(rules, &self.view, dirty.clone()));
+            updates.push(apply_rules_for_ip_family(rules, &self.view, dirty.clone()));
         }
         let results = join_all(updates).await;
         let result: Result<(), NftError> = results.into_iter().collect();
 
         // Update the health checks after the rules, so that a load balancer sends no packets
         // before the rules exist.
-        self.health.update(&lock_for_reading(&self.view), dirty.iter().flatten());
+        self.health
+            .update_health_check_servers(&lock_for_reading(&self.view), dirty.iter().flatten());
 
         // After a failure, the content of the tables is unknown. Load them again after a pause.
         if let Err(err) = result {
@@ -427,7 +430,7 @@ impl ProxyState {
                 "cannot apply the rules for Services, will load all rules again"
             );
             passes::failed();
-            self.request_full_load();
+            self.request_reload_of_all_rules();
             self.schedule.pause_after_failure();
             return Ok(());
         }
@@ -438,7 +441,7 @@ impl ProxyState {
         }
 
         // The proxy is ready after the first successful pass that includes all Services.
-        if !self.watches.has_listed_everything() {
+        if !self.watches.are_all_watches_synced() {
             return Ok(());
         }
         let was_ready = self.signals.ready_tx.send_replace(true);
@@ -467,7 +470,7 @@ impl ProxyState {
     }
 
     /// Makes the next pass load every table completely.
-    fn request_full_load(&mut self) {
+    fn request_reload_of_all_rules(&mut self) {
         for rules in &mut self.tables {
             rules.distrust();
         }
@@ -513,7 +516,7 @@ async fn ensure_routes_to_local_services(
 
 /// Updates the rules of the Services in `dirty` in one table. If `dirty` is `None`, the lists from
 /// the API server are still incomplete, so only the base rules are loaded.
-async fn apply_to_table(
+async fn apply_rules_for_ip_family(
     rules: &mut Rules,
     view: &RwLock<View>,
     dirty: Option<BTreeSet<ObjectName>>,

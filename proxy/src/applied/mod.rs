@@ -41,12 +41,12 @@ pub(crate) struct AppliedRules {
     /// The addresses of the API servers, which no Service may use as an external address.
     masters: BTreeSet<SocketAddr>,
     /// Whether the table contains the late chains, which serve external IPs of the lowest priority.
-    pub(crate) has_late_chains: bool,
+    pub(crate) has_fallback_chains: bool,
 }
 
 /// A planned update of the nftables table.
 #[derive(Debug, Default)]
-pub(crate) struct PlannedChange {
+pub(crate) struct NftablesUpdatePlan {
     /// The `nft` commands that perform the update.
     pub(crate) commands: Vec<Json>,
     /// The UDP frontends whose flows must be checked after the update, with their valid endpoints.
@@ -54,7 +54,7 @@ pub(crate) struct PlannedChange {
 }
 
 /// The plan for loading a whole nftables table.
-pub(crate) struct FullPlan {
+pub(crate) struct CompleteRulesetPlan {
     /// The base rules and the rules of all Services.
     pub(crate) ruleset: Fragment,
     /// The record that describes the table after `ruleset` is loaded.
@@ -62,7 +62,11 @@ pub(crate) struct FullPlan {
 }
 
 /// Plans the complete ruleset for all Services in the view.
-pub(crate) fn plan_full_load(view: &View, base: &BaseConfig, node: &NodeContext) -> FullPlan {
+pub(crate) fn plan_rules_for_all_services(
+    view: &View,
+    base: &BaseConfig,
+    node: &NodeContext,
+) -> CompleteRulesetPlan {
     let mut applied = AppliedRules { masters: observe_masters(view), ..AppliedRules::default() };
 
     // Plan every Service, and the shared chains to which the Services refer.
@@ -73,13 +77,13 @@ pub(crate) fn plan_full_load(view: &View, base: &BaseConfig, node: &NodeContext)
 
     // Combine these parts with the rules that do not depend on a single Service.
     let mut ruleset = plan_base(base);
-    applied.has_late_chains = reserved::needs_late_chains(view);
-    if applied.has_late_chains {
-        reserved::add_late_chains(&mut ruleset, node.family());
+    applied.has_fallback_chains = reserved::needs_external_ip_fallback_chains(view);
+    if applied.has_fallback_chains {
+        reserved::add_external_ip_fallback_chains(&mut ruleset, node.family());
     }
     ruleset.merge(shared_chains);
     ruleset.merge(services);
-    FullPlan { ruleset, applied }
+    CompleteRulesetPlan { ruleset, applied }
 }
 
 impl AppliedRules {
@@ -94,24 +98,25 @@ impl AppliedRules {
         node: &NodeContext,
         names: &BTreeSet<ObjectName>,
     ) -> Fragment {
-        let mut queue: Vec<_> = names.iter().map(|name| claim_order(view, name)).collect();
+        let mut queue: Vec<_> =
+            names.iter().map(|name| port_conflict_sort_key(view, name)).collect();
         queue.sort_unstable();
 
         let mut merged = Fragment::default();
-        for ClaimOrder { name, .. } in queue {
+        for PortConflictSortKey { name, .. } in queue {
             self.contested.remove(name);
             let Some(entry) = view.entry(name) else { continue };
 
             // Plan the Service with only the frontends that it may use.
             let was_refused = Cell::new(false);
             let mut fragment = plan_service(name, entry, node, |key, is_external| {
-                let is_allowed = self.may_use_frontend(view, node, name, key, is_external);
+                let is_allowed = self.may_use_address_and_port(view, node, name, key, is_external);
                 if !is_allowed {
                     was_refused.set(true);
                 }
                 is_allowed
             });
-            reserved::move_to_late_chains(view, name, &mut fragment);
+            reserved::move_external_ips_to_fallback_chains(view, name, &mut fragment);
 
             // If a frontend was refused, the Service tries again in every later pass.
             if was_refused.get() {
@@ -136,7 +141,7 @@ impl AppliedRules {
     }
 
     /// Returns whether the Service `name` may use the frontend `key`.
-    fn may_use_frontend(
+    fn may_use_address_and_port(
         &self,
         view: &View,
         node: &NodeContext,
@@ -146,7 +151,7 @@ impl AppliedRules {
     ) -> bool {
         let has_other_owner = self.frontend_owners.get(&key).is_some_and(|owner| owner != name);
         !has_other_owner
-            && !reserved::is_excluded_by_rank(view, name, &key)
+            && !reserved::is_external_ip_port_unavailable(view, name, &key)
             && !is_reserved(&key, is_external, node, &self.masters)
     }
 
@@ -157,19 +162,19 @@ impl AppliedRules {
         view: &View,
         node: &NodeContext,
         mut dirty: BTreeSet<ObjectName>,
-    ) -> PlannedChange {
+    ) -> NftablesUpdatePlan {
         // A change of one Service can move frontends between other Services, so these Services
         // must also be planned again.
         if dirty.contains(&api_service()) {
             self.update_master_addresses(view, &mut dirty);
         }
         dirty.extend(self.contested.iter().cloned());
-        self.add_displaced_services(view, node.family(), &mut dirty);
+        self.add_services_that_lose_ports(view, node.family(), &mut dirty);
 
         // Collect the old rules of these Services, and plan their new rules.
         let mut observed = self.take_service_rules(&dirty);
         let mut desired = self.plan_services(view, node, &dirty);
-        let flows_to_check = changed_flows_to_check(&observed, &desired);
+        let flows_to_check = plan_partial_udp_conntrack_cleanup(&observed, &desired);
 
         // Include the shared chains that are no longer needed, or that are needed now.
         let (unused_chains, new_chains) =
@@ -178,7 +183,7 @@ impl AppliedRules {
         desired.merge(new_chains);
 
         let commands = plan_changes(node.family(), &observed, &desired);
-        PlannedChange { commands, flows_to_check }
+        NftablesUpdatePlan { commands, flows_to_check }
     }
 
     /// Removes the Services in `names` from the record, which frees their frontends. Returns the
@@ -218,7 +223,7 @@ impl AppliedRules {
 
     /// Adds to `dirty` each Service that must give up a frontend, because a Service in `dirty`
     /// requests that frontend and has priority.
-    fn add_displaced_services(
+    fn add_services_that_lose_ports(
         &self,
         view: &View,
         family: Family,
@@ -229,7 +234,9 @@ impl AppliedRules {
             let Some(service) = view.service(name) else { continue };
             for (key, _) in claims(service, family) {
                 let Some(owner) = self.frontend_owners.get(&key) else { continue };
-                if !dirty.contains(owner) && claim_order(view, name) < claim_order(view, owner) {
+                if !dirty.contains(owner)
+                    && port_conflict_sort_key(view, name) < port_conflict_sort_key(view, owner)
+                {
                     displaced.push(owner.clone());
                 }
             }
@@ -241,7 +248,7 @@ impl AppliedRules {
 /// The sort key that decides which of two Services gets a frontend. The Service with the smaller
 /// key wins. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ClaimOrder<'a> {
+struct PortConflictSortKey<'a> {
     /// Whether the Service belongs to a `skiff user` account, and must yield to other Services.
     has_low_priority: bool,
     /// The Service's creation time in seconds, so that the older Service wins.
@@ -251,9 +258,9 @@ struct ClaimOrder<'a> {
 }
 
 /// Returns the position of a Service in the order in which Services get their frontends.
-fn claim_order<'a>(view: &View, name: &'a ObjectName) -> ClaimOrder<'a> {
-    ClaimOrder {
-        has_low_priority: reserved::has_low_priority(view, name),
+fn port_conflict_sort_key<'a>(view: &View, name: &'a ObjectName) -> PortConflictSortKey<'a> {
+    PortConflictSortKey {
+        has_low_priority: reserved::service_yields_to_admin_services(view, name),
         created_at: view.service(name).map_or(0, |service| service.created_at),
         name,
     }
@@ -262,17 +269,17 @@ fn claim_order<'a>(view: &View, name: &'a ObjectName) -> ClaimOrder<'a> {
 /// Returns the UDP flows to check after a full load: all UDP frontends, with their valid endpoints.
 /// The result includes the service range, so that flows to cluster IPs without a Service are
 /// deleted too.
-pub(crate) fn all_flows_to_check(ruleset: &Fragment, node: &NodeContext) -> Judged {
+pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeContext) -> Judged {
     let mut flows = Judged { network: Some(node.service_cidr), ..Judged::default() };
     for (key, endpoints) in &ruleset.datagrams {
-        add_frontend_to_check(&mut flows, key, endpoints);
+        record_valid_udp_endpoints(&mut flows, key, endpoints);
     }
     flows
 }
 
 /// Returns the UDP flows to check after an update. Flows can be outdated only at a frontend that
 /// has lost an endpoint, or that has got its first endpoint.
-fn changed_flows_to_check(observed: &Fragment, desired: &Fragment) -> Judged {
+fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -> Judged {
     let mut flows = Judged::default();
     let no_endpoints = BTreeSet::new();
     let keys: BTreeSet<_> = observed.datagrams.keys().chain(desired.datagrams.keys()).collect();
@@ -283,14 +290,14 @@ fn changed_flows_to_check(observed: &Fragment, desired: &Fragment) -> Judged {
         let lost_an_endpoint = !old_endpoints.is_subset(new_endpoints);
         let got_first_endpoint = old_endpoints.is_empty() && !new_endpoints.is_empty();
         if lost_an_endpoint || got_first_endpoint {
-            add_frontend_to_check(&mut flows, key, new_endpoints);
+            record_valid_udp_endpoints(&mut flows, key, new_endpoints);
         }
     }
     flows
 }
 
 /// Records in `flows` that UDP flows to the frontend `key` may lead only to `endpoints`.
-fn add_frontend_to_check(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
+fn record_valid_udp_endpoints(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
     match key {
         Key::Address(ip, _, port) => {
             flows.addresses.insert(SocketAddr::new(*ip, *port), endpoints.clone());

@@ -60,7 +60,7 @@ fn plan_update_for(
     applied: &mut AppliedRules,
     view: &View,
     names: &[&ObjectName],
-) -> PlannedChange {
+) -> NftablesUpdatePlan {
     let dirty = names.iter().map(|name| (*name).clone()).collect();
     applied.plan_update(view, &NodeContext::example(), dirty)
 }
@@ -129,8 +129,8 @@ fn the_older_service_gets_a_contested_frontend() {
         plan_update_for(&mut applied, &view, &[&old]);
         assert_eq!(frontend_owner(&applied, frontend), Some("old"), "through its own changes, too");
     }
-    let base = BaseConfig::example();
-    let restarted = plan_full_load(&view, &base, &NodeContext::example()).applied;
+    let base = BaseConfig::default_config_for_tests();
+    let restarted = plan_rules_for_all_services(&view, &base, &NodeContext::example()).applied;
     assert_eq!(frontend_owner(&restarted, frontend), Some("old"), "and after a restart");
 
     view.remove_service(&old);

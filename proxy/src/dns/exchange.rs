@@ -26,7 +26,7 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(700);
 /// The parts of a DNS query that determine the response. A question is also the key in the cache of
 /// responses.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct Question {
+pub(super) struct DnsQuestion {
     pub(super) name: Name,
     pub(super) kind: RecordType,
     /// Whether the client wants DNSSEC records (the DO flag).
@@ -35,7 +35,7 @@ pub(super) struct Question {
     pub(super) checking_disabled: bool,
 }
 
-impl Question {
+impl DnsQuestion {
     pub(super) fn without_dnssec(name: Name, kind: RecordType) -> Self {
         Self { name, kind, dnssec_ok: false, checking_disabled: false }
     }
@@ -64,7 +64,7 @@ impl From<ResponseCode> for DnsResponse {
 impl DnsResponse {
     /// Returns `true` if the response reports success or that the name does not exist. In both
     /// cases, no other server needs to be asked.
-    pub(super) fn is_conclusive(&self) -> bool {
+    pub(super) fn is_success_or_nxdomain(&self) -> bool {
         matches!(self.reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
 
@@ -78,7 +78,7 @@ impl DnsResponse {
 /// retries forever if the server is silent, so the caller must set a timeout.
 pub(super) async fn query_name_server(
     server: SocketAddr,
-    question: &Question,
+    question: &DnsQuestion,
 ) -> anyhow::Result<DnsResponse> {
     let mut query = Message::query();
     query.add_query(Query::query(question.name.clone(), question.kind));
@@ -201,7 +201,7 @@ mod tests {
             stream.write_all(&bytes).await.unwrap();
         };
         let question =
-            Question { name, kind: RecordType::SRV, dnssec_ok: true, checking_disabled: true };
+            DnsQuestion { name, kind: RecordType::SRV, dnssec_ok: true, checking_disabled: true };
         let ask = async {
             let DnsResponse { reply, is_authentic } =
                 query_name_server(address, &question).await.unwrap();

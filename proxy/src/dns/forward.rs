@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::answer::to_lowercase_text;
-use super::exchange::{DnsResponse, Question};
-use super::own_names::{self, CustomNamesState};
+use super::exchange::{DnsQuestion, DnsResponse};
+use super::own_names::{self, CustomDnsSettingsState};
 use super::places::{ClientQuota, PerClientLimiter};
 use super::upstream::{UpstreamServer, query_with_failover};
 
@@ -63,7 +63,7 @@ pub struct Forwarder {
     /// that it waits for.
     sockets: PerClientLimiter,
     /// The latest custom host names and stub zones.
-    names_tx: watch::Sender<CustomNamesState>,
+    names_tx: watch::Sender<CustomDnsSettingsState>,
 }
 
 // `Forwarder` was unwind safe in released versions, and must remain so. The locks of `parking_lot`
@@ -90,18 +90,18 @@ impl Forwarder {
             host_servers: Mutex::default(),
             pending_queries: PerClientLimiter::default(),
             sockets: PerClientLimiter::for_sockets(),
-            names_tx: watch::Sender::new(CustomNamesState::Loaded(Arc::default())),
+            names_tx: watch::Sender::new(CustomDnsSettingsState::Loaded(Arc::default())),
         }
     }
 
     /// Returns a future that keeps the custom host names and stub zones up to date. After this
     /// call, forwarded queries wait until these settings are loaded.
-    pub(super) fn watch_custom_names(
+    pub(super) fn watch_custom_dns_settings(
         &self,
         client: kube::Client,
         settings_file: Option<PathBuf>,
     ) -> impl Future<Output = Infallible> + use<> {
-        self.names_tx.send_replace(CustomNamesState::Loading);
+        self.names_tx.send_replace(CustomDnsSettingsState::Loading);
         own_names::watch_dns_settings(
             client,
             self.own_addresses.clone(),
@@ -113,14 +113,14 @@ impl Forwarder {
     /// Forwards a query from `client` for the records of type `kind` at `name`. If forwarding
     /// fails, the reply has the code SERVFAIL.
     pub async fn forward(&self, client: IpAddr, name: Name, kind: RecordType) -> Reply {
-        self.forward_question(client, &Question::without_dnssec(name, kind)).await.reply
+        self.forward_question(client, &DnsQuestion::without_dnssec(name, kind)).await.reply
     }
 
     /// Like [`Self::forward`], but keeps the DNSSEC flags of the question and of the response.
     pub(super) async fn forward_question(
         &self,
         client: IpAddr,
-        question: &Question,
+        question: &DnsQuestion,
     ) -> DnsResponse {
         let Some(_permit) = self.pending_queries.try_acquire(client) else {
             debug!(%client, "rejecting a DNS query, because too many queries are waiting for upstream name \
@@ -130,9 +130,10 @@ impl Forwarder {
 
         // Any name could be a custom name, so wait until the custom names are loaded.
         let mut names_rx = self.names_tx.subscribe();
-        let is_decided = |state: &CustomNamesState| !matches!(state, CustomNamesState::Loading);
+        let is_decided =
+            |state: &CustomDnsSettingsState| !matches!(state, CustomDnsSettingsState::Loading);
         let custom_names = match names_rx.wait_for(is_decided).await.as_deref() {
-            Ok(CustomNamesState::Loaded(names)) => names.clone(),
+            Ok(CustomDnsSettingsState::Loaded(names)) => names.clone(),
             _ => return ResponseCode::ServFail.into(),
         };
         if let Some(reply) = custom_names.reply_for_host_name(&question.name, question.kind) {
@@ -190,7 +191,7 @@ impl Forwarder {
 async fn query_host_servers(
     servers: &[Arc<UpstreamServer>],
     find_uplinks: impl FnOnce() -> Vec<Arc<UpstreamServer>>,
-    question: &Question,
+    question: &DnsQuestion,
     sockets: &ClientQuota,
 ) -> DnsResponse {
     let mut response = query_with_failover(servers, question, sockets).await;
@@ -215,12 +216,12 @@ async fn query_host_servers(
     }
 
     let is_still_from_hosts_file = is_from_hosts_file && uplinks.is_empty();
-    without_own_loopback_records(response, &question.name, is_still_from_hosts_file)
+    remove_loopback_answers_for_hostname(response, &question.name, is_still_from_hosts_file)
 }
 
 /// Removes the answers that map this machine's own name to a loopback address. If no answer remains
 /// after such a removal, the response becomes NXDOMAIN.
-fn without_own_loopback_records(
+fn remove_loopback_answers_for_hostname(
     mut response: DnsResponse,
     queried_name: &Name,
     is_from_hosts_file: bool,
@@ -302,7 +303,7 @@ mod tests {
             crate::dns::upstream::tests::start_fake_server(ip, Some(ResponseCode::NoError)).await.0
         };
         let question =
-            Question::without_dnssec("no-such-host.test.".parse().unwrap(), RecordType::A);
+            DnsQuestion::without_dnssec("no-such-host.test.".parse().unwrap(), RecordType::A);
         let debian_host_ip = [127, 0, 1, 1];
         let loopback = [127, 0, 0, 1];
         let real = [192, 0, 2, 1];
@@ -329,7 +330,7 @@ mod tests {
         }
         let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
         let question =
-            Question::without_dnssec(Name::from_ascii(host + ".lan.").unwrap(), RecordType::A);
+            DnsQuestion::without_dnssec(Name::from_ascii(host + ".lan.").unwrap(), RecordType::A);
         let dnsmasq = fake(debian_host_ip).await;
         let reply = query_host_servers(
             &[fake(debian_host_ip).await],

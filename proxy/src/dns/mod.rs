@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::view::View;
 use answer::{Answer, Zone, answer};
-use exchange::{DnsResponse, Question};
+use exchange::{DnsQuestion, DnsResponse};
 use forward::{Forwarder, Reply};
 use places::PerClientLimiter;
 
@@ -127,13 +127,13 @@ impl DnsServer {
     ///
     /// `settings_file` stores a copy of these settings, for a later start when no master can be
     /// reached.
-    pub(crate) async fn serve_with_custom_names(
+    pub(crate) async fn serve_and_watch_dns_settings(
         self,
         client: kube::Client,
         settings_file: Option<PathBuf>,
         cancel: CancellationToken,
     ) -> anyhow::Result<()> {
-        let watching = self.handler.forwarder.watch_custom_names(client, settings_file);
+        let watching = self.handler.forwarder.watch_custom_dns_settings(client, settings_file);
         tokio::select! {
             ended = self.serve(cancel) => ended,
             never = watching => match never {},
@@ -224,7 +224,7 @@ impl QueryHandler {
 
     /// Returns the complete response to a question from `client`. The response comes from the
     /// cluster's own data, or from another name server.
-    async fn resolve_question(&self, client: IpAddr, question: &Question) -> DnsResponse {
+    async fn resolve_question(&self, client: IpAddr, question: &DnsQuestion) -> DnsResponse {
         // After a start, wait for the list of Services if the answer depends on that list.
         let needs_missing_list =
             || !*self.listed.borrow() && self.zone.depends_on_services(&question.name);

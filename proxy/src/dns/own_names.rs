@@ -34,7 +34,7 @@ const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::fr
 
 /// Whether the custom DNS settings are available. Without the settings, no query may be forwarded,
 /// because any name could be a custom name.
-pub(super) enum CustomNamesState {
+pub(super) enum CustomDnsSettingsState {
     /// The settings are still being loaded, so queries wait.
     Loading,
     /// The settings could not be loaded in time, so queries fail.
@@ -120,7 +120,7 @@ pub(super) async fn watch_dns_settings(
     client: Client,
     own_addresses: Vec<SocketAddr>,
     settings_file: Option<PathBuf>,
-    names_tx: watch::Sender<CustomNamesState>,
+    names_tx: watch::Sender<CustomDnsSettingsState>,
 ) -> Infallible {
     let only_this_config_map = Config::default().fields(&format!("metadata.name={NAME}"));
     let mut changes =
@@ -136,7 +136,7 @@ pub(super) async fn watch_dns_settings(
             );
             Settings::default()
         });
-        CustomNamesState::Loaded(Arc::new(CustomNames::new(settings, &own_addresses)))
+        CustomDnsSettingsState::Loaded(Arc::new(CustomNames::new(settings, &own_addresses)))
     };
     let read_saved_data = || -> Option<BTreeMap<String, String>> {
         let bytes = std::fs::read(settings_file.as_ref()?).ok()?;
@@ -144,13 +144,13 @@ pub(super) async fn watch_dns_settings(
     };
 
     loop {
-        let is_loading = matches!(*names_tx.borrow(), CustomNamesState::Loading);
+        let is_loading = matches!(*names_tx.borrow(), CustomDnsSettingsState::Loading);
         let change = tokio::select! {
                 () = sleep_until(loading_deadline), if is_loading => {
                     // No master has responded in time, so use the saved settings if there are any.
                     let state = match read_saved_data() {
                         Some(data) => parse_settings(&data),
-                        None => CustomNamesState::Unavailable,
+                        None => CustomDnsSettingsState::Unavailable,
                     };
                     names_tx.send_replace(state);
                     continue;

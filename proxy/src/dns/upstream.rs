@@ -20,7 +20,7 @@ use skiff_panics::{Work, guard};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::exchange::{DnsResponse, Question, query_name_server};
+use super::exchange::{DnsQuestion, DnsResponse, query_name_server};
 use super::places::ClientQuota;
 
 /// If a name server has not responded within this time, the query is also sent to the next server.
@@ -49,7 +49,7 @@ const MAX_RECORDS_PER_CACHED_RESPONSE: usize = 32;
 /// Each query that is waiting for a server uses one permit from the client's quota of `sockets`.
 pub(super) async fn query_with_failover(
     servers: &[Arc<UpstreamServer>],
-    question: &Question,
+    question: &DnsQuestion,
     sockets: &ClientQuota,
 ) -> DnsResponse {
     let (silent, healthy): (Vec<_>, Vec<_>) =
@@ -75,14 +75,14 @@ pub(super) async fn query_with_failover(
         tokio::select! {
             biased;
             response = pending_queries.next() => match response {
-                Some(response) if response.is_conclusive() => return response,
+                Some(response) if response.is_success_or_nxdomain() => return response,
                 Some(response) => last_failure = response,
                 // All servers were tried, and all have failed.
                 None => return last_failure,
             },
             () = sleep(FAILOVER_DELAY) => {
                 if let Some(server) = newest_server {
-                    server.mark_silent();
+                    server.mark_unresponsive();
                 }
             }
         }
@@ -93,7 +93,7 @@ pub(super) async fn query_with_failover(
 pub(super) struct UpstreamServer {
     pub(super) address: SocketAddr,
     /// The server's recent responses, each with the time at which it arrived.
-    cache: Mutex<HashMap<Question, (Instant, DnsResponse)>>,
+    cache: Mutex<HashMap<DnsQuestion, (Instant, DnsResponse)>>,
     /// The time when the server last failed to respond or was last probed. It is `None` if the
     /// server has responded since then.
     silent_since: Mutex<Option<Instant>>,
@@ -106,7 +106,11 @@ impl UpstreamServer {
 
     /// Returns the cached response to `question`, or sends the question to this server. Returns
     /// SERVFAIL if no socket is available, or if the server does not respond.
-    async fn query_or_use_cache(&self, question: &Question, sockets: &ClientQuota) -> DnsResponse {
+    async fn query_or_use_cache(
+        &self,
+        question: &DnsQuestion,
+        sockets: &ClientQuota,
+    ) -> DnsResponse {
         if let Some(response) = self.cached_response(question) {
             return response;
         }
@@ -123,7 +127,7 @@ impl UpstreamServer {
                 address = %self.address,
                 "a query to an upstream name server failed or timed out"
             );
-            self.mark_silent();
+            self.mark_unresponsive();
             return ResponseCode::ServFail.into();
         };
         *self.silent_since.lock() = None;
@@ -135,7 +139,7 @@ impl UpstreamServer {
         // A response without records has no TTL, so it is not cached.
         let record_count = response.all_records_mut().count();
         let has_cacheable_size = (1..=MAX_RECORDS_PER_CACHED_RESPONSE).contains(&record_count);
-        if response.is_conclusive() && has_cacheable_size {
+        if response.is_success_or_nxdomain() && has_cacheable_size {
             let mut cache = self.cache.lock();
             if cache.len() >= MAX_CACHED_RESPONSES {
                 cache.clear();
@@ -147,7 +151,7 @@ impl UpstreamServer {
 
     /// Returns the cached response to `question`, with TTLs that are reduced by its age. Returns
     /// `None` if no response is cached, or if one of its records has expired.
-    fn cached_response(&self, question: &Question) -> Option<DnsResponse> {
+    fn cached_response(&self, question: &DnsQuestion) -> Option<DnsResponse> {
         let (arrived_at, mut response) = self.cache.lock().get(question)?.clone();
         let age_seconds = u32::try_from(arrived_at.elapsed().as_secs()).ok()?;
         for record in response.all_records_mut() {
@@ -163,7 +167,7 @@ impl UpstreamServer {
     /// Tests whether this silent server responds again, by sending it a copy of `question` in a
     /// background task. Does nothing if the last failure or probe was too recent. The task ends
     /// within `QUERY_TIMEOUT`.
-    fn probe_if_due(self: &Arc<Self>, question: &Question, sockets: &ClientQuota) {
+    fn probe_if_due(self: &Arc<Self>, question: &DnsQuestion, sockets: &ClientQuota) {
         let is_due =
             self.silent_since.lock().is_some_and(|since| since.elapsed() >= PROBE_INTERVAL);
         if !is_due {
@@ -171,7 +175,7 @@ impl UpstreamServer {
         }
 
         // Update the timestamp, so that other queries do not start another probe at once.
-        self.mark_silent();
+        self.mark_unresponsive();
         // Empty the cache, because a cached response would not show whether the server works again.
         self.cache.lock().clear();
         let server = self.clone();
@@ -182,7 +186,7 @@ impl UpstreamServer {
         tokio::spawn(guarded_probe.map(drop).boxed());
     }
 
-    fn mark_silent(&self) {
+    fn mark_unresponsive(&self) {
         *self.silent_since.lock() = Some(Instant::now());
     }
 }
@@ -237,9 +241,9 @@ pub(super) mod tests {
         (server, code_tx)
     }
 
-    async fn resolve_example_name(servers: &[Arc<UpstreamServer>]) -> Result<String, ResponseCode> {
+    async fn resolve_example_org(servers: &[Arc<UpstreamServer>]) -> Result<String, ResponseCode> {
         let question =
-            Question::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
+            DnsQuestion::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
         let reply = query_with_failover(servers, &question, &large_socket_quota()).await.reply;
         assert!(reply.answers.iter().all(|record| record.ttl <= MAX_TTL));
         reply.answers.first().map(|record| record.data.to_string()).ok_or(reply.code)
@@ -260,7 +264,7 @@ pub(super) mod tests {
                 start_fake_server([192, 0, 2, 2], Some(second)).await.0,
             ];
             assert_eq!(
-                resolve_example_name(&servers).await,
+                resolve_example_org(&servers).await,
                 expected.map(String::from),
                 "{first}, {second}"
             );
@@ -272,15 +276,15 @@ pub(super) mod tests {
         let (server, code_tx) =
             start_fake_server([192, 0, 2, 1], Some(ResponseCode::Refused)).await;
         let servers = [server];
-        assert_eq!(resolve_example_name(&servers).await, Err(ResponseCode::Refused));
+        assert_eq!(resolve_example_org(&servers).await, Err(ResponseCode::Refused));
         for code in [ResponseCode::NoError, ResponseCode::NXDomain] {
             code_tx.send_replace(Some(code));
-            assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.1");
+            assert_eq!(resolve_example_org(&servers).await.unwrap(), "192.0.2.1");
         }
         for entry in servers[0].cache.lock().values_mut() {
             entry.0 -= Duration::from_secs(MAX_CACHE_AGE_SECONDS.into());
         }
-        assert_eq!(resolve_example_name(&servers).await, Err(ResponseCode::NXDomain));
+        assert_eq!(resolve_example_org(&servers).await, Err(ResponseCode::NXDomain));
     }
 
     #[tokio::test]
@@ -288,11 +292,11 @@ pub(super) mod tests {
         let (first, code_tx) = start_fake_server([192, 0, 2, 1], None).await;
         let servers =
             [first, start_fake_server([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
-        assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.2");
+        assert_eq!(resolve_example_org(&servers).await.unwrap(), "192.0.2.2");
         code_tx.send_replace(Some(ResponseCode::NoError));
-        assert_eq!(resolve_example_name(&servers).await.unwrap(), "192.0.2.2");
+        assert_eq!(resolve_example_org(&servers).await.unwrap(), "192.0.2.2");
         let first_server_recovers = async {
-            while resolve_example_name(&servers).await.unwrap() != "192.0.2.1" {
+            while resolve_example_org(&servers).await.unwrap() != "192.0.2.1" {
                 sleep(Duration::from_millis(100)).await;
             }
         };
@@ -304,7 +308,7 @@ pub(super) mod tests {
         let silent = [start_fake_server([192, 0, 2, 1], None).await.0];
         let healthy = [start_fake_server([192, 0, 2, 2], Some(ResponseCode::NoError)).await.0];
         let question =
-            Question::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
+            DnsQuestion::without_dnssec(Name::from_ascii("example.org.").unwrap(), RecordType::A);
         let limiter = PerClientLimiter::new(4, 1);
         let greedy = limiter.quota_for([10, 244, 0, 1].into());
         let other = limiter.quota_for([10, 244, 0, 2].into());

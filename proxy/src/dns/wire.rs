@@ -10,7 +10,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use skiff_client::chain;
 use tracing::warn;
 
-use super::exchange::{DnsResponse, Question};
+use super::exchange::{DnsQuestion, DnsResponse};
 use super::forward::Reply;
 
 /// The largest UDP response in bytes that the server sends. The limit is high because fragmentation
@@ -27,7 +27,7 @@ const NO_SOA: [&Record; 0] = [];
 
 /// Returns the question in a DNS request. If the request is invalid or unsupported, the error is
 /// the response code that rejects the request.
-pub(super) fn parse_question(request: &Request) -> Result<Question, ResponseCode> {
+pub(super) fn parse_question(request: &Request) -> Result<DnsQuestion, ResponseCode> {
     if request.metadata.op_code != OpCode::Query {
         return Err(ResponseCode::NotImp);
     }
@@ -43,7 +43,7 @@ pub(super) fn parse_question(request: &Request) -> Result<Question, ResponseCode
     let name = query.name().clone();
     let kind = query.query_type();
     let checking_disabled = request.metadata.checking_disabled;
-    Ok(Question { name, kind, dnssec_ok: wants_dnssec(request), checking_disabled })
+    Ok(DnsQuestion { name, kind, dnssec_ok: wants_dnssec(request), checking_disabled })
 }
 
 fn wants_dnssec(request: &Request) -> bool {

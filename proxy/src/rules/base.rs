@@ -135,8 +135,8 @@ use skiff_hostnet::nft::expr::{
 use skiff_ip::Family;
 
 use super::expr::{
-    connection_is_marked, connection_state, frontend_key, look_up_verdict, mark_connection,
-    mark_packet, packet_is_marked,
+    connection_state, goto_chain_for_destination, mark_connection, mark_packet,
+    match_connection_masquerade_mark, match_packet_masquerade_mark, packet_destination_key,
 };
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, SetType, TABLE, Value};
@@ -177,7 +177,7 @@ impl BaseConfig {
 impl BaseConfig {
     /// Returns a configuration for tests, with the default address ranges and the DNS server's
     /// preferred port.
-    pub(crate) fn example() -> Self {
+    pub(crate) fn default_config_for_tests() -> Self {
         Self {
             cluster_cidr: "10.244.0.0/16".parse().unwrap(),
             service_cidr: "10.96.0.0/16".parse().unwrap(),
@@ -202,7 +202,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     fragment.sets.insert(MapName::SourceRanges.to_string(), SetType::Verdicts(Scope::Address));
 
     if config.serves_dns() {
-        add_dns_frontends(&mut fragment, config);
+        add_dns_redirect_map_elements(&mut fragment, config);
     }
     fragment
 }
@@ -218,8 +218,8 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     // These chains replace the destination of a connection by an endpoint (DNAT).
     add_chain("prerouting", hook("nat", "prerouting", -100), prerouting_rules(family, config));
     add_chain("output", hook("nat", "output", -100), vec![Rule::from(vec![jump("dispatch")])]);
-    add_chain("dispatch", None, dispatch_rules(family));
-    let check_source = look_up_verdict(family, Scope::Address, MapName::SourceRanges);
+    add_chain("dispatch", None, rules_for_service_lookup(family));
+    let check_source = goto_chain_for_destination(family, Scope::Address, MapName::SourceRanges);
     add_chain("check-source", None, vec![Rule::from(vec![check_source])]);
     let to_dns_server = if config.serves_dns() { dns_rules(config.dns_server) } else { Vec::new() };
     add_chain("dns", None, to_dns_server);
@@ -227,13 +227,13 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     // These chains masquerade a connection if its replies would otherwise take another path.
     add_chain("hairpin", hook("filter", "forward", -2), hairpin_rules());
     add_chain("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config));
-    add_chain("transit", hook("filter", "forward", -1), transit_rules());
+    add_chain("transit", hook("filter", "forward", -1), rules_marking_forwarded_packets());
 
     // These chains reject connections that lead to no endpoint.
     add_chain("forward", hook("filter", "forward", 0), forward_rules());
     add_chain("output-filter", hook("filter", "output", 0), output_filter_rules(family, config));
     add_chain("input", hook("filter", "input", 0), input_rules(family));
-    add_chain("refuse", None, refuse_rules(family, config));
+    add_chain("refuse", None, rules_for_services_without_endpoints(family, config));
     add_chain("rejection", None, rejection_rules(family));
 
     // These chains protect the host's loopback, and store the original kernel settings.
@@ -242,7 +242,7 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
 }
 
 /// Adds the map elements that send port 53 of the cluster's DNS address to the chain `dns`.
-fn add_dns_frontends(fragment: &mut Fragment, config: &BaseConfig) {
+fn add_dns_redirect_map_elements(fragment: &mut Fragment, config: &BaseConfig) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let key = Key::Address(config.cluster_dns, protocol, 53);
         let comment = Some("the node's DNS server".to_owned());
@@ -270,7 +270,7 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
 
 /// Changes the chain `refuse` so that it allows packets to `networks`, which are the host's
 /// networks within the service range. If there are such networks, the chain `dns` is also renamed.
-pub(crate) fn exempt_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
+pub(crate) fn allow_packets_to_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
     if networks.is_empty() {
         return;
     }
@@ -324,16 +324,16 @@ fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
 
 /// Returns the rules that mark every packet of a masqueraded connection whose client and endpoint
 /// are both outside the pod network. The host's firewall accepts marked packets.
-fn transit_rules() -> Vec<Rule> {
+fn rules_marking_forwarded_packets() -> Vec<Rule> {
     let skip_pod_traffic =
         |interface| vec![matches(meta(interface), "==", "skiff*"), verdict("return")];
     let rules = [
         skip_pod_traffic("iifname"),
         skip_pod_traffic("oifname"),
         // Copy the mark from the first packet to the connection.
-        vec![translated(), packet_is_marked(), mark_connection()],
+        vec![translated(), match_packet_masquerade_mark(), mark_connection()],
         // Copy the mark from the connection to every later packet.
-        vec![translated(), connection_is_marked(), mark_packet()],
+        vec![translated(), match_connection_masquerade_mark(), mark_packet()],
     ];
     rules.map(Rule::from).into()
 }
@@ -347,7 +347,7 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     // The chain `prerouting` has marked the connections from outside the cluster to a cluster IP.
     let to_cluster_ip =
         matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
-    let from_outside = [to_cluster_ip.clone(), connection_is_marked()];
+    let from_outside = [to_cluster_ip.clone(), match_connection_masquerade_mark()];
 
     // A client on this node may use a source address that the outgoing interface does not have.
     let from_node = [
@@ -360,7 +360,7 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     ];
 
     vec![
-        masquerade_if(&[packet_is_marked()]),
+        masquerade_if(&[match_packet_masquerade_mark()]),
         masquerade_if(&from_loopback),
         masquerade_if(&from_outside),
         masquerade_if(&from_node),
@@ -421,13 +421,14 @@ fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
 /// process on the host instead.
 fn input_rules(family: Family) -> Vec<Rule> {
     let is_new = matches(connection_state(), "in", "new");
-    let has_no_endpoints = matches(frontend_key(family, Scope::Address), "==", "@refused");
+    let has_no_endpoints =
+        matches(packet_destination_key(family, Scope::Address), "==", "@refused");
     vec![Rule::from(vec![is_new, has_no_endpoints, goto("rejection")])]
 }
 
 /// Returns the rules that find new connections to a Service address that has no endpoint, and send
 /// these connections to the chain `rejection`.
-fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
+fn rules_for_services_without_endpoints(family: Family, config: &BaseConfig) -> Vec<Rule> {
     const SYN: i32 = 0x02;
     const ACK: i32 = 0x10;
 
@@ -435,7 +436,8 @@ fn refuse_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let not_from_pod = matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr));
     let not_first_segment = matches(json!({"&": [header("tcp", "flags"), SYN | ACK]}), "!=", SYN);
     let to_service_range = matches(ip(family, "daddr"), "==", prefix(config.service_cidr));
-    let has_no_endpoints = matches(frontend_key(family, Scope::Address), "==", "@refused");
+    let has_no_endpoints =
+        matches(packet_destination_key(family, Scope::Address), "==", "@refused");
     let rules = [
         // Allow open connections, even if they are so old that conntrack does not know them.
         vec![is_established, verdict("return")],
@@ -469,8 +471,8 @@ fn loopback_guard_rules(family: Family) -> Vec<Rule> {
 
 /// Returns the rules that check the client of a new connection, and then look up the destination in
 /// the maps of frontends.
-fn dispatch_rules(family: Family) -> Vec<Rule> {
-    let look_up = |scope| look_up_verdict(family, scope, MapName::Frontends(scope));
+fn rules_for_service_lookup(family: Family) -> Vec<Rule> {
+    let look_up = |scope| goto_chain_for_destination(family, scope, MapName::Frontends(scope));
 
     // A node port is open only at the addresses of this host.
     let mut node_ports = vec![is_local(family, "daddr", "==")];
@@ -524,7 +526,7 @@ mod tests {
 
     #[test]
     fn every_jump_of_the_base_has_its_chain() {
-        let base = plan_base(&BaseConfig::example());
+        let base = plan_base(&BaseConfig::default_config_for_tests());
         let statements =
             base.chains.values().flat_map(|chain| &chain.rules).flat_map(|rule| &rule.statements);
         for statement in statements {

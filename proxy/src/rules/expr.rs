@@ -12,7 +12,7 @@ use super::{MASQUERADE_MARK, MapName, Scope};
 
 /// Returns the key by which maps look up a packet: `ip daddr . meta l4proto . th dport`. The key
 /// for a node port does not include the address.
-pub(super) fn frontend_key(family: Family, scope: Scope) -> Json {
+pub(super) fn packet_destination_key(family: Family, scope: Scope) -> Json {
     let dport = header("th", "dport");
     match scope {
         Scope::Address => json!({"concat": [ip(family, "daddr"), meta("l4proto"), dport]}),
@@ -21,19 +21,19 @@ pub(super) fn frontend_key(family: Family, scope: Scope) -> Json {
 }
 
 /// Looks up the packet's frontend in a map, and follows the verdict there: `FRONTEND vmap @MAP`.
-pub(super) fn look_up_verdict(family: Family, scope: Scope, map: MapName) -> Json {
-    json!({"vmap": {"key": frontend_key(family, scope), "data": format!("@{map}")}})
+pub(super) fn goto_chain_for_destination(family: Family, scope: Scope, map: MapName) -> Json {
+    json!({"vmap": {"key": packet_destination_key(family, scope), "data": format!("@{map}")}})
 }
 
 /// Redirects a connection to the address and port that two maps contain for its frontend: `dnat to
 /// FRONTEND map @ADDRESSES : FRONTEND map @PORTS`.
-pub(super) fn dnat_to_maps(
+pub(super) fn dnat_to_endpoint_from_maps(
     family: Family,
     scope: Scope,
     addresses: MapName,
     ports: MapName,
 ) -> Json {
-    let key = || frontend_key(family, scope);
+    let key = || packet_destination_key(family, scope);
     let look_up = |map: MapName| json!({"map": {"key": key(), "data": format!("@{map}")}});
     json!({"dnat": {"addr": look_up(addresses), "port": look_up(ports)}})
 }
@@ -44,7 +44,7 @@ pub(super) fn mark_packet() -> Json {
 }
 
 /// Tests whether the packet is marked for masquerading: `meta mark & 0x4000 == 0x4000`.
-pub(super) fn packet_is_marked() -> Json {
+pub(super) fn match_packet_masquerade_mark() -> Json {
     has_service_mark(meta("mark"))
 }
 
@@ -55,7 +55,7 @@ pub(super) fn mark_connection() -> Json {
 }
 
 /// Tests whether the connection is marked for masquerading: `ct mark & 0x4000 == 0x4000`.
-pub(super) fn connection_is_marked() -> Json {
+pub(super) fn match_connection_masquerade_mark() -> Json {
     has_service_mark(json!({"ct": {"key": "mark"}}))
 }
 

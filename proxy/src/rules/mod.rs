@@ -191,7 +191,7 @@ pub enum SetType {
 
 impl SetType {
     /// Returns the command that creates an empty set or map of this type.
-    fn plan_add(self, family: Family, name: &str) -> Json {
+    fn plan_create_set_or_map(self, family: Family, name: &str) -> Json {
         let table = Table::of(family, TABLE);
         let key_type = |scope| match scope {
             Scope::Address => json!([family.nft_address(), "inet_proto", "inet_service"]),
@@ -339,7 +339,7 @@ pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> 
     // Create the new sets, maps and chains. They are still empty.
     for (name, set) in &desired.sets {
         if !observed.sets.contains_key(name) {
-            commands.push(set.plan_add(family, name));
+            commands.push(set.plan_create_set_or_map(family, name));
         }
     }
     for (name, chain) in &desired.chains {
@@ -362,8 +362,8 @@ pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> 
         }
     }
 
-    plan_element_changes(&mut commands, table, observed, desired);
-    plan_deletion_of_unused(&mut commands, table, observed, desired);
+    plan_map_and_set_element_changes(&mut commands, table, observed, desired);
+    plan_deleting_unused_chains_and_sets(&mut commands, table, observed, desired);
     commands
 }
 
@@ -371,7 +371,7 @@ pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> 
 ///
 /// An element whose value changes is deleted and added again. Each map gets at most one command
 /// for all deletions, and one command for all additions.
-fn plan_element_changes(
+fn plan_map_and_set_element_changes(
     commands: &mut Vec<Json>,
     table: Table<'_>,
     observed: &Fragment,
@@ -400,7 +400,7 @@ fn plan_element_changes(
 
 /// Appends the commands that delete the chains and sets that are in `observed`, but not in
 /// `desired`.
-fn plan_deletion_of_unused(
+fn plan_deleting_unused_chains_and_sets(
     commands: &mut Vec<Json>,
     table: Table<'_>,
     observed: &Fragment,

@@ -27,11 +27,11 @@ use skiff_hostnet::nft::Table;
 use skiff_hostnet::nft::expr::{matches, verdict};
 use skiff_ip::Family;
 
-use super::expr::look_up_verdict;
+use super::expr::goto_chain_for_destination;
 use super::service::NodeContext;
 use super::shared::Target;
 use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, TABLE, Value};
-use crate::view::{ExternalIpRank, ExternalIpRanks, ObjectName, Protocol, View};
+use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, View};
 
 /// Returns the name of the Service `default/kubernetes`, whose endpoints are the API servers.
 pub fn api_service() -> ObjectName {
@@ -90,28 +90,32 @@ fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
 
 /// Returns whether the frontend `key` of a Service gets no rules, because its external IP has the
 /// rank `Served` or `Ignored`.
-pub(crate) fn is_excluded_by_rank(view: &View, name: &ObjectName, key: &Key) -> bool {
+pub(crate) fn is_external_ip_port_unavailable(view: &View, name: &ObjectName, key: &Key) -> bool {
     let Key::Address(ip, protocol, port) = *key else { return false };
-    let Some(ranks) = view.ranks.get(name) else { return false };
-    let rank = ranks.get(&(ip, protocol, port));
-    matches!(rank, Some(ExternalIpRank::Served | ExternalIpRank::Ignored))
+    let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
+    let priority = priorities.get(&(ip, protocol, port));
+    matches!(priority, Some(ExternalIpPriority::Served | ExternalIpPriority::Ignored))
 }
 
 /// Returns whether a Service gets its frontends only after the Services of administrators have got
 /// their frontends.
-pub(crate) fn has_low_priority(view: &View, name: &ObjectName) -> bool {
-    let Some(ranks) = view.ranks.get(name) else { return false };
-    ranks
-        .values()
-        .any(|rank| matches!(rank, ExternalIpRank::AfterServices | ExternalIpRank::AfterNode))
+pub(crate) fn service_yields_to_admin_services(view: &View, name: &ObjectName) -> bool {
+    let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
+    priorities.values().any(|priority| {
+        matches!(priority, ExternalIpPriority::AfterServices | ExternalIpPriority::AfterNode)
+    })
 }
 
 /// Changes the rules of a Service so that the late chains handle its frontends of the rank
 /// [`ExternalIpRank::AfterNode`].
-pub(crate) fn move_to_late_chains(view: &View, name: &ObjectName, fragment: &mut Fragment) {
-    let Some(ranks) = view.ranks.get(name) else { return };
-    for (&(ip, protocol, port), rank) in ranks {
-        if *rank != ExternalIpRank::AfterNode {
+pub(crate) fn move_external_ips_to_fallback_chains(
+    view: &View,
+    name: &ObjectName,
+    fragment: &mut Fragment,
+) {
+    let Some(priorities) = view.external_ip_priorities.get(name) else { return };
+    for (&(ip, protocol, port), priority) in priorities {
+        if *priority != ExternalIpPriority::AfterNode {
             continue;
         }
         let key = Key::Address(ip, protocol, port);
@@ -134,21 +138,23 @@ pub(crate) fn move_to_late_chains(view: &View, name: &ObjectName, fragment: &mut
 
 /// Returns whether any Service has an external IP that must yield to everything else on this node.
 /// Only such an address needs the late chains.
-pub(crate) fn needs_late_chains(view: &View) -> bool {
-    let mut all_ranks = view.ranks.values().flat_map(ExternalIpRanks::values);
-    all_ranks.any(|rank| *rank == ExternalIpRank::AfterNode)
+pub(crate) fn needs_external_ip_fallback_chains(view: &View) -> bool {
+    let mut all_priorities =
+        view.external_ip_priorities.values().flat_map(ExternalIpPriorities::values);
+    all_priorities.any(|priority| *priority == ExternalIpPriority::AfterNode)
 }
 
 /// Adds the late chains, which look up a connection after the rules for host ports and for Docker's
 /// ports have had their chance.
-pub(crate) fn add_late_chains(ruleset: &mut Fragment, family: Family) {
+pub(crate) fn add_external_ip_fallback_chains(ruleset: &mut Fragment, family: Family) {
     // The chain `postpone` lets a packet leave the usual chains without DNAT.
     let accept = Rule::from(vec![verdict("accept")]);
     ruleset.chains.insert("postpone".into(), Chain::regular(vec![accept]));
 
     // The usual chains have the priority -100, so chains with the priority -90 run later.
     for hook in ["prerouting", "output"] {
-        let look_up = look_up_verdict(family, Scope::Address, MapName::Frontends(Scope::Address));
+        let look_up =
+            goto_chain_for_destination(family, Scope::Address, MapName::Frontends(Scope::Address));
         let rules = vec![Rule::from(vec![look_up])];
         let chain = Chain { hook: Some(Hook { kind: "nat", hook, priority: -90 }), rules };
         ruleset.chains.insert(format!("late-{hook}"), chain);
@@ -158,7 +164,7 @@ pub(crate) fn add_late_chains(ruleset: &mut Fragment, family: Family) {
 /// Plans the rule that gives a server on this host priority over the late chains, even if the
 /// server starts later. The rule needs a separate transaction, because the kernel module
 /// `nft_socket` may be missing.
-pub(crate) fn plan_local_server_rule(family: Family) -> Vec<Json> {
+pub(crate) fn plan_rule_preferring_host_servers(family: Family) -> Vec<Json> {
     let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
     let rule = Rule::from(vec![has_socket, verdict("accept")]);
     vec![Table::of(family, TABLE).rule("insert", "late-prerouting", &rule)]

@@ -20,7 +20,7 @@ use skiff_hostnet::local_sets::is_local;
 use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, random, verdict};
 use skiff_ip::Family;
 
-use super::expr::{dnat_to_maps, mark_packet};
+use super::expr::{dnat_to_endpoint_from_maps, mark_packet};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
 /// A range of indexes in a frontend's list of endpoints.
@@ -95,7 +95,7 @@ const SMALL_CHAIN_MAX_ENDPOINTS: u16 = 16;
 impl Target {
     /// Returns the shared chains that this target needs: the pick chains to which the target leads,
     /// and the target itself. The endpoint chains are not included.
-    fn required_shared_chains(&self) -> Vec<Self> {
+    fn required_endpoint_selection_chains(&self) -> Vec<Self> {
         let mut chains = Vec::new();
         let mut add_pick_chain = |scope: Scope, span: Span| {
             // There is no chain that selects from an empty range.
@@ -158,7 +158,7 @@ impl Target {
                     goto(&Self::Pick(*scope, *local).to_string())
                 };
                 let pick_all = Self::Pick(*scope, *all).to_string();
-                external_local_rules(cluster_cidr, &pick_all, outside_verdict)
+                rules_for_local_external_traffic_policy(cluster_cidr, &pick_all, outside_verdict)
             }
         }
     }
@@ -188,12 +188,12 @@ impl SharedChains {
     ) -> (Fragment, Fragment) {
         // Count the new references first, so that a chain in both lists is not deleted.
         let mut to_create = Fragment::default();
-        for target in added.flat_map(Target::required_shared_chains) {
+        for target in added.flat_map(Target::required_endpoint_selection_chains) {
             self.add_reference(target, cluster_cidr, &mut to_create);
         }
 
         let mut to_delete = Fragment::default();
-        for target in dropped.flat_map(Target::required_shared_chains) {
+        for target in dropped.flat_map(Target::required_endpoint_selection_chains) {
             self.remove_reference(&target, &mut to_delete);
         }
         (to_delete, to_create)
@@ -242,7 +242,7 @@ impl SharedChains {
             // Redirect the connection to the frontend's endpoint with this index:
             // meta l4proto { tcp, udp, sctp } dnat to
             //     FRONTEND map @service-address-0 : FRONTEND map @service-port-0
-            let redirect = dnat_to_maps(family, scope, address_map, port_map);
+            let redirect = dnat_to_endpoint_from_maps(family, scope, address_map, port_map);
             let chain = Chain::regular(vec![Rule::from(vec![has_ports(), redirect])]);
 
             fragment.chains.insert(endpoint_chain_name(scope, index), chain);
@@ -263,7 +263,7 @@ impl SharedChains {
 /// ip saddr @local meta mark set meta mark | 0x4000 goto service-pick-0-3
 /// goto service-pick-0-1                     # or drop, if this node has no endpoint
 /// ```
-pub(super) fn external_local_rules(
+pub(super) fn rules_for_local_external_traffic_policy(
     cluster_cidr: IpNet,
     pick_all: &str,
     outside_verdict: Json,

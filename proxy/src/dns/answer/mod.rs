@@ -152,7 +152,7 @@ pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer
         },
         [prefix_labels @ .., service, namespace, "svc"] => {
             let service = ObjectName::new(namespace, service);
-            answer_service(name, prefix_labels, &service, kind, zone, view)
+            answer_query_for_service_name(name, prefix_labels, &service, kind, zone, view)
         }
         _ => Answer::NoName,
     }
@@ -171,7 +171,7 @@ fn answer_apex(name: &Name, kind: RecordType, zone: &Zone) -> Answer {
 
 /// Answers a query for the name of a Service, or for a name under it. `prefix_labels` are the
 /// labels before the Service's name: none, an endpoint's host name, or a port and a protocol.
-fn answer_service(
+fn answer_query_for_service_name(
     name: &Name,
     prefix_labels: &[&str],
     service_name: &ObjectName,
@@ -186,7 +186,7 @@ fn answer_service(
         if !prefix_labels.is_empty() || target.parse::<IpAddr>().is_ok() {
             return Answer::NoName;
         }
-        return answer_alias(name, target, kind, zone, view);
+        return answer_query_for_external_name(name, target, kind, zone, view);
     }
 
     let targets = match prefix_labels {
@@ -224,7 +224,13 @@ fn answer_service(
 
 /// Answers a query for an ExternalName Service, which is an alias for `target`. If the target is
 /// another ExternalName Service in the cluster, that alias is followed too.
-fn answer_alias(name: &Name, target: &str, kind: RecordType, zone: &Zone, view: &View) -> Answer {
+fn answer_query_for_external_name(
+    name: &Name,
+    target: &str,
+    kind: RecordType,
+    zone: &Zone,
+    view: &View,
+) -> Answer {
     let to_absolute_name =
         |text: &str| Name::from_ascii(format!("{}.", text.trim_end_matches('.')));
     let Ok(mut target) = to_absolute_name(target) else { return Answer::NoData };

@@ -30,7 +30,7 @@ use skiff_ip::Family;
 use super::TrafficPolicy;
 use super::choice::EndpointChoice;
 use crate::rules::expr::mark_packet;
-use crate::rules::shared::external_local_rules;
+use crate::rules::shared::rules_for_local_external_traffic_policy;
 use crate::rules::{Chain, Fragment, Rule, SetType};
 use crate::view::{ObjectName, ServicePort};
 
@@ -50,7 +50,7 @@ impl SessionAffinity {
     }
 
     /// Adds all chains and sets that the port needs for session affinity.
-    pub(super) fn add_chains_and_sets(
+    pub(super) fn add_affinity_chains_and_sets(
         &self,
         fragment: &mut Fragment,
         choice: &EndpointChoice,
@@ -72,8 +72,11 @@ impl SessionAffinity {
         // The chains for the two internal traffic policies select an endpoint.
         let all_endpoints = &choice.endpoints[choice.cluster_wide.clone()];
         let local_endpoints = &choice.endpoints[choice.local.clone()];
-        add_first_chain(TrafficPolicy::Internal, self.selection_rules(all_endpoints));
-        add_first_chain(TrafficPolicy::InternalLocal, self.selection_rules(local_endpoints));
+        add_first_chain(TrafficPolicy::Internal, self.endpoint_selection_rules(all_endpoints));
+        add_first_chain(
+            TrafficPolicy::InternalLocal,
+            self.endpoint_selection_rules(local_endpoints),
+        );
 
         // The chains for the two external traffic policies mark packets for masquerading where
         // necessary, and then continue with one of the chains above. For example:
@@ -81,14 +84,15 @@ impl SessionAffinity {
         let pick_all = self.first_chain_name(TrafficPolicy::Internal);
         let pick_local = self.first_chain_name(TrafficPolicy::InternalLocal);
         let external = vec![Rule::from(vec![mark_packet(), goto(&pick_all)])];
-        let external_local = external_local_rules(cluster_cidr, &pick_all, goto(&pick_local));
+        let external_local =
+            rules_for_local_external_traffic_policy(cluster_cidr, &pick_all, goto(&pick_local));
         add_first_chain(TrafficPolicy::External, external);
         add_first_chain(TrafficPolicy::ExternalLocal, external_local);
     }
 
     /// Returns the rules that send a known client to its previous endpoint, and any other client to
     /// a random endpoint. If there are no endpoints, the rules drop the packet.
-    fn selection_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
+    fn endpoint_selection_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
         if endpoints.is_empty() {
             return vec![Rule::from(vec![verdict("drop")])];
         }

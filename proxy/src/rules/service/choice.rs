@@ -47,12 +47,12 @@ impl EndpointChoice {
     }
 
     /// Returns the indexes of the endpoints that the traffic policy `Local` uses.
-    pub(super) fn local_span(&self) -> Span {
+    pub(super) fn local_endpoint_indexes(&self) -> Span {
         span_from_range(&self.local)
     }
 
     /// Returns the indexes of the endpoints that the traffic policy `Cluster` uses.
-    pub(super) fn cluster_wide_span(&self) -> Span {
+    pub(super) fn cluster_wide_endpoint_indexes(&self) -> Span {
         span_from_range(&self.cluster_wide)
     }
 }
@@ -180,18 +180,20 @@ fn follow_topology_hints<'a>(
     ready: &EndpointsByAddress<'a>,
     node: &NodeContext,
 ) -> Option<EndpointsByAddress<'a>> {
-    if let Some(for_node) = endpoints_hinted_for(ready, &node.node_name, |hints| &hints.nodes) {
+    if let Some(for_node) =
+        endpoints_matching_topology_hint(ready, &node.node_name, |hints| &hints.nodes)
+    {
         return Some(for_node);
     }
     let zone = node.zone.as_ref()?;
-    endpoints_hinted_for(ready, zone, |hints| &hints.zones)
+    endpoints_matching_topology_hint(ready, zone, |hints| &hints.zones)
 }
 
 /// Returns the ready endpoints whose hints list `location`, which is the name of a node or a zone.
 /// `locations_in` selects either the nodes or the zones from the hints of an endpoint.
 ///
 /// Returns `None` if any endpoint lacks this kind of hint, or if no endpoint lists `location`.
-fn endpoints_hinted_for<'a>(
+fn endpoints_matching_topology_hint<'a>(
     ready: &EndpointsByAddress<'a>,
     location: &String,
     locations_in: fn(&Hints) -> &Vec<String>,

@@ -114,7 +114,7 @@ impl TrafficPolicy {
 
 /// An address and port, or a node port, at which clients reach a Service.
 #[derive(Clone, Copy)]
-struct Frontend {
+struct ServiceAddress {
     /// The destination of the clients' packets, which is the key in the nftables maps.
     key: Key,
     /// The traffic policy that applies to connections to this frontend.
@@ -125,7 +125,7 @@ struct Frontend {
 /// frontend is external, and false if the frontend is a cluster IP.
 pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, bool)> {
     let frontends =
-        service.ports.iter().flat_map(move |port| frontends_of_port(service, port, family));
+        service.ports.iter().flat_map(move |port| addresses_of_service_port(service, port, family));
     frontends.map(|frontend| (frontend.key, frontend.policy.is_external()))
 }
 
@@ -152,7 +152,7 @@ pub fn plan_service(
         let backend = PortBackend::new(name, entry, service, port, node);
 
         // Frontends: lead each address and node port of the Service to these endpoints.
-        for frontend in frontends_of_port(service, port, node.family()) {
+        for frontend in addresses_of_service_port(service, port, node.family()) {
             if is_free(frontend.key, frontend.policy.is_external()) {
                 backend.add_frontend(&mut fragment, frontend);
                 sources::restrict_clients(&mut fragment, name, service, frontend.key, node);
@@ -161,14 +161,22 @@ pub fn plan_service(
 
         // Affinity: add the chains that send a known client to the same endpoint as before.
         if let Some(affinity) = &backend.affinity {
-            affinity.add_chains_and_sets(&mut fragment, &backend.choice, node.cluster_cidr);
+            affinity.add_affinity_chains_and_sets(
+                &mut fragment,
+                &backend.choice,
+                node.cluster_cidr,
+            );
         }
     }
     fragment
 }
 
 /// Returns all frontends of a Service's port in one IP family.
-fn frontends_of_port(service: &Service, port: &ServicePort, family: Family) -> Vec<Frontend> {
+fn addresses_of_service_port(
+    service: &Service,
+    port: &ServicePort,
+    family: Family,
+) -> Vec<ServiceAddress> {
     let mut frontends = Vec::new();
 
     // The cluster IPs follow `internalTrafficPolicy`.
@@ -176,7 +184,8 @@ fn frontends_of_port(service: &Service, port: &ServicePort, family: Family) -> V
         if service.internal_local { TrafficPolicy::InternalLocal } else { TrafficPolicy::Internal };
     for &ip in &service.cluster_ips {
         if Family::of(ip) == family {
-            frontends.push(Frontend { key: Key::Address(ip, port.protocol, port.port), policy });
+            frontends
+                .push(ServiceAddress { key: Key::Address(ip, port.protocol, port.port), policy });
         }
     }
 
@@ -185,11 +194,12 @@ fn frontends_of_port(service: &Service, port: &ServicePort, family: Family) -> V
         if service.external_local { TrafficPolicy::ExternalLocal } else { TrafficPolicy::External };
     for &ip in service.external_ips.union(&service.balancer_ips) {
         if Family::of(ip) == family {
-            frontends.push(Frontend { key: Key::Address(ip, port.protocol, port.port), policy });
+            frontends
+                .push(ServiceAddress { key: Key::Address(ip, port.protocol, port.port), policy });
         }
     }
     if let Some(node_port) = port.node_port {
-        frontends.push(Frontend { key: Key::NodePort(port.protocol, node_port), policy });
+        frontends.push(ServiceAddress { key: Key::NodePort(port.protocol, node_port), policy });
     }
     frontends
 }
@@ -224,11 +234,11 @@ impl PortBackend {
     }
 
     /// Adds the map elements that send the connections of one frontend to this backend.
-    fn add_frontend(&self, fragment: &mut Fragment, frontend: Frontend) {
-        let Frontend { key, policy } = frontend;
+    fn add_frontend(&self, fragment: &mut Fragment, frontend: ServiceAddress) {
+        let ServiceAddress { key, policy } = frontend;
         let scope = key.scope();
-        let local = self.choice.local_span();
-        let all = self.choice.cluster_wide_span();
+        let local = self.choice.local_endpoint_indexes();
+        let all = self.choice.cluster_wide_endpoint_indexes();
         let comment = Some(self.description.chars().take(MAX_COMMENT_CHARS).collect::<String>());
 
         let has_endpoints = match policy {
@@ -267,11 +277,11 @@ impl PortBackend {
         };
         let element = Element { value: Value::Verdict(target), comment };
         fragment.elements.insert((MapName::Frontends(scope), key), element);
-        self.add_endpoint_elements(fragment, key);
+        self.add_endpoints_to_nftables_maps(fragment, key);
     }
 
     /// Adds the address and port of each endpoint to the maps for the endpoint's index.
-    fn add_endpoint_elements(&self, fragment: &mut Fragment, key: Key) {
+    fn add_endpoints_to_nftables_maps(&self, fragment: &mut Fragment, key: Key) {
         let scope = key.scope();
         let indexes = 0..u16::MAX;
         for (index, endpoint) in indexes.zip(&self.choice.endpoints) {

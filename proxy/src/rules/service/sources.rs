@@ -60,7 +60,7 @@ fn restrict_to_source_ranges(
         rules.push(Rule::from(vec![verdict("drop")]));
         Chain::regular(rules)
     });
-    send_through_chain(fragment, key, chain_name);
+    send_packets_through_client_check(fragment, key, chain_name);
 }
 
 /// Restricts a frontend to this machine and its pods. Without this check, other machines could
@@ -78,11 +78,11 @@ fn restrict_to_this_machine(fragment: &mut Fragment, name: &ObjectName, key: Key
 
     let chain_name = format!("sources/{name}");
     fragment.chains.insert(chain_name.clone(), Chain::regular(rules));
-    send_through_chain(fragment, key, chain_name);
+    send_packets_through_client_check(fragment, key, chain_name);
 }
 
 /// Adds the element of the map `source-ranges` that sends a frontend's packets through a chain.
-fn send_through_chain(fragment: &mut Fragment, key: Key, chain_name: String) {
+fn send_packets_through_client_check(fragment: &mut Fragment, key: Key, chain_name: String) {
     let element = Element { value: Value::Verdict(Target::Own(chain_name)), comment: None };
     fragment.elements.insert((MapName::SourceRanges, key), element);
 }
