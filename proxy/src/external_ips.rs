@@ -1,10 +1,13 @@
 //! Prevents a Service's `externalIPs` from taking over the ports that nodes already use.
 //!
-//! A Service can list a node's address as an external IP. Even then, the Service never gets a port
-//! that is the node port of an older Service. If the Service belongs to a `skiff user` account,
-//! everything else on the node has priority over the Service. Only that node knows which servers
-//! run on it. The other nodes therefore send such connections to the node without translating their
-//! destination.
+//! A Service can list a node's address as an external IP. Two limits then apply:
+//!
+//! - The Service never gets a port that is the node port of an older Service.
+//! - If the Service belongs to an account that was created with `skiff user`, the Service gets only
+//!   the connections that nothing else on the node accepts.
+//!
+//! Only the node with that address knows which servers run on it. The other nodes therefore send
+//! connections for an account's Service to that node, without translating their destination.
 //!
 //! This module watches Nodes and the namespaces of the accounts, but only while at least one
 //! Service has external IPs.
@@ -24,8 +27,9 @@ use socket2::{Domain, Socket, Type};
 
 use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, Service, View};
 
-/// Decides which ports at the external IPs of Services get a lower priority (a rank), or no rules
-/// at all.
+/// Resolves conflicts about the ports at the external IPs of Services. For each such port, it
+/// decides whether other Services or servers have priority, and whether the Service gets nftables
+/// rules for the port.
 pub(crate) struct ExternalIpConflictResolver {
     client: Client,
     /// The names of the Services that have external IPs.
@@ -50,8 +54,8 @@ impl ExternalIpConflictResolver {
         }
     }
 
-    /// Waits until the addresses of the nodes or the namespaces of the accounts change. This method
-    /// is cancel-safe.
+    /// Waits until the address of a node changes, or until the set of namespaces that belong to
+    /// `skiff user` accounts changes. This method is cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
         let Some((node_watch, account_watch)) = &mut self.watches else {
             return std::future::pending().await;
@@ -71,7 +75,8 @@ impl ExternalIpConflictResolver {
         }
     }
 
-    /// Returns `true` if the nodes and the accounts have been listed, or if no Service needs them.
+    /// Returns `true` if the Nodes and the namespaces of `skiff user` accounts have been listed.
+    /// Also returns `true` if these lists are not needed, because no Service has external IPs.
     pub(crate) fn is_synced(&self) -> bool {
         if self.watches.is_none() {
             return true;
@@ -79,10 +84,11 @@ impl ExternalIpConflictResolver {
         self.node_ips.objects().is_some() && self.account_namespaces.objects().is_some()
     }
 
-    /// Calculates the ranks of all external IPs again, and stores the ranks in `view`.
+    /// Calculates which priority each Service has for the ports at its external IPs. Stores the
+    /// result in `view`, the cache of Services.
     ///
-    /// `dirty` contains the Services that have changed. This method adds the Services whose ranks
-    /// have changed.
+    /// `dirty` contains the Services that have changed. This method adds the Services whose
+    /// priorities have changed.
     pub(crate) fn update_external_ip_priorities(
         &mut self,
         view: &mut View,
@@ -95,7 +101,8 @@ impl ExternalIpConflictResolver {
         self.services.retain(has_external_ips);
         self.services.extend(dirty.iter().filter(|name| has_external_ips(name)).cloned());
 
-        // Without such Services, stop the watches and forget their data.
+        // If no Service has external IPs, stop watching Nodes and namespaces, and forget their
+        // data.
         if self.services.is_empty() {
             self.watches = None;
             self.node_ips = Cache::default();
@@ -128,7 +135,8 @@ impl ExternalIpConflictResolver {
         view.external_ip_priorities = desired;
     }
 
-    /// Starts the watches of Nodes and of the accounts' namespaces, unless they already run.
+    /// Starts to watch the Nodes, and the namespaces that belong to `skiff user` accounts. Does
+    /// nothing if these watches already run.
     fn ensure_watches(&mut self) {
         if self.watches.is_some() {
             return;
@@ -139,8 +147,9 @@ impl ExternalIpConflictResolver {
         self.watches = Some((nodes.logging(warnings!()), accounts.logging(warnings!())));
     }
 
-    /// Returns the ranks of the ports at one Service's external IPs. A port with normal priority
-    /// gets no rank. `observed` contains the Service's previous ranks.
+    /// Returns the ports at one Service's external IPs for which the Service must give way to other
+    /// Services or servers, each with its priority. `observed` is the previous result for this
+    /// Service.
     fn plan_port_priorities(
         &self,
         name: &ObjectName,
@@ -165,14 +174,15 @@ impl ExternalIpConflictResolver {
                 let port = service_port.port;
                 let key = (ip, protocol, port);
 
-                // An account's Service yields to every node port of another Service. Any other
-                // Service yields only if the node port's Service is at least as old.
+                // Check whether another Service has this port as its node port, and may keep it.
+                // The other Service always wins against a Service of a `skiff user` account.
+                // Otherwise, it wins only if it is at least as old.
                 let yields_to_node_port =
                     node_port_owners.get(&(protocol, port)).is_some_and(|owner| {
                         *owner != service && (is_account || owner.created_at <= service.created_at)
                     });
-                // Once a server was seen on the port, the rank remains `Served`. Otherwise, the
-                // Service could take the port while the server restarts.
+                // Once a server on this node was seen on the port, the port continues to count as
+                // used. Otherwise, the Service could take the port while the server restarts.
                 let is_used_by_local_server = || {
                     let previous_priority = observed.and_then(|previous| previous.get(&key));
                     previous_priority == Some(&ExternalIpPriority::Served)
@@ -182,14 +192,16 @@ impl ExternalIpConflictResolver {
                 let priority = if is_on_any_node && yields_to_node_port {
                     ExternalIpPriority::Ignored
                 } else if !is_account {
-                    // An administrator's Service has normal priority on all other ports.
+                    // The Service belongs to an administrator and has lost no conflict with a node
+                    // port, so it keeps its normal priority.
                     continue;
                 } else if is_on_this_node && is_used_by_local_server() {
                     ExternalIpPriority::Served
                 } else if is_on_this_node {
                     ExternalIpPriority::AfterNode
                 } else if is_on_any_node {
-                    // The address belongs to another node, which decides about the port.
+                    // The external IP belongs to another node. Only that node knows whether the
+                    // port is free, so this node creates no rules for it.
                     ExternalIpPriority::Ignored
                 } else {
                     ExternalIpPriority::AfterServices
@@ -203,12 +215,13 @@ impl ExternalIpConflictResolver {
 
 /// Returns `true` if `ip` is a local address of this node.
 fn is_address_of_this_node(ip: IpAddr) -> bool {
-    // Binding also detects an address that is on no interface, but that a route makes local. Load
-    // balancers on Google Cloud use such routes.
+    // Test the address by binding a socket to it. This also detects an address that is on no
+    // interface, but that a route makes local. Load balancers on Google Cloud use such routes.
     if try_bind(ip, Protocol::Tcp, 0).is_err() {
         return false;
     }
-    // If the kernel allows binding to any address, the test above proves nothing.
+    // If the kernel lets sockets bind to any address, a successful `bind` does not prove that the
+    // address is local. Search the network interfaces instead.
     if allows_nonlocal_bind(ip) {
         return local::interface_with(ip).is_ok_and(|interface| interface.is_some());
     }

@@ -80,7 +80,8 @@ impl HealthChecks {
             let desired =
                 view.entry(name).and_then(|entry| plan_health_check(name, entry, &self.node_name));
 
-            // If the port is the same, the running server only needs the new response.
+            // If the Service's health check server already listens on the right port, only replace
+            // the HTTP response that the server sends.
             if let Some(server) = self.servers.get(name)
                 && let Some((port, response)) = &desired
                 && server.port == *port
@@ -89,7 +90,8 @@ impl HealthChecks {
                 continue;
             }
 
-            // Otherwise, stop the old server, and start a new server if one is needed.
+            // The Service's health check port is new, changed or removed. Stop the old server if
+            // there is one, and start a new server if one is needed.
             if let Some(server) = self.servers.remove(name) {
                 server.task.abort();
             }

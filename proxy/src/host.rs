@@ -117,8 +117,9 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
         added.map_err(|source| HostError::Route { action: "add", source })?;
     }
 
-    // Remove the route to the range if it is not needed. Also remove such a route if it has
-    // another metric, because the kernel replaces only a route with the same metric.
+    // Remove the proxy's route to the service range if the route is not needed. Also remove it if
+    // its metric (the route's priority) is outdated, because a new route replaces only a route with
+    // the same metric.
     for route in observed {
         let has_current_metric =
             route.attributes.contains(&RouteAttribute::Priority(route::LAST_RESORT));
@@ -135,8 +136,9 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
 pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Result<(), HostError> {
     ensure_routes_with_source_ip(Family::V4.private(), LOOPBACK_INDEX, service_ips).await?;
 
-    // The IPv6 routes need a source address that is on an interface. Skip them if no interface has
-    // the offline address.
+    // The IPv6 routes need a source address that is on an interface. They use the fixed address
+    // that Skiff gives to a machine without a network. Skip the routes if no interface has that
+    // address.
     let offline_ip = Family::V6.offline();
     let interface = local::interface_with(offline_ip).map_err(HostError::Socket)?;
     let Some(interface) = interface else { return Ok(()) };
@@ -146,8 +148,11 @@ pub(crate) async fn ensure_local_service_routes(service_ips: &[IpAddr]) -> Resul
     ensure_routes_with_source_ip(offline_ip, interface_index, service_ips).await
 }
 
-/// Ensures a route with the source address `source_ip` to each of the `service_ips` of the same IP
-/// family. Removes the proxy's routes with that source to all other single addresses.
+/// Ensures that the host has a route to each of the `service_ips`, with `source_ip` as the route's
+/// source address. Addresses of the other IP family are skipped.
+///
+/// Also removes the proxy's outdated routes. A route is outdated if it has this source address, and
+/// leads to a single address that is not in `service_ips`.
 async fn ensure_routes_with_source_ip(
     source_ip: IpAddr,
     interface_index: u32,
@@ -161,8 +166,8 @@ async fn ensure_routes_with_source_ip(
 
     for route in observe_routes(&handle, family).await? {
         let destination = route::network(&route);
-        // On a machine without a network, the route to the whole service range has the same source
-        // address. Only routes to single addresses are managed here.
+        // Manage only routes to single addresses here. On a machine without a network, the route to
+        // the whole service range also uses `source_ip`, and must not be removed.
         let is_single_address = destination.prefix_len() == destination.max_prefix_len();
         let is_managed_here = is_single_address
             && is_proxy_route(&route)
@@ -190,8 +195,9 @@ async fn ensure_routes_with_source_ip(
 fn has_usable_route_to(range: IpNet, routes: &[RouteMessage]) -> bool {
     let covering_routes =
         routes.iter().filter(|route| route::is_main(route) && route::covers(route, range));
-    // The route with the longest prefix wins. Among equal prefixes, `min_by_key` returns the first
-    // route. That route has the lowest metric, because the kernel lists routes in this order.
+    // Find the route that the kernel would use, which is the route with the longest prefix. Among
+    // equal prefixes, `min_by_key` returns the first route. That route has the lowest metric,
+    // because the kernel lists routes in this order.
     let best_route = covering_routes
         .min_by_key(|route| std::cmp::Reverse(route.header.destination_prefix_length));
     best_route.is_some_and(|route| route.header.kind == RouteType::Unicast)
@@ -232,10 +238,13 @@ fn desired_routes(service_cidr: IpNet, node_ips: Ips) -> io::Result<Vec<RouteMes
     };
     let mut routes = Vec::new();
 
-    // IPv4 routes the range over `lo`. IPv6 needs a real interface.
+    // Choose the interface for the route to the service range. IPv4 uses the loopback interface
+    // `lo`, but IPv6 needs a real interface.
     let mut interface_index = LOOPBACK_INDEX;
     if family == Family::V6 {
-        // This route makes the private IPv6 address local, although no interface has the address.
+        // Skiff uses the fixed IPv6 address `fd73:6b69:6666::1` for servers on this node, such as
+        // DNS. No interface has that address, so this route tells the kernel that the address is
+        // local.
         routes
             .push(route_to(local::loopback(family), LOOPBACK_INDEX).kind(RouteType::Local).build());
 
@@ -296,17 +305,18 @@ pub async fn keep_routes(
     // began.
     let mut next_check = Some(Instant::now());
     loop {
-        // Every branch of this `select!` is cancel-safe. The repair runs after the `select!`, so a
-        // repair that has started always finishes.
+        // Every branch of this `select!` is cancel-safe. Missing routes are restored after the
+        // `select!`, so that work is never interrupted.
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             changed = notices.changed() => {
                 changed.context("cannot receive the kernel's notifications about changed routes")?;
-                // Wait for the end of the burst, and for the back-off after recent repairs.
+                // Route changes often come in bursts, so wait a moment before checking the routes.
+                // Wait longer if the routes had to be restored recently.
                 let back_off_ends = pace.next(Instant::now());
                 let burst_ends = skiff_clock::after(Instant::now(), DEBOUNCE_DELAY);
                 let check_at = back_off_ends.max(burst_ends);
-                // Never postpone a check that is already planned.
+                // If an earlier check of the routes is already planned, keep its time.
                 next_check = Some(next_check.map_or(check_at, |planned| planned.min(check_at)));
                 continue;
             }

@@ -97,7 +97,8 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let serve_result = serve_until_cancelled(&config, client, ready, cancel).await;
 
-    // Restore the kernel's loopback setting even if the proxy has failed.
+    // Restore the kernel setting `route_localnet`, which allows routing of loopback addresses, even
+    // if the proxy has failed.
     let restore_result = loopback::restore_settings_except_for_pods(&config.data_dir).await;
     serve_result.and(restore_result)
 }
@@ -110,10 +111,12 @@ async fn serve_until_cancelled(
     ready: tokio::sync::watch::Sender<bool>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    // The main loop writes the view, and the DNS server reads the view.
+    // This cache contains all Services and their endpoints. The main loop updates the cache, and
+    // the DNS server reads it.
     let view = Arc::new(RwLock::new(View::default()));
 
-    // Bind the DNS server first, because the rules contain its address.
+    // Bind the DNS server first, because the nftables rules that redirect DNS queries need the
+    // server's address.
     let zone = Zone::new(
         &config.cluster_domain,
         config.cluster_dns,
@@ -175,7 +178,8 @@ async fn set_up_ip_family(
         format!("the cluster has an {family} service range, but no {family} pod range")
     })?;
 
-    // Collect the parameters of the rules. Only IPv4 needs a changed kernel setting.
+    // Collect the parameters of the nftables rules. They include the original value of the kernel
+    // setting `route_localnet`, which the proxy changes only for IPv4.
     let saved = match family {
         Family::V4 => host::former_settings(&config.data_dir).await?,
         Family::V6 => Vec::new(),

@@ -1,11 +1,13 @@
-//! Manages the kernel setting `route_localnet`, which allows packets with addresses in 127.0.0.0/8
-//! on interfaces other than `lo`.
+//! Manages the kernel setting `route_localnet`, which allows packets with loopback addresses
+//! (127.0.0.0/8) on interfaces other than `lo`. [`crate::rules::base`] explains why the proxy needs
+//! this setting.
 //!
-//! [`crate::rules::base`] explains why the proxy needs this setting. It also contains the chain
-//! `loopback-guard`, which keeps other machines from reaching the host's loopback addresses. Any
-//! process may flush that chain. The setting is therefore enabled for all interfaces only while the
-//! proxy runs and can restore the chain. When the proxy stops, the setting remains enabled only for
-//! the pods' interfaces, which other machines cannot reach.
+//! The setting alone would let other machines reach the host's loopback addresses. The nftables
+//! chain `loopback-guard` prevents this, but any process may flush that chain. The setting is
+//! therefore enabled for all interfaces only while the proxy runs and can restore the chain.
+//!
+//! When the proxy stops, the setting remains enabled only for the pods' interfaces, which other
+//! machines cannot reach.
 
 use std::io;
 use std::path::{Path, PathBuf};

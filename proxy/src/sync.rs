@@ -1,10 +1,10 @@
-//! Keeps the nftables table in the kernel equal to the planned ruleset.
+//! Keeps the proxy's nftables table in the kernel equal to the planned ruleset.
 //!
 //! Loading the rules of all Services after every change would be slow in a large cluster. So
-//! [`Rules`] remembers what it has loaded, and a pass normally applies only the difference.
+//! [`Rules`] remembers what it has loaded, and an update normally applies only the difference.
 //!
 //! This works only while the content of the table is known. The content is unknown after a failed
-//! transaction, or after another process has removed something from the table. The next pass then
+//! transaction, or after another process has removed something from the table. The next update then
 //! does a *full load*: it replaces the whole table in one transaction, so that packets always see a
 //! complete table.
 
@@ -40,9 +40,11 @@ use crate::view::{ObjectName, View, lock_for_reading};
 /// table, and a record of the rules that were applied last.
 #[derive(Debug)]
 pub struct Rules {
-    /// The parameters of the chains that do not depend on Services.
+    /// The parameters for planning the base chains. These nftables chains exist even if there are
+    /// no Services.
     base_config: BaseConfig,
-    /// The facts about this node that the rules of Services depend on.
+    /// The settings of this node that are needed to plan the rules of Services, such as its name,
+    /// zone and addresses.
     node: NodeContext,
     /// The networks of the host that lie within the service range.
     host_networks: Vec<IpNet>,
@@ -58,7 +60,8 @@ pub fn plan_ruleset(view: &View, base: &BaseConfig, node: &NodeContext) -> Fragm
 }
 
 impl Rules {
-    /// Creates the manager of a table. No rules are loaded yet.
+    /// Creates the manager of the proxy's nftables table for one IP family. No rules are loaded
+    /// yet.
     pub fn new(base: BaseConfig, node: NodeContext) -> Self {
         Self {
             base_config: base,
@@ -69,7 +72,8 @@ impl Rules {
         }
     }
 
-    /// Returns whether the next pass must load the whole table.
+    /// Returns whether the next update must replace the proxy's whole nftables table, instead of
+    /// applying only the changes.
     pub fn is_stale(&self) -> bool {
         self.applied.is_none()
     }
@@ -79,7 +83,8 @@ impl Rules {
         self.node.family()
     }
 
-    /// Sets the node's zone. If the zone has changed, the next pass loads the whole table.
+    /// Sets the node's topology zone. If the zone has changed, the next update replaces the
+    /// nftables rules of all Services.
     pub fn set_zone(&mut self, zone: Option<String>) {
         if self.node.zone != zone {
             self.node.zone = zone;
@@ -105,7 +110,8 @@ impl Rules {
             return;
         }
 
-        // Record the change, and request a full load.
+        // Store the host's new networks and addresses, and make the next update replace the whole
+        // nftables table.
         let is_first_read = self.host_addresses.is_none();
         self.host_networks = networks;
         self.host_addresses = Some(addresses);
@@ -114,8 +120,9 @@ impl Rules {
             return;
         }
 
-        // The full load has to wait for the Services from the masters, and the masters may be in
-        // one of these networks. So update the base rules now, to keep the masters reachable.
+        // The whole table can be loaded only after a master has sent the list of Services. But the
+        // masters may be in a host network within the service range, which the rules would block.
+        // So update the rules for the host's networks now, to keep the masters reachable.
         if let Err(err) = self.apply_base().await {
             warn!(
                 error = chain(&err),
@@ -163,7 +170,8 @@ impl Rules {
         let mut base = plan_base(&self.base_config);
         allow_packets_to_host_networks(&mut base, &self.host_networks);
 
-        // Every table of the proxy has the chain `saved`.
+        // Check whether the proxy's table exists by looking for the chain `saved`, which the table
+        // always contains.
         let table_exists =
             nft::observe(&["list", "chain", family.nft(), TABLE, "saved"]).await?.is_some();
         if table_exists {
@@ -173,17 +181,20 @@ impl Rules {
         }
     }
 
-    /// Plans the commands that update the host-specific parts of an existing table to `base`.
+    /// Plans the commands that update an existing nftables table of the proxy. Only the chains and
+    /// sets that depend on this host are changed. `base` contains the desired chains.
     fn plan_host_rules_update(&self, base: Fragment) -> Vec<Json> {
         let family = self.family();
         let table = Table::of(family, TABLE);
 
-        // `allow_packets_to_host_networks` may have renamed the chain `dns` in `base`. The existing table
-        // can use either name, so the chain is also updated under its original name.
+        // The chain for DNS queries is named either `dns` or `dns-server`, and the existing table
+        // may use either name. `base` may contain only `dns-server`, so also update the chain
+        // `dns`.
         let dns_chain = plan_base(&self.base_config).chains.remove_entry("dns");
 
-        // Ensure that each chain exists. `observed` lists the chain without rules, so that
-        // `plan_changes` flushes the chain and adds the desired rules.
+        // Ensure that each chain exists. Its current rules are unknown, so record the chain as
+        // empty in `observed`. `plan_changes` then sees a difference, flushes the chain and adds
+        // the desired rules.
         let mut commands = Vec::new();
         let mut observed = Fragment::default();
         let mut desired = Fragment::default();
@@ -196,14 +207,15 @@ impl Rules {
         }
         commands.extend(plan_changes(family, &observed, &desired));
 
-        // Replace the host's addresses in the sets.
+        // Refill the nftables sets that list the host's own addresses.
         if let Some(addresses) = &self.host_addresses {
             commands.extend(addresses.plan_refill(table, family));
         }
         commands
     }
 
-    /// Returns whether `apply_base` must update the chain with this name in an existing table.
+    /// Returns whether the rules of this nftables chain depend on the host's configuration.
+    /// `apply_base` updates only such chains in an existing table.
     fn is_host_specific_chain(&self, name: &str) -> bool {
         match name {
             "loopback-guard" => true,
@@ -212,8 +224,8 @@ impl Rules {
         }
     }
 
-    /// Updates the rules of the changed Services, whose names are in `dirty`. If the content of the
-    /// table is unknown, loads the whole table instead.
+    /// Updates the nftables rules of the changed Services, whose names are in `dirty`. If it is
+    /// unknown which rules the kernel has, replaces the proxy's whole nftables table instead.
     pub async fn apply(
         &mut self,
         view: &RwLock<View>,
@@ -223,11 +235,13 @@ impl Rules {
             self.refresh_host_networks().await;
         }
 
-        // Take the record of the applied rules out of `self`. If the transaction fails, the record
-        // is not put back, so the next pass loads the whole table.
+        // `self.applied` remembers which rules are in the kernel. Take the value out, and put it
+        // back only if the nftables transaction succeeds. After a failure, the next update then
+        // replaces the whole table.
         let previous = self.applied.take();
 
-        // Update the table. Only a full load can add or remove the late chains.
+        // Update the nftables table. Some external IPs need extra fallback chains. To add or remove
+        // these chains, the whole table must be replaced.
         let with_fallback_chains = needs_external_ip_fallback_chains(&lock_for_reading(view));
         let flows_to_check = match previous {
             Some(applied) if applied.has_fallback_chains == with_fallback_chains => {
@@ -241,14 +255,16 @@ impl Rules {
         Ok(())
     }
 
-    /// Applies only the changes of the Services in `dirty`. Returns the UDP flows to check.
+    /// Updates only the rules of the changed Services in `dirty`. Returns the Service addresses
+    /// whose UDP flows (conntrack entries) may now lead to a wrong endpoint.
     async fn apply_changed_service_rules(
         &mut self,
         mut applied: AppliedRules,
         view: &RwLock<View>,
         dirty: BTreeSet<ObjectName>,
     ) -> Result<Judged, NftError> {
-        // The view is locked only for planning, so that DNS can read it during the transaction.
+        // Lock the cache of Services only while planning, so that the DNS server can read the cache
+        // while `nft` applies the commands.
         let change = applied.plan_update(&lock_for_reading(view), &self.node, dirty);
 
         nft::apply(change.commands).await?;
@@ -256,7 +272,8 @@ impl Rules {
         Ok(change.flows_to_check)
     }
 
-    /// Plans and loads the rules of all Services. Returns the UDP flows to check.
+    /// Plans and loads the rules of all Services. Returns the valid endpoints of each UDP Service
+    /// address, so that the caller can delete outdated conntrack entries.
     async fn load_all_service_rules(
         &mut self,
         view: &RwLock<View>,
@@ -278,8 +295,9 @@ impl Rules {
         Ok(flows_to_check)
     }
 
-    /// Adds the rule that gives servers on this host priority over the late chains. A failure is
-    /// only logged, because the rule needs an optional feature of the kernel.
+    /// Adds the nftables rule that gives a server on this host priority over a `skiff user`
+    /// account's Service with the same address and port. A failure is only logged, because the rule
+    /// needs an optional feature of the kernel.
     async fn add_rule_preferring_host_servers(&self) {
         if let Err(err) = nft::apply(plan_rule_preferring_host_servers(self.family())).await {
             debug!(
@@ -290,8 +308,8 @@ impl Rules {
         }
     }
 
-    /// Replaces the whole table by `ruleset`. If possible, the clients that session affinity has
-    /// recorded in the old table are kept.
+    /// Replaces the proxy's whole nftables table by `ruleset`. For session affinity, the old table
+    /// remembers which client uses which endpoint. This data is kept if possible.
     async fn replace_table(&self, ruleset: &Fragment) -> Result<(), NftError> {
         let family = self.family();
         let uses_affinity = ruleset.sets.values().any(|set| matches!(set, SetType::Clients(_)));
@@ -302,7 +320,8 @@ impl Rules {
             let commands = plan_reload(family, ruleset, &old_table);
             match self.apply_commands_and_fill_address_sets(commands).await {
                 Ok(()) => return Ok(()),
-                // This happens, for example, if an older version gave a set another type.
+                // Keeping the session affinity sets can fail, for example if an older version of
+                // Skiff created such a set with another type.
                 Err(err) => warn!(
                     error = chain(&err),
                     "cannot keep the clients of the old nftables table, so session affinity is \
@@ -313,8 +332,8 @@ impl Rules {
         self.apply_commands_and_fill_address_sets(plan_replacement(family, ruleset)).await
     }
 
-    /// Runs `commands`, which must create the table's sets again. The same transaction adds the
-    /// host's addresses to the new sets.
+    /// Runs the `nft` `commands`, which must create new, empty sets for the host's addresses. The
+    /// same transaction fills these sets.
     async fn apply_commands_and_fill_address_sets(
         &self,
         mut commands: Vec<Json>,

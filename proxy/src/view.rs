@@ -21,7 +21,8 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
 use skiff_ip::Family;
 
-/// The annotation that is the older form of the field `loadBalancerSourceRanges`.
+/// The annotation that limits which client networks may use a Service's load balancer. It is the
+/// older form of the field `loadBalancerSourceRanges`.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// The time-out of session affinity if a Service specifies no valid time-out: three hours.
@@ -172,7 +173,7 @@ pub struct Endpoint {
     pub hints: Option<Box<Hints>>,
 }
 
-/// The fields of an EndpointSlice that the proxy uses.
+/// The ports and endpoints of an EndpointSlice. The proxy needs no other fields of the object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Slice {
     /// Maps the name and protocol of each port to the port number on which the endpoints listen.
@@ -191,19 +192,23 @@ pub struct Entry {
     pub slices: BTreeMap<String, Slice>,
 }
 
-/// The ranks of one Service's external IPs, by address, protocol and port. The map contains only
-/// the entries that have a lower priority than usual.
+/// The ports at one Service's external IPs for which the Service must give way to other Services or
+/// servers. The key is the address, protocol and port. A port without such a restriction has no
+/// entry.
 pub(crate) type ExternalIpPriorities = BTreeMap<(IpAddr, Protocol, u16), ExternalIpPriority>;
 
-/// The reduced priority of one port at an external IP. The module `external_ips` assigns the ranks.
-/// Most ranks apply only to Services in the namespace of a `skiff user` account.
+/// A Service can request a port at an external IP that another Service or a server on a node also
+/// uses. This type says to whom the Service must give way.
+///
+/// The module `external_ips` assigns these values. Most of them apply only to Services in the
+/// namespace of a `skiff user` account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExternalIpPriority {
-    /// The Services of administrators have priority for this address and port, even if those
-    /// Services are newer.
+    /// The Service gets this address and port only if no Service of an administrator requests them,
+    /// not even a newer one.
     AfterServices,
-    /// The address belongs to this node. Everything else on the node has priority, and so do the
-    /// Services of administrators.
+    /// The external IP belongs to this node. The Service gets a connection only if nothing else on
+    /// the node accepts it, and no Service of an administrator requests the same address and port.
     AfterNode,
     /// A server on this node already uses the port, so the Service gets no rules for the port.
     Served,
@@ -222,12 +227,13 @@ pub struct View {
     service_by_slice: HashMap<ObjectName, ObjectName>,
     /// Maps each cluster IP to its Service, for reverse DNS lookups.
     by_cluster_ip: HashMap<IpAddr, ObjectName>,
-    /// Maps each endpoint address to the Services that use the address. The number counts how often
-    /// the EndpointSlices of a Service list the address.
+    /// Maps each endpoint address to the Services that use the address. The `u32` counts how often
+    /// the EndpointSlices of that Service list the address.
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// The number of Services in each namespace that has any.
     services_per_namespace: HashMap<String, u32>,
-    /// For each Service with external IPs, the addresses and ports that have a reduced priority.
+    /// For each Service with external IPs, the addresses and ports at which the Service must give
+    /// way to other Services or to servers on a node.
     pub(crate) external_ip_priorities: BTreeMap<ObjectName, ExternalIpPriorities>,
 }
 
@@ -269,8 +275,8 @@ impl View {
             return false;
         }
 
-        // Store the Service. A new Service is counted, and a changed Service loses the index
-        // entries of its previous cluster IPs.
+        // Store the Service. If it is new, increase the number of Services in its namespace.
+        // Otherwise, remove its previous cluster IPs from the index.
         let cluster_ips = service.cluster_ips.clone();
         let previous = entry.service.replace(service);
         match previous {
@@ -284,12 +290,13 @@ impl View {
         true
     }
 
-    /// Removes a Service. Returns whether the Service was in the view.
+    /// Removes a Service from this cache. Returns whether the cache contained the Service.
     pub fn remove_service(&mut self, name: &ObjectName) -> bool {
         let Some(entry) = self.entries.get_mut(name) else { return false };
         let Some(service) = entry.service.take() else { return false };
 
-        // The entry is kept as long as it contains EndpointSlices.
+        // The Service's entry in `entries` also stores its EndpointSlices, so remove the entry only
+        // if no EndpointSlices remain.
         if entry.slices.is_empty() {
             self.entries.remove(name);
         }
@@ -422,7 +429,7 @@ pub(crate) fn lock_for_reading(view: &RwLock<View>) -> RwLockReadGuard<'_, View>
     view.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Locks the shared view for writing, even if the lock is poisoned.
+/// Locks the shared cache of Services and endpoints for writing, even if the lock is poisoned.
 pub(crate) fn lock_for_writing(view: &RwLock<View>) -> RwLockWriteGuard<'_, View> {
     view.write().unwrap_or_else(PoisonError::into_inner)
 }
@@ -504,11 +511,12 @@ fn has_label_that_disables_proxy(service: &core::Service) -> bool {
     NOT_PROXIED_LABELS.iter().any(|label| labels.contains_key(*label))
 }
 
-/// Returns whether a load balancer address was granted for all current ports of the Service. If the
-/// ingress entry lists no ports, the address is granted for every port.
+/// Returns whether the Service may use the load balancer address `ingress` for all its current
+/// ports. The load balancer's controller lists the approved ports in `ingress.ports`. An empty list
+/// approves every port.
 ///
 /// The address may belong to a node, which has ports of its own. So after a port of the Service
-/// changes, the proxy must wait until the controller has granted the new port.
+/// changes, the proxy must wait until the controller has approved the new port.
 fn load_balancer_covers_all_ports(
     ingress: &core::LoadBalancerIngress,
     spec: &core::ServiceSpec,

@@ -42,7 +42,7 @@ use crate::view::{ObjectName, View, lock_for_reading, lock_for_writing, read_ser
 /// The delay after a failed transaction, before the whole table is loaded again. The delay doubles
 /// after each further failure.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The maximum delay after a failed transaction.
+/// The maximum delay before the proxy tries again to load its nftables rules after a failure.
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The maximum number of watch events in one batch.
@@ -53,14 +53,14 @@ const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The channels through which the main loop reports how far the proxy's start has progressed.
 pub(crate) struct StartupProgressSenders {
-    /// Becomes true when the view contains all Services and EndpointSlices.
+    /// Becomes true when the proxy's cache contains all Services and EndpointSlices.
     pub(crate) listed_tx: tokio::sync::watch::Sender<bool>,
     /// Becomes true when the kernel has the rules of all Services.
     pub(crate) ready_tx: tokio::sync::watch::Sender<bool>,
 }
 
-/// The proxy's watches on the API server. They write each change into the view, and record which
-/// Services are affected.
+/// The proxy's watches on the API server. They write each change into the cache of Services and
+/// endpoints, and record which Services are affected.
 struct ClusterWatches {
     /// The cache that the watches update, and that the DNS server also reads.
     view: Arc<RwLock<View>>,
@@ -70,11 +70,12 @@ struct ClusterWatches {
     services: Reflector<Service, ObjectName>,
     /// The watch on all EndpointSlices.
     slices: Reflector<EndpointSlice, ObjectName>,
-    /// Decides which ports of external IPs have a reduced priority.
+    /// Decides at which ports of its external IPs a Service must give way to other Services or to
+    /// servers on a node.
     external_ips: ExternalIpConflictResolver,
     /// The highest revisions of Services and EndpointSlices that were received. Traces use them.
     newest_revisions: passes::Revisions,
-    /// The Services that have changed since the last pass.
+    /// The Services that have changed since the last update of the nftables rules.
     dirty: BTreeSet<ObjectName>,
     /// The zone of this node, from the Node's label.
     zone: Option<String>,
@@ -97,8 +98,8 @@ impl ClusterWatches {
         }
     }
 
-    /// Waits for a change, and writes it into the view together with all other changes that are
-    /// already available. This method is cancel-safe.
+    /// Waits for a watch event, and writes it into the cache of Services and endpoints. Other
+    /// events that have already arrived are written too. This method is cancel-safe.
     async fn receive_batch(&mut self) {
         self.receive_change().await;
         for _ in 1..MAX_BATCH_SIZE {
@@ -111,7 +112,8 @@ impl ClusterWatches {
         self.update_external_ip_priorities();
     }
 
-    /// Updates the ranks of external IPs in the view. A Service whose ranks change becomes dirty.
+    /// Decides again which priority each Service has for the ports at its external IPs. If the
+    /// result for a Service changes, marks its rules for an update.
     fn update_external_ip_priorities(&mut self) {
         let mut view = lock_for_writing(&self.view);
         self.external_ips.update_external_ip_priorities(&mut view, &mut self.dirty);
@@ -129,7 +131,7 @@ impl ClusterWatches {
         }
     }
 
-    /// Writes a change of Services into the view, and marks the affected Services as dirty.
+    /// Writes a change of Services into the cache, and records which Services need new rules.
     fn record_service_change(&mut self, change: Change<Service, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.services, &change);
 
@@ -157,7 +159,7 @@ impl ClusterWatches {
         }
     }
 
-    /// Writes a change of EndpointSlices into the view, and marks the affected Services as dirty.
+    /// Writes a change of EndpointSlices into the cache, and records which Services need new rules.
     fn record_slice_change(&mut self, change: Change<EndpointSlice, ObjectName>) {
         record_newest_revision(&mut self.newest_revisions.slices, &change);
 
@@ -213,8 +215,9 @@ fn object_name<K: kube::Resource>(object: &K) -> ObjectName {
     ObjectName::new(&object.namespace().unwrap_or_default(), &object.name_any())
 }
 
-/// Keeps `view` up to date without loading any rules. A master uses this function when it serves
-/// DNS for kubelets. `listed` becomes true when the view contains all Services.
+/// Keeps `view`, the cache of Services and endpoints, up to date without changing nftables. A
+/// master uses this function when it serves DNS for kubelets. `listed` becomes true when the cache
+/// contains all Services.
 pub(crate) async fn follow_services(
     client: Client,
     view: Arc<RwLock<View>>,
@@ -270,7 +273,8 @@ pub(crate) async fn run(
                 let touched = touched
                     .context("cannot receive the kernel's notifications about nftables tables")?;
                 if !touched.own {
-                    // Only the table of another process has changed.
+                    // The changed nftables table belongs to another process, so the proxy has
+                    // nothing to repair.
                     continue;
                 }
                 proxy.handle_damaged_table()?;
@@ -280,7 +284,8 @@ pub(crate) async fn run(
             }
         }
 
-        // Update the routes and the rules. A pass is outside `select!`, so it is never interrupted.
+        // Update the routes and the nftables rules. This work is outside `select!`, so it is never
+        // interrupted.
         if proxy.watches.are_all_watches_synced() {
             ensure_routes_to_local_services(&proxy.tables, &proxy.view, &mut proxy.routed_ips)
                 .await;
@@ -293,7 +298,8 @@ pub(crate) async fn run(
 
 /// The state that the main loop keeps from one iteration to the next.
 struct ProxyState {
-    /// The watches, which update the view and record the changed Services.
+    /// The watches on the API server, which update the cache of Services and record which Services
+    /// have changed.
     watches: ClusterWatches,
     /// The channels that report the progress of the proxy's start.
     signals: StartupProgressSenders,
@@ -305,20 +311,25 @@ struct ProxyState {
     tables: Vec<Rules>,
     /// The delays before retries and repairs.
     schedule: RuleUpdateSchedule,
-    /// The locally served cluster IPs for which routes were requested last. `None` means that the
+    /// This machine serves some cluster IPs itself, such as the DNS address, and needs a route to
+    /// each. These are the addresses from the last attempt to add the routes. `None` means that the
     /// kernel's routes are unknown, and must be checked again.
     routed_ips: Option<Vec<IpAddr>>,
 }
 
-/// Delays the next pass after a failed transaction, or after damage to a table.
+/// Delays the next update of the nftables rules if the previous update has failed, or if another
+/// process has changed the proxy's rules.
 struct RuleUpdateSchedule {
-    /// The time before which no pass starts, or `None` if a pass may start now.
+    /// The earliest time for the next update of the nftables rules, or `None` if an update may
+    /// start now.
     paused_until: Option<Instant>,
     /// The length of the pause after the next failed transaction.
     retry_delay: Duration,
-    /// Whether another process has damaged a table, and no pass has repaired the table yet.
+    /// Whether another process has changed or deleted the proxy's nftables rules, and the proxy has
+    /// not restored them yet.
     needs_repair: bool,
-    /// The back-off for repairs, in case another process keeps damaging a table.
+    /// The growing delay before the proxy restores its nftables rules, in case another process
+    /// keeps changing them.
     repair_back_off: Pace,
 }
 
@@ -332,8 +343,9 @@ impl RuleUpdateSchedule {
         }
     }
 
-    /// Requests a pass that repairs the tables. The pass waits at least for a short time, because
-    /// changes by other processes come in bursts.
+    /// Schedules an update that restores the proxy's nftables rules after another process has
+    /// changed them. The update waits at least for a short time, because such changes come in
+    /// bursts.
     fn schedule_nftables_repair(&mut self) {
         self.needs_repair = true;
 
@@ -342,11 +354,12 @@ impl RuleUpdateSchedule {
         let burst_ends = skiff_clock::after(now, DEBOUNCE_DELAY);
         let repair_time = back_off_ends.max(burst_ends);
 
-        // A longer pause that is already running is not shortened.
+        // If rule updates are already paused until a later time, keep that time.
         self.paused_until = self.paused_until.max(Some(repair_time));
     }
 
-    /// Pauses the passes after a failed transaction, and doubles the length of the next pause.
+    /// Pauses the updates of the nftables rules after an update has failed, and doubles the length
+    /// of the next pause.
     fn pause_after_failure(&mut self) {
         self.paused_until = Some(skiff_clock::after(Instant::now(), self.retry_delay));
         self.retry_delay = (self.retry_delay * 2).min(LONGEST_RETRY_DELAY);
@@ -354,8 +367,8 @@ impl RuleUpdateSchedule {
 }
 
 impl ProxyState {
-    /// Passes on the results of a batch: the node's zone to the tables, and the state of the view
-    /// to the DNS server.
+    /// Reacts to new watch events. Passes the node's zone to the rules of each IP family, and tells
+    /// the DNS server whether all Services have been listed.
     fn handle_changed_objects(&mut self) {
         for rules in &mut self.tables {
             rules.set_zone(self.watches.zone.clone());
@@ -370,10 +383,12 @@ impl ProxyState {
         self.watches.update_external_ip_priorities();
     }
 
-    /// Prepares the repair of the tables after another process has damaged one of them.
+    /// Prepares to restore the proxy's nftables tables after another process has changed or deleted
+    /// one of them.
     fn handle_damaged_table(&mut self) -> anyhow::Result<()> {
-        // Routing loopback addresses is safe only with the chain `loopback-guard`. That chain may
-        // be missing now, so turn the kernel setting off until the table is repaired.
+        // The kernel setting `route_localnet` would let other machines reach the host's loopback
+        // addresses, but the chain `loopback-guard` blocks them. That chain may be missing now, so
+        // turn the setting off until the table is repaired.
         if self.has_ipv4_table() {
             host::close_loopback()?;
         }
@@ -387,7 +402,8 @@ impl ProxyState {
         if self.schedule.paused_until.is_some() {
             return false;
         }
-        // A repair does not wait for the lists, because a pass can restore the base rules alone.
+        // A repair of the nftables table does not wait for the list of Services, because the rules
+        // that do not depend on Services can be restored without that list.
         if self.schedule.needs_repair {
             return true;
         }
@@ -440,7 +456,7 @@ impl ProxyState {
             self.finish_repair()?;
         }
 
-        // The proxy is ready after the first successful pass that includes all Services.
+        // The proxy is ready when it has loaded the rules of all Services for the first time.
         if !self.watches.are_all_watches_synced() {
             return Ok(());
         }
@@ -451,7 +467,8 @@ impl ProxyState {
         Ok(())
     }
 
-    /// Records that the tables are repaired, and turns the routing of loopback addresses on again.
+    /// Records that the proxy's nftables tables are restored. Also turns the kernel setting
+    /// `route_localnet` on again, which was unsafe while the rules were damaged.
     fn finish_repair(&mut self) -> anyhow::Result<()> {
         self.schedule.needs_repair = false;
         if self.has_ipv4_table() {
@@ -461,7 +478,9 @@ impl ProxyState {
         Ok(())
     }
 
-    /// If the kernel has the rules for all received changes, records their revisions for traces.
+    /// Records the newest revisions of Services and EndpointSlices, if the kernel has the rules for
+    /// all received changes. `skiffctl trace` uses these revisions to find out whether the proxy
+    /// has applied a change.
     fn report_applied_revisions(&self) {
         let is_idle = self.watches.dirty.is_empty() && self.schedule.paused_until.is_none();
         if is_idle && *self.signals.ready_tx.borrow() {
@@ -469,14 +488,15 @@ impl ProxyState {
         }
     }
 
-    /// Makes the next pass load every table completely.
+    /// Makes the next update replace the proxy's whole nftables table in each IP family.
     fn request_reload_of_all_rules(&mut self) {
         for rules in &mut self.tables {
             rules.distrust();
         }
     }
 
-    /// Reads the host's networks and addresses for all tables concurrently.
+    /// Reads the host's networks and addresses for the nftables table of each IP family. The
+    /// families are read concurrently.
     async fn refresh_host_networks(&mut self) {
         join_all(self.tables.iter_mut().map(Rules::refresh_host_networks)).await;
     }
@@ -503,7 +523,8 @@ async fn ensure_routes_to_local_services(
         return;
     }
 
-    // Record the addresses first. A failed attempt is repeated only after the next change.
+    // Remember the desired cluster IPs even if adding their routes fails. A failed attempt is then
+    // repeated only after these IPs or the host's network have changed.
     let desired = routed_ips.insert(desired);
     if let Err(err) = host::ensure_local_service_routes(desired).await {
         warn!(

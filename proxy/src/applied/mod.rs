@@ -31,16 +31,18 @@ use crate::view::{ObjectName, Protocol, View};
 pub(crate) struct AppliedRules {
     /// The rules of each Service that has any rules.
     service_rules: HashMap<ObjectName, Fragment>,
-    /// The chains that the rules of all Services share.
+    /// The nftables chains that select an endpoint, and that the rules of all Services share.
     shared_chains: SharedChains,
-    /// Maps each frontend to the Service that currently uses the frontend.
+    /// Maps each address and port, and each node port, to the Service that currently uses it.
     frontend_owners: HashMap<Key, ObjectName>,
-    /// The Services that did not get a frontend, for example because an older Service uses the
-    /// frontend. Every pass plans these Services again, because the frontend may have become free.
+    /// The Services that did not get a requested address and port or node port, for example because
+    /// an older Service uses it. Every update plans the rules of these Services again, because the
+    /// port may have become free.
     contested: BTreeSet<ObjectName>,
     /// The addresses of the API servers, which no Service may use as an external address.
     masters: BTreeSet<SocketAddr>,
-    /// Whether the table contains the late chains, which serve external IPs of the lowest priority.
+    /// Whether the table contains the fallback chains. These chains give a connection to a
+    /// Service's external IP only if nothing else on this node accepts the connection.
     pub(crate) has_fallback_chains: bool,
 }
 
@@ -49,19 +51,22 @@ pub(crate) struct AppliedRules {
 pub(crate) struct NftablesUpdatePlan {
     /// The `nft` commands that perform the update.
     pub(crate) commands: Vec<Json>,
-    /// The UDP frontends whose flows must be checked after the update, with their valid endpoints.
+    /// The UDP addresses of Services whose conntrack entries may be outdated after the update. Each
+    /// address is listed with its valid endpoints.
     pub(crate) flows_to_check: Judged,
 }
 
 /// The plan for loading a whole nftables table.
 pub(crate) struct CompleteRulesetPlan {
-    /// The base rules and the rules of all Services.
+    /// The complete nftables ruleset: the rules of all Services, and the rules that exist even
+    /// without Services.
     pub(crate) ruleset: Fragment,
-    /// The record that describes the table after `ruleset` is loaded.
+    /// Remembers which rules each Service has in `ruleset`, so that later updates can apply only
+    /// the differences.
     pub(crate) applied: AppliedRules,
 }
 
-/// Plans the complete ruleset for all Services in the view.
+/// Plans the complete nftables ruleset for all Services in the cache `view`.
 pub(crate) fn plan_rules_for_all_services(
     view: &View,
     base: &BaseConfig,
@@ -69,13 +74,15 @@ pub(crate) fn plan_rules_for_all_services(
 ) -> CompleteRulesetPlan {
     let mut applied = AppliedRules { masters: observe_masters(view), ..AppliedRules::default() };
 
-    // Plan every Service, and the shared chains to which the Services refer.
+    // Compute the rules of every Service. These rules refer to chains that select an endpoint and
+    // that all Services share, so compute those chains too.
     let names: BTreeSet<_> = view.entries().map(|(name, _)| name.clone()).collect();
     let services = applied.plan_services(view, node, &names);
     let (_, shared_chains) =
         applied.shared_chains.replace(std::iter::empty(), services.targets(), node.cluster_cidr);
 
-    // Combine these parts with the rules that do not depend on a single Service.
+    // Combine the Services' rules and their shared chains with the rules that exist even without
+    // Services.
     let mut ruleset = plan_base(base);
     applied.has_fallback_chains = reserved::needs_external_ip_fallback_chains(view);
     if applied.has_fallback_chains {
@@ -87,10 +94,10 @@ pub(crate) fn plan_rules_for_all_services(
 }
 
 impl AppliedRules {
-    /// Plans the rules of the Services in `names`, and records which frontends each Service gets.
-    /// Returns the rules of all these Services together.
+    /// Plans the rules of the Services in `names`, and records which addresses and ports each
+    /// Service gets. Returns the rules of all these Services together.
     ///
-    /// If two Services request the same frontend, the older Service gets the frontend. So the
+    /// If two Services request the same address and port, the older Service gets them. So the
     /// result is the same on every node and after every restart.
     fn plan_services(
         &mut self,
@@ -107,7 +114,8 @@ impl AppliedRules {
             self.contested.remove(name);
             let Some(entry) = view.entry(name) else { continue };
 
-            // Plan the Service with only the frontends that it may use.
+            // Compute the Service's rules, but leave out the addresses and ports that the Service
+            // may not use.
             let was_refused = Cell::new(false);
             let mut fragment = plan_service(name, entry, node, |key, is_external| {
                 let is_allowed = self.may_use_address_and_port(view, node, name, key, is_external);
@@ -118,7 +126,8 @@ impl AppliedRules {
             });
             reserved::move_external_ips_to_fallback_chains(view, name, &mut fragment);
 
-            // If a frontend was refused, the Service tries again in every later pass.
+            // If the Service did not get one of its addresses and ports, remember the Service, so
+            // that every later update tries again.
             if was_refused.get() {
                 debug!(
                     service = %name,
@@ -128,7 +137,7 @@ impl AppliedRules {
                 self.contested.insert(name.clone());
             }
 
-            // Record the Service's frontends and rules.
+            // Record the Service's rules, and the addresses and ports that the Service now uses.
             for (_, key) in fragment.elements.keys() {
                 self.frontend_owners.insert(*key, name.clone());
             }
@@ -140,7 +149,8 @@ impl AppliedRules {
         merged
     }
 
-    /// Returns whether the Service `name` may use the frontend `key`.
+    /// Returns whether the Service `name` may use `key`, which is an address and port or a node
+    /// port.
     fn may_use_address_and_port(
         &self,
         view: &View,
@@ -163,8 +173,8 @@ impl AppliedRules {
         node: &NodeContext,
         mut dirty: BTreeSet<ObjectName>,
     ) -> NftablesUpdatePlan {
-        // A change of one Service can move frontends between other Services, so these Services
-        // must also be planned again.
+        // When one Service changes, other Services can gain or lose an address and port. Add those
+        // Services to `dirty`, so that their rules are computed again too.
         if dirty.contains(&api_service()) {
             self.update_master_addresses(view, &mut dirty);
         }
@@ -176,7 +186,8 @@ impl AppliedRules {
         let mut desired = self.plan_services(view, node, &dirty);
         let flows_to_check = plan_partial_udp_conntrack_cleanup(&observed, &desired);
 
-        // Include the shared chains that are no longer needed, or that are needed now.
+        // Services share the chains that select an endpoint. Add the unused chains to the old rules
+        // and the new chains to the new rules, so that the update deletes or creates them.
         let (unused_chains, new_chains) =
             self.shared_chains.replace(observed.targets(), desired.targets(), node.cluster_cidr);
         observed.merge(unused_chains);
@@ -186,8 +197,8 @@ impl AppliedRules {
         NftablesUpdatePlan { commands, flows_to_check }
     }
 
-    /// Removes the Services in `names` from the record, which frees their frontends. Returns the
-    /// rules that these Services had.
+    /// Forgets the rules of the Services in `names`, so that their addresses and ports become free.
+    /// Returns the rules that these Services had.
     fn take_service_rules(&mut self, names: &BTreeSet<ObjectName>) -> Fragment {
         let mut merged = Fragment::default();
         for name in names {
@@ -200,9 +211,11 @@ impl AppliedRules {
         merged
     }
 
-    /// Updates the addresses of the API servers. Each Service that uses such an address or port as
-    /// a frontend is added to `dirty`. If the view has no endpoints for the Service `kubernetes`,
-    /// the previous addresses are kept.
+    /// Updates the addresses of the API servers from the endpoints of the Service `kubernetes`. If
+    /// no such endpoints are known, the previous addresses are kept.
+    ///
+    /// A Service that uses the address and port of an API server, or has that port as its node
+    /// port, needs new rules. Such Services are added to `dirty`.
     fn update_master_addresses(&mut self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
         let masters = observe_masters(view);
         if masters.is_empty() {
@@ -221,8 +234,8 @@ impl AppliedRules {
         }
     }
 
-    /// Adds to `dirty` each Service that must give up a frontend, because a Service in `dirty`
-    /// requests that frontend and has priority.
+    /// Finds the Services that lose an address and port to a changed Service with a higher
+    /// priority. Adds them to `dirty`, the set of changed Services that need new rules.
     fn add_services_that_lose_ports(
         &self,
         view: &View,
@@ -245,19 +258,22 @@ impl AppliedRules {
     }
 }
 
-/// The sort key that decides which of two Services gets a frontend. The Service with the smaller
-/// key wins. The fields are compared from top to bottom.
+/// The sort key that decides between two Services that request the same address and port. The
+/// Service with the smaller key wins. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PortConflictSortKey<'a> {
-    /// Whether the Service belongs to a `skiff user` account, and must yield to other Services.
+    /// Whether the Service belongs to a `skiff user` account, and therefore loses if another
+    /// Service requests the same address and port.
     has_low_priority: bool,
-    /// The Service's creation time in seconds, so that the older Service wins.
+    /// The Service's creation time in seconds. If two Services request the same address and port,
+    /// the older Service gets them.
     created_at: i64,
     /// The Service's name, which decides between Services that were created in the same second.
     name: &'a ObjectName,
 }
 
-/// Returns the position of a Service in the order in which Services get their frontends.
+/// Returns a Service's sort key. If several Services request the same address and port, the Service
+/// with the smallest key gets them.
 fn port_conflict_sort_key<'a>(view: &View, name: &'a ObjectName) -> PortConflictSortKey<'a> {
     PortConflictSortKey {
         has_low_priority: reserved::service_yields_to_admin_services(view, name),
@@ -266,8 +282,10 @@ fn port_conflict_sort_key<'a>(view: &View, name: &'a ObjectName) -> PortConflict
     }
 }
 
-/// Returns the UDP flows to check after a full load: all UDP frontends, with their valid endpoints.
-/// The result includes the service range, so that flows to cluster IPs without a Service are
+/// Returns every UDP address and node port in `ruleset`, with its valid endpoints. After the whole
+/// nftables table is replaced, the proxy deletes the conntrack entries that lead elsewhere.
+///
+/// The result includes the service range, so that entries for cluster IPs without a Service are
 /// deleted too.
 pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeContext) -> Judged {
     let mut flows = Judged { network: Some(node.service_cidr), ..Judged::default() };
@@ -277,8 +295,8 @@ pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeCon
     flows
 }
 
-/// Returns the UDP flows to check after an update. Flows can be outdated only at a frontend that
-/// has lost an endpoint, or that has got its first endpoint.
+/// Returns the UDP addresses and node ports whose conntrack entries may be outdated after an
+/// update. These are the ones that have lost an endpoint, or that have got their first endpoint.
 fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -> Judged {
     let mut flows = Judged::default();
     let no_endpoints = BTreeSet::new();
@@ -296,7 +314,8 @@ fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -
     flows
 }
 
-/// Records in `flows` that UDP flows to the frontend `key` may lead only to `endpoints`.
+/// Records in `flows` that UDP traffic to the Service address or node port `key` may go only to
+/// `endpoints`.
 fn record_valid_udp_endpoints(flows: &mut Judged, key: &Key, endpoints: &BTreeSet<SocketAddr>) {
     match key {
         Key::Address(ip, _, port) => {

@@ -108,7 +108,8 @@ fn parse_response_to(query: &Message, bytes: &[u8]) -> Option<Message> {
         return None;
     }
 
-    // A response must repeat the question, unless the server rejects the query.
+    // A DNS response must repeat the name and record type that the query asked for. Only a response
+    // that rejects the query may leave them out.
     let is_rejection =
         !matches!(message.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
     let is_rejection_without_question = is_rejection && message.queries.is_empty();
@@ -146,7 +147,8 @@ async fn send_over_udp_or_tcp(server: SocketAddr, query: &Message) -> anyhow::Re
         }
     }
 
-    // Close the UDP socket first, because the caller has reserved only one open file.
+    // Close the UDP socket before opening the TCP connection. The number of sockets is limited, and
+    // the caller has a permit for only one.
     drop(socket);
 
     // Over TCP, each message begins with its length in two bytes.

@@ -66,8 +66,8 @@ pub struct Forwarder {
     names_tx: watch::Sender<CustomDnsSettingsState>,
 }
 
-// `Forwarder` was unwind safe in released versions, and must remain so. The locks of `parking_lot`
-// do not implement these traits, so the compiler cannot derive them.
+// `Forwarder` implemented `UnwindSafe` and `RefUnwindSafe` in released versions, and must continue
+// to do so. The locks of `parking_lot` lack both traits, so the compiler cannot derive them.
 impl std::panic::UnwindSafe for Forwarder {}
 impl std::panic::RefUnwindSafe for Forwarder {}
 
@@ -128,7 +128,8 @@ impl Forwarder {
             return ResponseCode::ServFail.into();
         };
 
-        // Any name could be a custom name, so wait until the custom names are loaded.
+        // The cluster's DNS settings can define custom host names and stub zones, which could match
+        // any name. So wait until these settings are loaded.
         let mut names_rx = self.names_tx.subscribe();
         let is_decided =
             |state: &CustomDnsSettingsState| !matches!(state, CustomDnsSettingsState::Loading);
@@ -148,14 +149,16 @@ impl Forwarder {
         query_host_servers(&servers, || self.systemd_resolved_uplinks(), question, &sockets).await
     }
 
-    /// Returns the name servers to which systemd-resolved forwards queries. The list is empty if
-    /// the host does not use systemd-resolved.
+    /// Returns the upstream name servers to which systemd-resolved forwards queries. The list is
+    /// empty if the host does not use systemd-resolved.
     ///
-    /// The proxy of systemd-resolved at 127.0.0.54 is no alternative, because it also answers from
+    /// The forwarder asks these servers to avoid answers from `/etc/hosts`. It cannot use the proxy
+    /// of systemd-resolved at 127.0.0.54 for this, because that proxy also answers from
     /// `/etc/hosts`.
     fn systemd_resolved_uplinks(&self) -> Vec<Arc<UpstreamServer>> {
-        // Other local resolvers are not bypassed, because they may return a loopback address on
-        // purpose, to block a name.
+        // Return upstream servers only if the host uses systemd-resolved. A different local
+        // resolver may return a loopback address on purpose, to block a name, so its answer must
+        // not be replaced.
         let systemd_resolved_ip = IpAddr::from([127, 0, 0, 53]);
         let host_servers = self.current_host_servers();
         if !host_servers.iter().any(|server| server.address.ip() == systemd_resolved_ip) {
@@ -183,11 +186,11 @@ impl Forwarder {
     }
 }
 
-/// Sends `question` to the host's name `servers`, and keeps this machine's own loopback addresses
-/// out of the response.
+/// Sends `question` to the host's name `servers`. Removes answers that map this machine's name to a
+/// loopback address, because a pod would connect to itself at that address.
 ///
 /// If the response seems to come from the host's `/etc/hosts`, the question is sent again to the
-/// servers that `find_uplinks` returns.
+/// local resolver's upstream servers. `find_uplinks` returns these servers.
 async fn query_host_servers(
     servers: &[Arc<UpstreamServer>],
     find_uplinks: impl FnOnce() -> Vec<Arc<UpstreamServer>>,
@@ -200,13 +203,14 @@ async fn query_host_servers(
         return response;
     }
 
-    // A local resolver gives the records from `/etc/hosts` a TTL of at most one second. Records
-    // with a longer TTL may come from a VPN, whose names the uplinks do not know.
+    // Guess from the TTL whether the answer comes from `/etc/hosts`. A local resolver gives such
+    // records a TTL of at most one second. Records with a longer TTL may come from a VPN. They must
+    // be kept, because the resolver's upstream servers do not know the VPN's names.
     let has_local_resolver = servers.iter().any(|server| server.address.ip().is_loopback());
     let is_from_hosts_file = has_local_resolver && answers.iter().any(|record| record.ttl <= 1);
 
-    // `/etc/hosts` may also contain the machine's real address, which the uplinks may not know. In
-    // that case, keep the response.
+    // `/etc/hosts` may also contain the machine's real address, which the upstream name servers may
+    // not know. If the response has such an address, do not ask those servers.
     let has_real_address =
         answers.iter().any(|record| record.data.ip_addr().is_some_and(|ip| !ip.is_loopback()));
 
@@ -236,7 +240,8 @@ fn remove_loopback_answers_for_hostname(
         if is_from_hosts_file {
             has_same_first_label || is_debian_host_ip
         } else {
-            // Any other server could still be a dnsmasq on this machine that serves `/etc/hosts`.
+            // The response does not seem to come from `/etc/hosts`. But the name server could be a
+            // dnsmasq on this machine that serves that file, so still remove the clear cases.
             has_same_first_label && (is_debian_host_ip || queried_name == host_name)
         }
     };

@@ -70,8 +70,10 @@ impl std::panic::UnwindSafe for DnsServer {}
 impl std::panic::RefUnwindSafe for DnsServer {}
 
 impl DnsServer {
-    /// Binds the same UDP and TCP port on a loopback address. `listed` must become `true` when
-    /// `view` contains all Services.
+    /// Creates a DNS server that uses the same port for UDP and TCP, on a loopback address.
+    ///
+    /// The server answers from `view`, the cache of Services and endpoints. The caller must set the
+    /// channel `listed` to `true` when that cache contains all Services.
     pub fn bind(
         zone: Zone,
         view: Arc<RwLock<View>>,
@@ -168,8 +170,8 @@ fn bind_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     socket.set_reuse_address(kind == Type::STREAM)?;
     if address.is_ipv6() {
-        // The private IPv6 address is local only through a route, and no interface has it. Binding
-        // to such an address needs the option `IPV6_FREEBIND`.
+        // The node's DNS server uses a fixed IPv6 address that no interface has. Only a route makes
+        // the address local. Binding to such an address needs the option `IPV6_FREEBIND`.
         socket.set_freebind_v6(true)?;
     }
     socket.bind(&address.into())?;
@@ -255,7 +257,8 @@ impl QueryHandler {
                 // the target, and put the alias records before the target's records.
                 let mut reply = self.forwarder.forward(client, target, question.kind).await;
                 reply.answers.splice(0..0, records);
-                // The alias exists even if its target does not. After NXDOMAIN, a client would try
+                // The queried name is an ExternalName Service, which exists even if its external
+                // target does not. So do not respond with NXDOMAIN. Otherwise, the client would try
                 // its next search domain, and might find an unrelated host.
                 if reply.code == ResponseCode::NXDomain {
                     reply.code = ResponseCode::NoError;

@@ -37,9 +37,9 @@ const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::fr
 pub(super) enum CustomDnsSettingsState {
     /// The settings are still being loaded, so queries wait.
     Loading,
-    /// The settings could not be loaded in time, so queries fail.
+    /// The custom DNS settings could not be loaded in time, so DNS queries for external names fail.
     Unavailable,
-    /// The settings are known.
+    /// The cluster's custom host names and stub zones have been loaded.
     Loaded(Arc<CustomNames>),
 }
 
@@ -161,8 +161,9 @@ pub(super) async fn watch_dns_settings(
             (Change::Put(config_map), _) => config_map.data.unwrap_or_default(),
             (Change::Delete(_), _) => BTreeMap::new(),
             (Change::Listed(listed), _) if listed.is_empty() => BTreeMap::new(),
-            // A master from a release that lacks these settings rejects the list request with 403
-            // Forbidden. Use the saved settings in that case, if there are any.
+            // A master from an older release does not support custom DNS settings, and rejects the
+            // list request with 403 Forbidden. In that case, use the settings from the saved file,
+            // if there is one.
             (_, Some(kube::Error::Api(status))) if status.code == 403 => {
                 read_saved_data().unwrap_or_default()
             }

@@ -38,8 +38,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// retry would fail too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The limiter counts all clients that may not use the server under this one address. These clients
-/// then share one quota, and cannot use up the connections that the cluster's own clients need.
+/// A placeholder address for all clients that may not use the DNS server. The connection limiter
+/// counts them as a single client, so they cannot use up the connections that the cluster's own
+/// clients need.
 const REFUSED_CLIENTS_KEY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Accepts TCP connections on `listener`, and answers their queries. Dropping the future closes all

@@ -55,8 +55,8 @@ pub(super) async fn query_with_failover(
     let (silent, healthy): (Vec<_>, Vec<_>) =
         servers.iter().partition(|server| server.silent_since.lock().is_some());
 
-    // While a healthy server exists, queries rarely reach the silent servers. Probe them in the
-    // background, so that their recovery is noticed.
+    // A name server that has failed to respond is tried last, so queries rarely reach it while
+    // another server works. Send it a test query in the background, to notice when it recovers.
     if !healthy.is_empty() {
         for server in &silent {
             server.probe_if_due(question, sockets);
@@ -67,7 +67,7 @@ pub(super) async fn query_with_failover(
     let mut pending_queries = FuturesUnordered::new();
     let mut last_failure = DnsResponse::from(ResponseCode::ServFail);
     loop {
-        // Add the next server. The queries to earlier servers keep running.
+        // Send the query to the next name server too. The queries to earlier servers keep running.
         let newest_server = remaining_servers.next();
         if let Some(server) = newest_server {
             pending_queries.push(server.query_or_use_cache(question, sockets));
@@ -164,9 +164,9 @@ impl UpstreamServer {
         Some(response)
     }
 
-    /// Tests whether this silent server responds again, by sending it a copy of `question` in a
-    /// background task. Does nothing if the last failure or probe was too recent. The task ends
-    /// within `QUERY_TIMEOUT`.
+    /// Tests whether this name server works again after it has failed to respond. The test sends a
+    /// copy of `question` in a background task, which ends within `QUERY_TIMEOUT`. Does nothing if
+    /// the last failure or test was too recent.
     fn probe_if_due(self: &Arc<Self>, question: &DnsQuestion, sockets: &ClientQuota) {
         let is_due =
             self.silent_since.lock().is_some_and(|since| since.elapsed() >= PROBE_INTERVAL);
@@ -174,7 +174,8 @@ impl UpstreamServer {
             return;
         }
 
-        // Update the timestamp, so that other queries do not start another probe at once.
+        // Set `silent_since` to the current time, so that other queries do not test this server
+        // again at once.
         self.mark_unresponsive();
         // Empty the cache, because a cached response would not show whether the server works again.
         self.cache.lock().clear();
@@ -208,9 +209,9 @@ pub(super) mod tests {
         PerClientLimiter::default().quota_for([10, 244, 0, 7].into())
     }
 
-    /// Starts a fake name server that responds with `code`, and resolves every name to `address` if
-    /// the code is NOERROR. If the code is `None`, the server does not respond. The returned sender
-    /// changes the code.
+    /// Starts a fake name server that responds with the DNS response `code`. If the code is
+    /// NOERROR, the server resolves every name to `address`. If the code is `None`, the server does
+    /// not respond. A test can change the code through the returned sender.
     pub(in super::super) async fn start_fake_server(
         address: [u8; 4],
         code: Option<ResponseCode>,

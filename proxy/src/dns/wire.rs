@@ -98,8 +98,8 @@ fn remove_records_beyond_limit(reply: &mut Reply, request: &Request, available_b
     let trial = MessageResponseBuilder::from_message_request(request)
         .build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals)
         .destructive_emit(&mut encoder);
-    // If encoding fails here, it fails again when the response is sent, and the client then gets
-    // SERVFAIL.
+    // If the response cannot be encoded, leave its records unchanged. Encoding will fail again when
+    // the response is sent, and the client then gets SERVFAIL.
     let Ok(fitted) = trial else { return false };
     reply.answers.truncate(fitted.counts().answers.into());
     reply.authorities.truncate(fitted.counts().authorities.into());

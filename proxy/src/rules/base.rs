@@ -146,7 +146,8 @@ use crate::view::Protocol;
 /// network's tunnel, the tunnel's probe, and the agent.
 const ALWAYS_ALLOWED_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
 
-/// Parameters of the base chains.
+/// The parameters for planning the base chains. These nftables chains exist even if there are no
+/// Services.
 #[derive(Debug, Clone)]
 pub struct BaseConfig {
     /// The address range of all pods.
@@ -167,7 +168,8 @@ impl BaseConfig {
         Family::of(self.service_cidr)
     }
 
-    /// Returns whether the cluster's DNS address belongs to the IP family of the table.
+    /// Returns whether the cluster's DNS address has the same IP family as this configuration's
+    /// service range.
     fn serves_dns(&self) -> bool {
         Family::of(self.cluster_dns) == self.family()
     }
@@ -194,7 +196,8 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     let mut fragment = Fragment::default();
     add_base_chains(&mut fragment, config);
 
-    // Declare the maps and the set that the chains look up. The Services add the elements.
+    // Declare the nftables maps and the set in which the base chains look up a packet's
+    // destination. They start empty, and the rules of each Service add elements.
     for scope in [Scope::Address, Scope::NodePort] {
         fragment.sets.insert(MapName::Frontends(scope).to_string(), SetType::Verdicts(scope));
     }
@@ -207,7 +210,8 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     fragment
 }
 
-/// Adds the chains that the header of this file shows.
+/// Adds the nftables chains that exist even without Services. They redirect, masquerade or reject
+/// connections, and protect the host's loopback addresses.
 fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     let family = config.family();
     let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
@@ -224,7 +228,8 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     let to_dns_server = if config.serves_dns() { dns_rules(config.dns_server) } else { Vec::new() };
     add_chain("dns", None, to_dns_server);
 
-    // These chains masquerade a connection if its replies would otherwise take another path.
+    // The next three chains handle masquerading, which replaces the client's address by an address
+    // of this node. It is needed if replies would otherwise bypass this node's address translation.
     add_chain("hairpin", hook("filter", "forward", -2), hairpin_rules());
     add_chain("postrouting", hook("nat", "postrouting", 100), masquerade_rules(family, config));
     add_chain("transit", hook("filter", "forward", -1), rules_marking_forwarded_packets());
@@ -236,12 +241,14 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     add_chain("refuse", None, rules_for_services_without_endpoints(family, config));
     add_chain("rejection", None, rejection_rules(family));
 
-    // These chains protect the host's loopback, and store the original kernel settings.
+    // The chain `loopback-guard` protects the host's loopback addresses. The chain `saved` handles
+    // no packets. The comments of its rules store the original values of kernel settings.
     add_chain("loopback-guard", hook("filter", "prerouting", -300), loopback_guard_rules(family));
     add_chain("saved", None, config.saved.iter().cloned().map(Rule::note).collect());
 }
 
-/// Adds the map elements that send port 53 of the cluster's DNS address to the chain `dns`.
+/// Adds the nftables map elements for DNS queries. They send packets for port 53 of the cluster's
+/// DNS address to the chain `dns`.
 fn add_dns_redirect_map_elements(fragment: &mut Fragment, config: &BaseConfig) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let key = Key::Address(config.cluster_dns, protocol, 53);
@@ -254,11 +261,13 @@ fn add_dns_redirect_map_elements(fragment: &mut Fragment, config: &BaseConfig) {
     }
 }
 
-/// Plans the commands that create the sets whose elements come from the host, not from Services.
+/// Plans the commands that create the nftables sets for the host's own addresses and network
+/// interfaces. These sets do not depend on Services.
 pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
     let table = Table::of(family, TABLE);
-    // The elements have a time-out, so that the interfaces of deleted pods leave the set. Without
-    // `gc-interval`, the kernel would search for expired elements every second.
+    // The set `same-link` records the interfaces of pods. Its elements have a time-out, so that the
+    // interfaces of deleted pods leave the set. Without `gc-interval`, the kernel would search for
+    // expired elements every second.
     let same_link = json!({
         "name": "same-link", "type": ["ifname", "ifname"],
         "flags": ["timeout"], "timeout": 300, "gc-interval": 300, "size": 4096,
@@ -268,8 +277,12 @@ pub(super) fn plan_host_sets(family: Family) -> Vec<Json> {
     commands
 }
 
-/// Changes the chain `refuse` so that it allows packets to `networks`, which are the host's
-/// networks within the service range. If there are such networks, the chain `dns` is also renamed.
+/// Allows packets to `networks`, which are the host's real networks within the service range. The
+/// nftables chain `refuse` would otherwise reject these packets, because no Service has their
+/// address.
+///
+/// If there are such networks, the chain `dns` is also renamed, so that an older release of Skiff
+/// can still start after a downgrade.
 pub(crate) fn allow_packets_to_host_networks(fragment: &mut Fragment, networks: &[IpNet]) {
     if networks.is_empty() {
         return;
@@ -299,8 +312,11 @@ fn rename_dns_chain(fragment: &mut Fragment) {
     }
 }
 
-/// Adds rules that masquerade connections from the host's VPN addresses through a Service to a pod.
-/// Otherwise the pod would reply to the VPN address, and wg-quick would drop the reply.
+/// Adds rules that masquerade a connection if it goes from one of the host's VPN addresses through
+/// a Service to a pod.
+///
+/// The WireGuard tool wg-quick drops packets to a VPN address unless they come from the VPN.
+/// Without masquerading, the pod would reply to the VPN address, and the reply would be lost.
 pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpAddr]) {
     let Some(postrouting) = fragment.chains.get_mut("postrouting") else { return };
     for &address in addresses {
@@ -322,17 +338,20 @@ fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     vec![mark_outside_clients.into(), vec![jump("dispatch")].into()]
 }
 
-/// Returns the rules that mark every packet of a masqueraded connection whose client and endpoint
-/// are both outside the pod network. The host's firewall accepts marked packets.
+/// Returns the rules for Service connections that only pass through this node, because neither the
+/// client nor the endpoint is in the pod network.
+///
+/// The host's firewall accepts packets that have the mark for masquerading. These rules therefore
+/// copy that mark from the first packet of a connection to all later packets.
 fn rules_marking_forwarded_packets() -> Vec<Rule> {
     let skip_pod_traffic =
         |interface| vec![matches(meta(interface), "==", "skiff*"), verdict("return")];
     let rules = [
         skip_pod_traffic("iifname"),
         skip_pod_traffic("oifname"),
-        // Copy the mark from the first packet to the connection.
+        // Copy the mark for masquerading from the first packet to the connection's conntrack entry.
         vec![translated(), match_packet_masquerade_mark(), mark_connection()],
-        // Copy the mark from the connection to every later packet.
+        // Copy the mark for masquerading from the conntrack entry to every later packet.
         vec![translated(), match_connection_masquerade_mark(), mark_packet()],
     ];
     rules.map(Rule::from).into()
@@ -344,12 +363,14 @@ fn masquerade_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     // An endpoint on another interface cannot reply to a loopback address.
     let from_loopback = [comes_from(local::loopback(family)), matches(meta("oifname"), "!=", "lo")];
 
-    // The chain `prerouting` has marked the connections from outside the cluster to a cluster IP.
+    // Masquerade connections from outside the cluster to a cluster IP. The chain `prerouting` has
+    // identified them by setting a mark in their conntrack entry.
     let to_cluster_ip =
         matches(ct_ip("original", family, "daddr"), "==", prefix(config.service_cidr));
     let from_outside = [to_cluster_ip.clone(), match_connection_masquerade_mark()];
 
-    // A client on this node may use a source address that the outgoing interface does not have.
+    // A client on this node may use a source address that the outgoing interface does not have. The
+    // endpoint may have no route back to that address, so masquerade the connection.
     let from_node = [
         to_cluster_ip,
         matches(ip(family, "saddr"), "!=", prefix(config.cluster_cidr)),
@@ -403,7 +424,9 @@ fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
         ]));
     }
 
-    // A real machine may have an address in the service range. Allow the ports that a node needs.
+    // A real machine, such as a master or a name server, may have an address in the service range.
+    // Accept packets to the ports that a node needs on such a machine, before the chain `refuse`
+    // rejects them.
     rules.push(Rule::from(vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
         matches(meta("oifname"), "!=", "lo"),
@@ -439,12 +462,14 @@ fn rules_for_services_without_endpoints(family: Family, config: &BaseConfig) -> 
     let has_no_endpoints =
         matches(packet_destination_key(family, Scope::Address), "==", "@refused");
     let rules = [
-        // Allow open connections, even if they are so old that conntrack does not know them.
+        // Allow connections that are already open. Conntrack does not know a connection that began
+        // before the first rule was loaded, so the second rule recognizes it by its TCP flags.
         vec![is_established, verdict("return")],
         vec![not_from_pod, not_first_segment, verdict("return")],
         // Allow connections that DNAT has redirected to an endpoint.
         vec![translated(), matches(meta("oifname"), "!=", "lo"), verdict("return")],
-        // Reject all other connections to cluster IPs, and to external addresses without endpoints.
+        // A connection to a cluster IP that reaches this rule was not redirected to an endpoint, so
+        // reject it. Also reject connections to external addresses without endpoints.
         vec![to_service_range, goto("rejection")],
         vec![has_no_endpoints, goto("rejection")],
     ];
@@ -469,16 +494,16 @@ fn loopback_guard_rules(family: Family) -> Vec<Rule> {
     ]
 }
 
-/// Returns the rules that check the client of a new connection, and then look up the destination in
-/// the maps of frontends.
+/// Returns the rules that check whether the client of a new connection is allowed. They then look
+/// up the connection's destination in the maps of Service addresses and node ports.
 fn rules_for_service_lookup(family: Family) -> Vec<Rule> {
     let look_up = |scope| goto_chain_for_destination(family, scope, MapName::Frontends(scope));
 
     // A node port is open only at the addresses of this host.
     let mut node_ports = vec![is_local(family, "daddr", "==")];
     if family == Family::V6 {
-        // Packets from ::1 cannot leave `lo`, so node ports are closed at this address. After the
-        // refusal, a client of `localhost` can immediately try 127.0.0.1.
+        // Packets from ::1 cannot leave `lo`, so node ports are closed at this address. A client of
+        // `localhost` then gets "connection refused" at ::1, and can immediately try 127.0.0.1.
         node_ports.push(matches(ip(family, "daddr"), "!=", "::1"));
     }
     node_ports.push(look_up(Scope::NodePort));

@@ -10,8 +10,9 @@ use skiff_ip::Family;
 
 use super::{MASQUERADE_MARK, MapName, Scope};
 
-/// Returns the key by which maps look up a packet: `ip daddr . meta l4proto . th dport`. The key
-/// for a node port does not include the address.
+/// Returns the expression that combines a packet's destination address, protocol and port:
+/// `ip daddr . meta l4proto . th dport`. The nftables maps of Services use this combination as
+/// their key. The key for a node port does not include the address.
 pub(super) fn packet_destination_key(family: Family, scope: Scope) -> Json {
     let dport = header("th", "dport");
     match scope {
@@ -20,13 +21,15 @@ pub(super) fn packet_destination_key(family: Family, scope: Scope) -> Json {
     }
 }
 
-/// Looks up the packet's frontend in a map, and follows the verdict there: `FRONTEND vmap @MAP`.
+/// Looks up the packet's destination in `map`, and continues with the chain that the map specifies:
+/// `DESTINATION vmap @MAP`.
 pub(super) fn goto_chain_for_destination(family: Family, scope: Scope, map: MapName) -> Json {
     json!({"vmap": {"key": packet_destination_key(family, scope), "data": format!("@{map}")}})
 }
 
-/// Redirects a connection to the address and port that two maps contain for its frontend: `dnat to
-/// FRONTEND map @ADDRESSES : FRONTEND map @PORTS`.
+/// Redirects a connection to an endpoint (DNAT). The packet's destination is looked up in the map
+/// `addresses` to get the endpoint's address, and in the map `ports` to get its port: `dnat to
+/// DESTINATION map @ADDRESSES : DESTINATION map @PORTS`.
 pub(super) fn dnat_to_endpoint_from_maps(
     family: Family,
     scope: Scope,

@@ -75,14 +75,16 @@ pub const MASQUERADE_MARK: u32 = skiff_hostnet::nft::expr::SERVICE_MARK;
 /// is open on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
-    /// The frontend is a port at a cluster IP, an external IP or a load balancer address.
+    /// Clients reach the Service at a port of a cluster IP, an external IP or a load balancer
+    /// address.
     Address,
-    /// The frontend is a node port, which is open on every node.
+    /// Clients reach the Service at a node port, which is open on every node.
     NodePort,
 }
 
 impl Scope {
-    /// Returns the first word in the names of this scope's endpoint maps and shared chains.
+    /// Returns the prefix for the names of nftables maps and chains. Service addresses and node
+    /// ports have separate maps and chains, so their prefixes differ.
     fn name_prefix(self) -> &'static str {
         match self {
             Self::Address => "service",
@@ -94,17 +96,20 @@ impl Scope {
 /// Identifies an nftables map or set whose elements the proxy derives from Services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MapName {
-    /// The map from each frontend to the chain that handles its packets.
+    /// The map from each Service address or node port to the nftables chain that handles its
+    /// packets.
     Frontends(Scope),
-    /// The map from each frontend to the IP address of its endpoint with the given index.
+    /// The map from each Service address or node port to the IP address of one of its endpoints.
+    /// The `u16` is that endpoint's position in the list of endpoints.
     EndpointAddress(Scope, u16),
-    /// The map from each frontend to the port of its endpoint with the given index.
+    /// The map from each Service address or node port to the port of one of its endpoints. The
+    /// `u16` is that endpoint's position in the list of endpoints.
     EndpointPort(Scope, u16),
-    /// The set of frontends that are outside the service range and have no endpoint. Connections to
-    /// these frontends are rejected.
+    /// The set of external Service addresses and ports that have no endpoint. Connections to them
+    /// are rejected.
     Refused,
-    /// The map from a frontend to the chain that checks the client's address, such as the source
-    /// ranges of a load balancer.
+    /// The map from a Service's address and port to the chain that checks the client's address, for
+    /// example against `loadBalancerSourceRanges`.
     SourceRanges,
 }
 
@@ -123,7 +128,8 @@ impl std::fmt::Display for MapName {
     }
 }
 
-/// A frontend of a Service, which is the key of an element in a map or set.
+/// A destination at which clients reach a Service: an address and port, or a node port. The
+/// nftables maps and sets use this destination as their lookup key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// A destination address, protocol and port: `ip daddr . meta l4proto . th dport`.
@@ -133,7 +139,7 @@ pub enum Key {
 }
 
 impl Key {
-    /// Returns whether this frontend is an address or a node port.
+    /// Returns whether clients reach this destination at a specific address or at a node port.
     pub fn scope(&self) -> Scope {
         match self {
             Self::Address(..) => Scope::Address,
@@ -167,7 +173,7 @@ pub enum Value {
 /// An element of an nftables map or set, without its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Element {
-    /// The value that a lookup of the element's key returns.
+    /// The value that the nftables map stores for this element's key.
     pub value: Value,
     /// The comment that `nft list` shows. It usually says to which Service the element belongs.
     pub comment: Option<String>,
@@ -176,13 +182,15 @@ pub struct Element {
 /// The types of the keys and values in an nftables set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetType {
-    /// A map from frontends of the given scope to verdicts.
+    /// A map from Service addresses or node ports to `goto` statements, which select the next chain
+    /// for a packet.
     Verdicts(Scope),
-    /// A map from frontends of the given scope to the IP addresses of endpoints.
+    /// A map from Service addresses or node ports to the IP addresses of endpoints.
     Addresses(Scope),
-    /// A map from frontends of the given scope to the ports of endpoints.
+    /// A map from Service addresses or node ports to the ports of endpoints.
     Ports(Scope),
-    /// A set of frontends, each with an address, a protocol and a port.
+    /// A set of destinations at which clients reach Services. Each has an address, a protocol and a
+    /// port.
     Frontends,
     /// A set of client addresses for session affinity. An address expires the given number of
     /// seconds after the client's last connection.
@@ -248,13 +256,14 @@ pub struct Fragment {
     pub chains: BTreeMap<String, Chain>,
     /// The elements of all maps and sets, by the name of the map and the element's key.
     pub elements: BTreeMap<(MapName, Key), Element>,
-    /// The endpoints of every UDP frontend, including frontends without endpoints. This data does
-    /// not become a rule. The proxy compares conntrack entries with it, to find outdated UDP flows.
+    /// The endpoints of each UDP Service address and node port, even if there are none. This data
+    /// does not become a rule. The proxy compares conntrack entries with it, to find outdated UDP
+    /// flows.
     pub datagrams: BTreeMap<Key, BTreeSet<SocketAddr>>,
 }
 
 impl Fragment {
-    /// Adds the whole content of `other` to this fragment.
+    /// Adds the whole content of `other` to this part of the ruleset.
     pub fn merge(&mut self, other: Fragment) {
         self.sets.extend(other.sets);
         self.chains.extend(other.chains);
@@ -262,7 +271,7 @@ impl Fragment {
         self.datagrams.extend(other.datagrams);
     }
 
-    /// Returns the chains to which the verdicts in this fragment's maps lead.
+    /// Returns the chains to which the map elements in this part of the ruleset send packets.
     pub fn targets(&self) -> impl Iterator<Item = &shared::Target> {
         self.elements.values().filter_map(|element| match &element.value {
             Value::Verdict(target) => Some(target),
@@ -298,7 +307,8 @@ pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Js
         commands.push(table.named("flush", "chain", name));
     }
 
-    // Delete the sets, except for the sets of clients that session affinity still needs.
+    // Delete the sets of the old nftables table. Keep only the sets of client addresses that
+    // session affinity still needs.
     let mut observed = Fragment::default();
     for name in names_in_listing(listing, "set") {
         if let Some(&SetType::Clients(seconds)) = desired.sets.get(name) {
@@ -316,7 +326,7 @@ pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Js
         commands.push(table.named("delete", "chain", name));
     }
 
-    // Create everything that is missing now.
+    // Create the desired sets, maps, chains and rules, except for the sets that were kept.
     commands.extend(base::plan_host_sets(family));
     commands.extend(plan_changes(family, &observed, desired));
     commands
@@ -423,7 +433,8 @@ fn plan_deleting_unused_chains_and_sets(
     }
 }
 
-/// Converts an element and its key into the JSON format of `nft`.
+/// Converts an element of an nftables map or set, together with its key, into the JSON format of
+/// `nft`.
 fn element_json(key: &Key, element: &Element) -> Json {
     let key = match &element.comment {
         Some(comment) => json!({"elem": {"val": key.to_json(), "comment": comment}}),

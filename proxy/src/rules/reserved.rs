@@ -11,12 +11,13 @@
 //! - The pod network and the loopback network. A Service with such an address would intercept
 //!   connections that are meant for somebody else.
 //!
-//! **Late chains.** The Service of a `skiff user` account can have an address of this node as its
-//! external IP. Such a frontend gets only the connections that nothing else on the node accepts. An
-//! element in `@source-ranges` makes its packets leave the usual chains. The *late chains* look up
-//! these packets with `… vmap @services`, after the rules for host ports and for Docker's ports.
-//! For incoming packets, the rule `socket transparent 0 accept` comes first, which leaves a
-//! connection to a server on the host if there is one.
+//! **Fallback chains.** The Service of a `skiff user` account can have an address of this node as
+//! its external IP. Such a frontend gets only the connections that nothing else on the node
+//! accepts. An element in `@source-ranges` makes its packets leave the usual chains. The *fallback
+//! chains* `late-prerouting` and `late-output` look up these packets with `… vmap @services`, after
+//! the rules for host ports and for Docker's ports. For incoming packets, the rule
+//! `socket transparent 0 accept` comes first, which leaves a connection to a server on the host if
+//! there is one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -53,8 +54,9 @@ pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     masters
 }
 
-/// Returns whether a frontend is reserved, so that no Service may use it. `external` is false for a
-/// cluster IP, and true for an external IP, a load balancer address or a node port.
+/// Returns whether the address and port or the node port in `key` is reserved, so that no Service
+/// may use it. `external` is false for a cluster IP, and true for an external IP, a load balancer
+/// address or a node port.
 pub fn is_reserved(
     key: &Key,
     external: bool,
@@ -64,7 +66,8 @@ pub fn is_reserved(
     match *key {
         // This node's DNS server uses port 53 of the cluster's DNS address.
         Key::Address(ip, _, 53) if ip == node.cluster_dns => true,
-        // The API server allocates cluster IPs, so they cannot take over other traffic.
+        // A cluster IP needs no further check. The API server allocates it from the service range,
+        // so a Service cannot use it to intercept connections that are meant for another server.
         Key::Address(..) if !external => false,
         Key::Address(ip, protocol, port) => {
             let is_tcp = protocol == Protocol::Tcp;
@@ -88,8 +91,9 @@ fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
     ip.is_loopback() || networks.iter().any(|network| network.contains(&ip))
 }
 
-/// Returns whether the frontend `key` of a Service gets no rules, because its external IP has the
-/// rank `Served` or `Ignored`.
+/// Returns whether a Service gets no rules on this node for the external IP and port in `key`. This
+/// is the case if a server or another Service's node port already uses the port, or if only another
+/// node can decide whether the port is free.
 pub(crate) fn is_external_ip_port_unavailable(view: &View, name: &ObjectName, key: &Key) -> bool {
     let Key::Address(ip, protocol, port) = *key else { return false };
     let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
@@ -97,8 +101,8 @@ pub(crate) fn is_external_ip_port_unavailable(view: &View, name: &ObjectName, ke
     matches!(priority, Some(ExternalIpPriority::Served | ExternalIpPriority::Ignored))
 }
 
-/// Returns whether a Service gets its frontends only after the Services of administrators have got
-/// their frontends.
+/// Returns whether a Service must give way when a Service of an administrator requests the same
+/// address and port.
 pub(crate) fn service_yields_to_admin_services(view: &View, name: &ObjectName) -> bool {
     let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
     priorities.values().any(|priority| {
@@ -106,8 +110,9 @@ pub(crate) fn service_yields_to_admin_services(view: &View, name: &ObjectName) -
     })
 }
 
-/// Changes the rules of a Service so that the late chains handle its frontends of the rank
-/// [`ExternalIpRank::AfterNode`].
+/// Changes the rules of a Service for its external IPs that have the priority
+/// [`ExternalIpPriority::AfterNode`]. Their packets skip the normal lookup of Services. Fallback
+/// chains handle these packets later, if nothing else on this node accepts them.
 pub(crate) fn move_external_ips_to_fallback_chains(
     view: &View,
     name: &ObjectName,
@@ -120,11 +125,13 @@ pub(crate) fn move_external_ips_to_fallback_chains(
         }
         let key = Key::Address(ip, protocol, port);
 
-        // This frontend needs no rejection, because the kernel rejects a connection to a local
-        // port on which no server listens.
+        // Do not let nftables reject connections to this address and port, even if the Service has
+        // no endpoints. The kernel itself rejects a connection to a local port on which no server
+        // listens.
         let was_refused = fragment.elements.remove(&(MapName::Refused, key)).is_some();
 
-        // Send the frontend's packets to the chain `postpone`, so that they skip the usual lookup.
+        // Send packets for this address and port to the chain `postpone`, so that they skip the
+        // first lookup in the map of Services.
         let has_verdict =
             fragment.elements.contains_key(&(MapName::Frontends(Scope::Address), key));
         if was_refused || has_verdict {
@@ -136,22 +143,25 @@ pub(crate) fn move_external_ips_to_fallback_chains(
     }
 }
 
-/// Returns whether any Service has an external IP that must yield to everything else on this node.
-/// Only such an address needs the late chains.
+/// Returns whether any Service has an external IP at which it may get only the connections that
+/// nothing else on this node accepts. Only such an address needs the nftables chains that
+/// [`add_external_ip_fallback_chains`] adds.
 pub(crate) fn needs_external_ip_fallback_chains(view: &View) -> bool {
     let mut all_priorities =
         view.external_ip_priorities.values().flat_map(ExternalIpPriorities::values);
     all_priorities.any(|priority| *priority == ExternalIpPriority::AfterNode)
 }
 
-/// Adds the late chains, which look up a connection after the rules for host ports and for Docker's
-/// ports have had their chance.
+/// Adds the nftables chains that look up a connection's Service a second time. They run after the
+/// rules for host ports and for Docker's published ports, so these rules have priority.
 pub(crate) fn add_external_ip_fallback_chains(ruleset: &mut Fragment, family: Family) {
-    // The chain `postpone` lets a packet leave the usual chains without DNAT.
+    // The chain `postpone` ends the first lookup of a packet's Service, without changing the
+    // packet's destination.
     let accept = Rule::from(vec![verdict("accept")]);
     ruleset.chains.insert("postpone".into(), Chain::regular(vec![accept]));
 
-    // The usual chains have the priority -100, so chains with the priority -90 run later.
+    // The chains `prerouting` and `output` do the first lookup of Services at the priority -100.
+    // The new chains have the priority -90, so they run later.
     for hook in ["prerouting", "output"] {
         let look_up =
             goto_chain_for_destination(family, Scope::Address, MapName::Frontends(Scope::Address));
@@ -161,9 +171,9 @@ pub(crate) fn add_external_ip_fallback_chains(ruleset: &mut Fragment, family: Fa
     }
 }
 
-/// Plans the rule that gives a server on this host priority over the late chains, even if the
-/// server starts later. The rule needs a separate transaction, because the kernel module
-/// `nft_socket` may be missing.
+/// Plans the rule that gives a server on this host priority over a `skiff user` account's Service
+/// with the same address and port, even if the server starts later. The rule needs a separate
+/// transaction, because the kernel module `nft_socket` may be missing.
 pub(crate) fn plan_rule_preferring_host_servers(family: Family) -> Vec<Json> {
     let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
     let rule = Rule::from(vec![has_socket, verdict("accept")]);

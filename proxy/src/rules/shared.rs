@@ -23,12 +23,12 @@ use skiff_ip::Family;
 use super::expr::{dnat_to_endpoint_from_maps, mark_packet};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
-/// A range of indexes in a frontend's list of endpoints.
+/// A range of indexes in the list of endpoints of a Service port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span {
-    /// The index of the first endpoint in the range.
+    /// The index in the list of endpoints at which this `Span` begins.
     pub from: u16,
-    /// The number of endpoints in the range.
+    /// The number of consecutive endpoints that this `Span` covers.
     pub count: u16,
 }
 
@@ -39,20 +39,20 @@ impl Span {
     }
 }
 
-/// The chain to which a map sends the packets of a frontend. The name of a shared chain is derived
-/// from its rules, so frontends that need the same rules use the same chain.
+/// The nftables chain that handles the packets for a Service address or node port. Most of these
+/// chains are named after their rules, so Services that need the same rules share one chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Target {
-    /// A chain that selects a random endpoint in the span.
+    /// A chain that selects a random endpoint from the given range of endpoint indexes.
     Pick(Scope, Span),
-    /// A chain that selects a random endpoint like `Pick`, and also masquerades the connection, so
-    /// that replies return through this node.
+    /// A chain that selects a random endpoint, and also masquerades the connection, so that replies
+    /// return through this node.
     External(Scope, Span),
     /// A chain for `externalTrafficPolicy: Local`. Connections from outside the cluster keep their
     /// source address, and go only to endpoints on this node. Pods and the host itself can use all
     /// endpoints.
     Local {
-        /// Whether the frontend is an address or a node port.
+        /// Whether the chain handles packets for Service addresses or for node ports.
         scope: Scope,
         /// The endpoints on this node, which clients outside the cluster use.
         local: Span,
@@ -61,7 +61,8 @@ pub enum Target {
     },
     /// The chain that redirects queries to this node's DNS server.
     Dns,
-    /// A chain with the given name that is not a shared chain. It usually belongs to one Service.
+    /// A chain with the given name, which the calling code creates itself. It usually belongs to
+    /// only one Service.
     Own(String),
 }
 
@@ -89,22 +90,26 @@ impl std::fmt::Display for Target {
     }
 }
 
-/// A shared chain for at most this number of endpoints is kept even if no Service uses it.
+/// Services with the same number of endpoints share an nftables chain. If such a chain has at most
+/// this number of endpoints, it is kept even when no Service uses it.
 const SMALL_CHAIN_MAX_ENDPOINTS: u16 = 16;
 
 impl Target {
-    /// Returns the shared chains that this target needs: the pick chains to which the target leads,
-    /// and the target itself. The endpoint chains are not included.
+    /// Returns the nftables chains that must exist before packets can be sent to this chain: the
+    /// chains that select a random endpoint for it, and this chain itself.
+    ///
+    /// Only chains that several Services can share are returned. The chains that do the final
+    /// redirection to one endpoint are not included.
     fn required_endpoint_selection_chains(&self) -> Vec<Self> {
         let mut chains = Vec::new();
         let mut add_pick_chain = |scope: Scope, span: Span| {
-            // There is no chain that selects from an empty range.
+            // If there are no endpoints to choose from, no chain is needed to select one.
             if span.count > 0 {
                 chains.push(Self::Pick(scope, span));
             }
         };
         match *self {
-            // Other modules create these chains.
+            // Other modules create the chain for DNS and the chains of individual Services.
             Self::Dns | Self::Own(_) => {}
             Self::Pick(scope, span) => add_pick_chain(scope, span),
             Self::External(scope, span) => {
@@ -120,7 +125,8 @@ impl Target {
         chains
     }
 
-    /// Returns whether the chain has so few endpoints that it is kept when no Service uses it.
+    /// Returns whether the chain is kept when no Service uses it. A chain for few endpoints is
+    /// kept, because it is small and will probably be needed again soon.
     fn is_kept_when_unused(&self) -> bool {
         match self {
             Self::Pick(_, span) | Self::External(_, span) => {
@@ -131,22 +137,26 @@ impl Target {
         }
     }
 
-    /// Returns the rules of this target's chain. The result is empty if the target is not a shared
-    /// chain.
+    /// Returns the nftables rules of this chain. The result is empty for `Dns` and `Own`, because
+    /// other modules create those chains.
     fn chain_rules(&self, cluster_cidr: IpNet) -> Vec<Rule> {
         match self {
             Self::Dns | Self::Own(_) => Vec::new(),
             Self::Pick(scope, span) => {
-                // Go to a random endpoint chain:
+                // Pick a random endpoint index, and go to the chain that redirects the connection
+                // to that endpoint. For three endpoints, `nft` shows the rule as:
+                //
+                // ```text
                 // jhash meta random mod 3 vmap { 0 : goto service-endpoint-0, … }
+                // ```
                 let indexes = span.from..span.end();
                 let chains: Vec<_> =
                     indexes.map(|index| endpoint_chain_name(*scope, index)).collect();
                 vec![Rule::from(vec![random(&chains)])]
             }
             Self::External(scope, span) => {
-                // Mark the packet for masquerading, and go to the pick chain:
-                // meta mark set meta mark | 0x4000 goto service-pick-0-3
+                // Mark the packet for masquerading, and go to the chain that selects a random
+                // endpoint: `meta mark set meta mark | 0x4000 goto service-pick-0-3`.
                 let pick_chain = Self::Pick(*scope, *span).to_string();
                 vec![Rule::from(vec![mark_packet(), goto(&pick_chain)])]
             }
@@ -164,29 +174,33 @@ impl Target {
     }
 }
 
-/// A record of the shared chains that exist in the table, with a reference count for each chain.
+/// Tracks the chains in the proxy's nftables table that several Services can share. Each chain has
+/// a reference count, which shows when the chain becomes unused.
 #[derive(Debug, Default)]
 pub struct SharedChains {
     /// For each shared chain, the number of map elements that lead to the chain, directly or
     /// through another chain.
     reference_counts: HashMap<Target, usize>,
-    /// For each scope, the number of endpoint indexes whose chains and maps exist.
+    /// Each position in a list of endpoints needs its own chain and maps. This is the number of
+    /// positions for which they exist, counted separately for Service addresses and for node ports.
     endpoint_chain_counts: HashMap<Scope, u16>,
 }
 
 impl SharedChains {
-    /// Updates the reference counts after map elements have changed. `dropped` lists the targets of
-    /// the old elements, and `added` lists the targets of the new elements.
+    /// Updates the reference counts of the chains after the rules of Services have changed.
+    /// `dropped` lists the chains to which the old rules led, and `added` lists the chains to which
+    /// the new rules lead.
     ///
-    /// Returns two fragments: first the chains to delete, and then the chains and maps to create.
-    /// The cost depends only on the size of the change.
+    /// Returns two parts of a ruleset: first the chains to delete, and then the chains and maps to
+    /// create. The cost depends only on the size of the change.
     pub fn replace<'a>(
         &mut self,
         dropped: impl Iterator<Item = &'a Target>,
         added: impl Iterator<Item = &'a Target>,
         cluster_cidr: IpNet,
     ) -> (Fragment, Fragment) {
-        // Count the new references first, so that a chain in both lists is not deleted.
+        // Increase the reference counts before decreasing any, so that a chain that is in both
+        // `added` and `dropped` is not deleted.
         let mut to_create = Fragment::default();
         for target in added.flat_map(Target::required_endpoint_selection_chains) {
             self.add_reference(target, cluster_cidr, &mut to_create);
@@ -206,7 +220,8 @@ impl SharedChains {
             return;
         }
 
-        // A pick chain needs an endpoint chain for each index that it can select.
+        // A chain that selects a random endpoint index continues with a separate chain for each
+        // index. Ensure that those chains exist.
         if let Target::Pick(scope, span) = &target {
             self.ensure_endpoint_chains(to_create, Family::of(cluster_cidr), *scope, span.end());
         }
@@ -215,7 +230,9 @@ impl SharedChains {
         self.reference_counts.insert(target, 1);
     }
 
-    /// Removes a reference to a chain. If a large chain becomes unused, adds it to `to_delete`.
+    /// Removes a reference to a chain. If the chain becomes unused and has many endpoints, adds it
+    /// to `to_delete`. A chain with few endpoints is kept, because it will probably be needed again
+    /// soon.
     fn remove_reference(&mut self, target: &Target, to_delete: &mut Fragment) {
         let Some(count) = self.reference_counts.get_mut(target) else { return };
         *count = count.saturating_sub(1);
@@ -225,8 +242,10 @@ impl SharedChains {
         }
     }
 
-    /// Ensures that each endpoint index below `count` has its chain and its two maps. The missing
-    /// chains and maps are added to `fragment`.
+    /// Ensures that the nftables objects for the first `count` positions in a list of endpoints
+    /// exist. Each position needs a map of endpoint addresses, a map of endpoint ports, and a chain
+    /// that redirects connections by these maps. Missing objects are added to the partial ruleset
+    /// `fragment`.
     fn ensure_endpoint_chains(
         &mut self,
         fragment: &mut Fragment,
@@ -239,9 +258,14 @@ impl SharedChains {
             let address_map = MapName::EndpointAddress(scope, index);
             let port_map = MapName::EndpointPort(scope, index);
 
-            // Redirect the connection to the frontend's endpoint with this index:
+            // Look up the packet's destination in both maps to get the address and port of the
+            // endpoint with this index. Then redirect the connection there. `nft` shows the rule
+            // as:
+            //
+            // ```text
             // meta l4proto { tcp, udp, sctp } dnat to
-            //     FRONTEND map @service-address-0 : FRONTEND map @service-port-0
+            //     DESTINATION map @service-address-0 : DESTINATION map @service-port-0
+            // ```
             let redirect = dnat_to_endpoint_from_maps(family, scope, address_map, port_map);
             let chain = Chain::regular(vec![Rule::from(vec![has_ports(), redirect])]);
 
@@ -253,9 +277,12 @@ impl SharedChains {
     }
 }
 
-/// Returns the rules for `externalTrafficPolicy: Local`. Pods and the host go to the chain
-/// `pick_all`, and clients outside the cluster get `outside_verdict`. Pods on this node are not
-/// masqueraded, because every reply to them passes through this node anyway.
+/// Returns the nftables rules for a Service with `externalTrafficPolicy: Local`.
+///
+/// Pods and the host may use any endpoint, so their packets go to the chain `pick_all`, which
+/// selects from all endpoints. Packets from outside the cluster get the action `outside_verdict`.
+/// Pods on this node are not masqueraded, because every reply to them passes through this node
+/// anyway. For example:
 ///
 /// ```text
 /// iifname "skiff*" iifname != "skiffvx0" goto service-pick-0-3

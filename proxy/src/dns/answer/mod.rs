@@ -70,14 +70,16 @@ impl Zone {
 
     /// Returns `true` if a query for `name` can be answered only after the Services are listed.
     pub(super) fn depends_on_services(&self, name: &Name) -> bool {
-        // An endpoint may have any address, so every reverse lookup could match a Service.
+        // A reverse lookup asks for the name of an IP address. An endpoint of a Service may have
+        // any address, so every reverse lookup needs the list of Services.
         if parse_reverse_name(&to_lowercase_text(name)).is_some() {
             return true;
         }
         if self.name_in_domain("svc").zone_of(name) {
             return true;
         }
-        // Whether a name such as `shop.pod.cluster.local` exists depends on the namespace's Services.
+        // A name such as `shop.pod.cluster.local` exists only if the namespace `shop` has at least
+        // one Service.
         self.name_in_domain("pod") == name.base_name()
     }
 
@@ -104,8 +106,8 @@ pub enum Answer {
     Records {
         /// The records that answer the question.
         answers: Vec<Record>,
-        /// Records that the client will probably need next, such as the addresses of the hosts in
-        /// SRV records.
+        /// Extra DNS records that the client will probably need next, such as the addresses of the
+        /// hosts that SRV records name.
         additionals: Vec<Record>,
     },
     /// The name is an alias for a name outside the cluster. The caller must resolve that external
@@ -116,7 +118,7 @@ pub enum Answer {
         /// The name outside the cluster that the last alias points to.
         target: Name,
     },
-    /// The name exists, but has no records of the requested type.
+    /// The queried DNS name exists, but has no records of the requested type.
     NoData,
     /// The name does not exist (NXDOMAIN).
     NoName,
@@ -195,7 +197,9 @@ fn answer_query_for_service_name(
             .filter(|target| target.host.as_deref() == Some(host))
             .collect(),
         [port_label, protocol_label] => {
-            // The underscore before a label is optional, and the label `_` matches any value.
+            // In a name such as `_http._tcp.web…`, the first two DNS labels specify a port name and
+            // a protocol. Their leading underscore is optional, and a lone `_` matches any port or
+            // protocol.
             let label_matches = |label: &str, value: &str| {
                 label == "_" || label.strip_prefix('_').unwrap_or(label) == value
             };
@@ -243,7 +247,8 @@ fn answer_query_for_external_name(
     }
     for _ in 0..MAX_ALIASES {
         let Some(next) = external_name_of_service(&target, zone, view) else {
-            // The target is not another alias, so resolve it like any other name.
+            // The CNAME record points to a name that is not another ExternalName Service, so
+            // resolve that name in the normal way.
             return match answer(&target, kind, zone, view) {
                 Answer::Elsewhere => Answer::Alias { records, target },
                 Answer::Records { answers, additionals } => {
@@ -259,7 +264,8 @@ fn answer_query_for_external_name(
         records.push(record_with_default_ttl(&target, RData::CNAME(CNAME(next.clone()))));
         target = next;
     }
-    // The aliases form a loop or too long a chain, or one of them has an invalid target.
+    // The ExternalName Services that point to each other form a loop or too long a chain, or one of
+    // them has an invalid `externalName`.
     Answer::NoData
 }
 
@@ -282,7 +288,7 @@ fn answer_with_srv_records(
     targets: &[ResolvedAddress<'_>],
     zone: &Zone,
 ) -> Answer {
-    // All records get an equal share of a total weight of 100, but at least the weight 1.
+    // Each SRV record gets an equal share of a total weight of 100, but at least the weight 1.
     let record_count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
     let weight = u16::try_from(100 / record_count).unwrap_or(0).max(1);
     let mut answers = Vec::new();
@@ -323,8 +329,9 @@ fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: 
     };
 
     if names.is_empty() {
-        // Other name servers cannot know the cluster's addresses, so only other addresses are
-        // forwarded.
+        // No Service or endpoint has a name for this address. Forward the query only if the address
+        // is outside the cluster's ranges, because other name servers cannot know the cluster's
+        // addresses.
         let mut cluster_ranges = zone.cluster_cidr.iter().chain(zone.service_cidr.iter());
         let is_cluster_address = cluster_ranges.any(|range| range.contains(&ip));
         return if is_cluster_address { Answer::NoName } else { Answer::Elsewhere };

@@ -56,7 +56,8 @@ impl SessionAffinity {
         choice: &EndpointChoice,
         cluster_cidr: IpNet,
     ) {
-        // Each endpoint has a set of clients, and a chain that adds a client to this set.
+        // Each endpoint has an nftables set that remembers its clients, so that they can be sent to
+        // the same endpoint again. The endpoint's chain adds each client to this set.
         for endpoint in &choice.endpoints {
             let set_type = SetType::Clients(self.timeout_seconds);
             fragment.sets.insert(self.client_set_name(endpoint), set_type);
@@ -69,7 +70,8 @@ impl SessionAffinity {
             fragment.chains.insert(self.first_chain_name(policy), Chain::regular(rules));
         };
 
-        // The chains for the two internal traffic policies select an endpoint.
+        // Add two chains that select an endpoint, one for each value of `internalTrafficPolicy`.
+        // The first chain uses all endpoints, and the second uses only the endpoints on this node.
         let all_endpoints = &choice.endpoints[choice.cluster_wide.clone()];
         let local_endpoints = &choice.endpoints[choice.local.clone()];
         add_first_chain(TrafficPolicy::Internal, self.endpoint_selection_rules(all_endpoints));
@@ -78,9 +80,9 @@ impl SessionAffinity {
             self.endpoint_selection_rules(local_endpoints),
         );
 
-        // The chains for the two external traffic policies mark packets for masquerading where
-        // necessary, and then continue with one of the chains above. For example:
-        // meta mark set meta mark | 0x4000 goto sticky/shop/web/tcp/80
+        // Add one chain for each value of `externalTrafficPolicy`. These chains mark packets for
+        // masquerading where necessary, and then continue with a chain that selects an endpoint.
+        // For example: `meta mark set meta mark | 0x4000 goto sticky/shop/web/tcp/80`.
         let pick_all = self.first_chain_name(TrafficPolicy::Internal);
         let pick_local = self.first_chain_name(TrafficPolicy::InternalLocal);
         let external = vec![Rule::from(vec![mark_packet(), goto(&pick_all)])];
@@ -90,8 +92,9 @@ impl SessionAffinity {
         add_first_chain(TrafficPolicy::ExternalLocal, external_local);
     }
 
-    /// Returns the rules that send a known client to its previous endpoint, and any other client to
-    /// a random endpoint. If there are no endpoints, the rules drop the packet.
+    /// Returns the rules that send a client to its previous endpoint if the client has connected
+    /// recently. Any other client goes to a random endpoint. If there are no endpoints, the rules
+    /// drop the packet.
     fn endpoint_selection_rules(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
         if endpoints.is_empty() {
             return vec![Rule::from(vec![verdict("drop")])];
@@ -112,18 +115,20 @@ impl SessionAffinity {
         rules
     }
 
-    /// Returns the rules that remember the client, and redirect its connection to `endpoint`.
+    /// Returns the rules that redirect a connection to `endpoint`. They also record the client's
+    /// address, so that the client's next connection goes to the same endpoint.
     fn endpoint_rules(&self, endpoint: &SocketAddr, family: Family) -> Vec<Rule> {
         let remember_client = json!({"set": {
             "op": "update", "elem": ip(family, "saddr"),
             "set": format!("@{}", self.client_set_name(endpoint)),
         }});
-        // If the set is full, the kernel skips the rest of the rule that contains `update`. The
-        // client must still be served, so `dnat` is in a separate rule.
+        // The first rule adds the client's address to the endpoint's set of clients. If that set is
+        // full, the kernel skips the rest of the rule. The client must still be served, so the
+        // redirection (`dnat`) is in a separate rule.
         vec![Rule::from(vec![remember_client]), Rule::from(vec![has_ports(), dnat(*endpoint)])]
     }
 
-    /// Returns the name of the chain at which the packets of a frontend with this policy start.
+    /// Returns the name of the first session affinity chain for packets with this traffic policy.
     pub(super) fn first_chain_name(&self, policy: TrafficPolicy) -> String {
         let suffix = match policy {
             TrafficPolicy::Internal => "",

@@ -19,12 +19,13 @@ use super::NodeContext;
 use crate::rules::shared::Span;
 use crate::view::{Endpoint, Entry, Hints, Service, ServicePort};
 
-/// The endpoints that this node uses for one port of a Service.
+/// The endpoints to which this node sends the connections for one port of a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EndpointChoice {
-    /// All endpoints that any frontend of the port may use. The endpoints on this node come first.
+    /// All endpoints that may receive new connections for the Service port. The endpoints on this
+    /// node come first.
     pub(super) endpoints: Vec<SocketAddr>,
-    /// The indexes in `endpoints` that the traffic policy `Local` uses.
+    /// The part of the list `endpoints` that receives connections under the traffic policy `Local`.
     pub(super) local: Range<usize>,
     /// The indexes in `endpoints` that the traffic policy `Cluster` uses.
     pub(super) cluster_wide: Range<usize>,
@@ -33,11 +34,12 @@ pub(super) struct EndpointChoice {
 }
 
 impl EndpointChoice {
-    /// Replaces this node's address in the endpoints by the node's private address.
+    /// Changes each endpoint that has this node's IP to the fixed address at which the node serves
+    /// itself and its pods ([`Family::private`], 127.0.0.115 for IPv4).
     ///
-    /// The proxy does this for an API server on this node. The DNS server also listens at the
-    /// private address. So if the host's firewall drops incoming packets, a single rule of the pod
-    /// network can allow both servers, without allowing any other service of the host.
+    /// The proxy does this for an API server on this node, because the DNS server already listens
+    /// at that address. The host's firewall may drop incoming packets. A single firewall rule can
+    /// then allow pods to reach both servers, without allowing any other service of the host.
     pub(super) fn use_private_address_for_node(&mut self, node: &NodeContext) {
         for endpoint in &mut self.endpoints {
             if node.has_address(endpoint.ip()) {
@@ -57,7 +59,8 @@ impl EndpointChoice {
     }
 }
 
-/// Converts a range of indexes into a span. Numbers that do not fit become `u16::MAX`.
+/// Converts a range of indexes into a `Span`, which stores the first index and the length as `u16`.
+/// Numbers that do not fit become `u16::MAX`.
 fn span_from_range(range: &Range<usize>) -> Span {
     let to_u16 = |value: usize| u16::try_from(value).unwrap_or(u16::MAX);
     Span { from: to_u16(range.start), count: to_u16(range.len()) }
@@ -74,8 +77,11 @@ struct ServingEndpoints<'a> {
     terminating: EndpointsByAddress<'a>,
 }
 
-/// Chooses the endpoints of a port, and puts them in an order in which each traffic policy uses one
-/// contiguous range:
+/// Chooses the endpoints of a Service port, and returns them in one list. The list is ordered so
+/// that the endpoints for each traffic policy are next to each other.
+///
+/// The diagram shows the list's three groups. The policy `Local` uses the first two groups, and the
+/// policy `Cluster` uses the last two:
 ///
 /// ```text
 /// | on this node, only for Local | on this node | on other nodes |
@@ -99,8 +105,8 @@ pub(super) fn choose_endpoints(
         None => &ready,
     };
 
-    // The list begins with the endpoints that only the policy `Local` uses. That policy ignores
-    // the hints, and uses terminating endpoints if this node has no ready endpoint.
+    // Begin the list of endpoints with those that only the traffic policy `Local` uses. That policy
+    // ignores topology hints, and uses terminating endpoints if this node has no ready endpoint.
     let mut endpoints = Vec::new();
     if service.internal_local || service.external_local {
         endpoints = addresses_on_this_node(&ready, node);
@@ -110,7 +116,8 @@ pub(super) fn choose_endpoints(
         endpoints.retain(|address| !for_cluster.contains_key(address));
     }
 
-    // The endpoints of the policy `Cluster` follow, beginning with those on this node.
+    // Append the endpoints for the traffic policy `Cluster` to the list, beginning with those on
+    // this node.
     let cluster_wide_start = endpoints.len();
     endpoints.extend(addresses_on_this_node(for_cluster, node));
     let local_end = endpoints.len();

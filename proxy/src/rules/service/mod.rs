@@ -30,7 +30,8 @@ use crate::view::{Entry, ObjectName, Protocol, Service, ServicePort};
 use affinity::SessionAffinity;
 use choice::{EndpointChoice, choose_endpoints};
 
-/// The maximum length of an element's comment. A saved ruleset with a longer comment does not load.
+/// The maximum length of the comment on an element of an nftables map or set. A saved ruleset with
+/// a longer comment does not load.
 const MAX_COMMENT_CHARS: usize = 128;
 
 /// The facts about this node and the cluster that are needed to plan the rules of a Service.
@@ -58,8 +59,10 @@ impl NodeContext {
         Family::of(self.service_cidr)
     }
 
-    /// Returns whether an endpoint with this address is the node itself. If the node's IP is a
-    /// loopback address, endpoints use the offline address for the node instead.
+    /// Returns whether an endpoint with this address is the node itself.
+    ///
+    /// A loopback address is not allowed in an endpoint. If the node's IP is a loopback address,
+    /// endpoints therefore use the fixed substitute address [`Family::offline`] for the node.
     pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
         if self.ips.contains(&ip) {
             return true;
@@ -89,20 +92,19 @@ impl NodeContext {
     }
 }
 
-/// The traffic policy of a frontend. It decides which endpoints the frontend may use, and whether
-/// connections are masqueraded.
+/// The traffic policy of one Service address or node port. It decides which endpoints may receive
+/// the connections, and whether the connections are masqueraded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TrafficPolicy {
-    /// The frontend is a cluster IP, and may use the endpoints on all nodes.
+    /// Connections to a cluster IP may go to the endpoints on all nodes.
     Internal,
-    /// The frontend is a cluster IP with `internalTrafficPolicy: Local`, so it may use only the
-    /// endpoints on this node.
+    /// Connections to a cluster IP may go only to the endpoints on this node
+    /// (`internalTrafficPolicy: Local`).
     InternalLocal,
-    /// The frontend is an address or node port for clients outside the cluster, and may use the
-    /// endpoints on all nodes.
+    /// Connections to an external address or a node port may go to the endpoints on all nodes.
     External,
-    /// The frontend is external and has `externalTrafficPolicy: Local`, so clients outside the
-    /// cluster may use only the endpoints on this node.
+    /// Connections from outside the cluster to an external address or a node port may go only to
+    /// the endpoints on this node (`externalTrafficPolicy: Local`).
     ExternalLocal,
 }
 
@@ -117,12 +119,12 @@ impl TrafficPolicy {
 struct ServiceAddress {
     /// The destination of the clients' packets, which is the key in the nftables maps.
     key: Key,
-    /// The traffic policy that applies to connections to this frontend.
+    /// The traffic policy that applies to connections to this address or node port.
     policy: TrafficPolicy,
 }
 
-/// Returns the frontends that a Service requests in one IP family. The `bool` is true if the
-/// frontend is external, and false if the frontend is a cluster IP.
+/// Returns the addresses and node ports that a Service requests in one IP family. The `bool` is
+/// false for a cluster IP, and true for an external address or a node port.
 pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, bool)> {
     let frontends =
         service.ports.iter().flat_map(move |port| addresses_of_service_port(service, port, family));
@@ -131,8 +133,8 @@ pub fn claims(service: &Service, family: Family) -> impl Iterator<Item = (Key, b
 
 /// Plans the part of the ruleset that belongs to one Service.
 ///
-/// `is_free` receives each frontend, and whether that frontend is external. It returns whether the
-/// Service may use the frontend. The other frontends get no rules.
+/// `is_free` is called for each address and node port of the Service, with a flag that is false
+/// only for cluster IPs. If `is_free` returns `false`, that address or node port gets no rules.
 pub fn plan_service(
     name: &ObjectName,
     entry: &Entry,
@@ -141,7 +143,8 @@ pub fn plan_service(
 ) -> Fragment {
     let mut fragment = Fragment::default();
 
-    // Some Services need no rules in this table.
+    // A Service needs no rules if it does not exist, if another proxy handles it, if it is
+    // headless, or if it does not use this IP family.
     let Some(service) = &entry.service else { return fragment };
     if service.foreign_proxy || service.headless || !service.has_family(node.family()) {
         return fragment;
@@ -151,7 +154,8 @@ pub fn plan_service(
         // Endpoints: choose the pods to which this node sends the port's connections.
         let backend = PortBackend::new(name, entry, service, port, node);
 
-        // Frontends: lead each address and node port of the Service to these endpoints.
+        // Add the rules that send connections from each address and node port to the chosen
+        // endpoints.
         for frontend in addresses_of_service_port(service, port, node.family()) {
             if is_free(frontend.key, frontend.policy.is_external()) {
                 backend.add_frontend(&mut fragment, frontend);
@@ -171,7 +175,8 @@ pub fn plan_service(
     fragment
 }
 
-/// Returns all frontends of a Service's port in one IP family.
+/// Returns all addresses, and the node port, at which clients reach one port of a Service in one IP
+/// family.
 fn addresses_of_service_port(
     service: &Service,
     port: &ServicePort,
@@ -204,10 +209,11 @@ fn addresses_of_service_port(
     frontends
 }
 
-/// The endpoints and the session affinity of one Service port. All frontends of the port lead to
-/// this backend.
+/// The endpoints and the session affinity of one Service port. They are the same for all addresses
+/// at which clients reach the port, and for its node port.
 struct PortBackend {
-    /// The text `namespace/name:port`, which `nft list` shows as the comment of each frontend.
+    /// The text `namespace/name:port`. `nft list` shows it as a comment next to each address and
+    /// node port of this Service port.
     description: String,
     /// The endpoints that this node uses for the port.
     choice: EndpointChoice,
@@ -233,7 +239,8 @@ impl PortBackend {
         Self { description: format!("{name}:{}", port.name), choice, affinity }
     }
 
-    /// Adds the map elements that send the connections of one frontend to this backend.
+    /// Adds the entries of the nftables maps that send connections from one Service address or node
+    /// port to this port's endpoints.
     fn add_frontend(&self, fragment: &mut Fragment, frontend: ServiceAddress) {
         let ServiceAddress { key, policy } = frontend;
         let scope = key.scope();
@@ -249,9 +256,9 @@ impl PortBackend {
         };
         self.record_udp_endpoints(fragment, key, has_endpoints);
 
-        // Without endpoints, connections must be rejected. The base rules reject unknown addresses
-        // in the service range, and an unknown node port is closed. Only an external address
-        // needs an element for this.
+        // Without endpoints, connections must be rejected. A general rule already rejects unknown
+        // addresses in the service range, and an unknown node port is closed. So only an external
+        // address must be added to the nftables set `refused`.
         if !has_endpoints {
             if policy.is_external() && matches!(key, Key::Address(..)) {
                 let element = Element { value: Value::Member, comment };
@@ -267,8 +274,9 @@ impl PortBackend {
             return;
         }
 
-        // In the ordinary case, a shared chain selects the index of an endpoint. The endpoint maps
-        // then provide the address and port for that index.
+        // Without session affinity, packets go to a chain that several Services share, and that
+        // selects a random endpoint index. Two nftables maps then provide the address and port of
+        // the endpoint with that index.
         let target = match policy {
             TrafficPolicy::Internal => Target::Pick(scope, all),
             TrafficPolicy::InternalLocal => Target::Pick(scope, local),
@@ -280,7 +288,9 @@ impl PortBackend {
         self.add_endpoints_to_nftables_maps(fragment, key);
     }
 
-    /// Adds the address and port of each endpoint to the maps for the endpoint's index.
+    /// Adds the address and port of each endpoint to the nftables maps, under `key`. The first
+    /// endpoint goes into the maps with the number 0, the second into the maps with the number 1,
+    /// and so on.
     fn add_endpoints_to_nftables_maps(&self, fragment: &mut Fragment, key: Key) {
         let scope = key.scope();
         let indexes = 0..u16::MAX;
@@ -293,8 +303,9 @@ impl PortBackend {
         }
     }
 
-    /// If `key` is a UDP frontend, records the endpoints to which its existing flows may still
-    /// lead. The proxy later deletes the flows to all other endpoints.
+    /// If the Service address or node port `key` uses UDP, records which endpoints may keep their
+    /// existing clients. The proxy later deletes the conntrack entries that lead to any other
+    /// endpoint.
     fn record_udp_endpoints(&self, fragment: &mut Fragment, key: Key, has_endpoints: bool) {
         let (Key::Address(_, protocol, _) | Key::NodePort(protocol, _)) = key;
         if protocol != Protocol::Udp {

@@ -1,4 +1,4 @@
-//! Restricts which clients may connect to a frontend.
+//! Restricts which clients may connect to an address of a Service.
 //!
 //! A Service can limit its load balancer to some client networks with `loadBalancerSourceRanges`.
 //! Such a Service gets a chain that checks the client's address. The map `source-ranges` sends a
@@ -20,7 +20,8 @@ use crate::rules::shared::Target;
 use crate::rules::{Chain, Element, Fragment, Key, MapName, Rule, Value};
 use crate::view::{ObjectName, Service};
 
-/// Adds a check of the client's address to the frontend `key`, if the frontend needs such a check.
+/// Adds rules that check the client's address for connections to the Service address `key`, if only
+/// some clients may connect to it.
 pub(super) fn restrict_clients(
     fragment: &mut Fragment,
     name: &ObjectName,
@@ -63,8 +64,8 @@ fn restrict_to_source_ranges(
     send_packets_through_client_check(fragment, key, chain_name);
 }
 
-/// Restricts a frontend to this machine and its pods. Without this check, other machines could
-/// reach an API server that listens only on the loopback.
+/// Allows only this machine and its pods to connect to the Service address `key`. Without this
+/// check, other machines could reach an API server that listens only on a loopback address.
 fn restrict_to_this_machine(fragment: &mut Fragment, name: &ObjectName, key: Key) {
     let Key::Address(ip, ..) = key else { return };
 
@@ -81,7 +82,8 @@ fn restrict_to_this_machine(fragment: &mut Fragment, name: &ObjectName, key: Key
     send_packets_through_client_check(fragment, key, chain_name);
 }
 
-/// Adds the element of the map `source-ranges` that sends a frontend's packets through a chain.
+/// Sends packets for the Service address `key` through the chain `chain_name`, which checks the
+/// client's address. For this, an element is added to the nftables map `source-ranges`.
 fn send_packets_through_client_check(fragment: &mut Fragment, key: Key, chain_name: String) {
     let element = Element { value: Value::Verdict(Target::Own(chain_name)), comment: None };
     fragment.elements.insert((MapName::SourceRanges, key), element);
