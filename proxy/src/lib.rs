@@ -209,7 +209,7 @@ async fn set_up_ip_family(
     // Load the rules that do not depend on any Service.
     let mut rules = Rules::new(base, node);
     rules.refresh_host_networks().await;
-    rules.apply_base().await.context("cannot load the proxy's rules")?;
+    rules.apply_base().await.context("cannot load the proxy's rules for Services into nftables")?;
 
     // Add the routes. A failure is ignored for IPv6, because an IPv6 route cannot be added during
     // duplicate address detection. `keep_routes` tries again later.
@@ -227,8 +227,9 @@ async fn set_up_ip_family(
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let routes_result =
         host::remove_service_routes().await.context("cannot remove the route to the service range");
-    let rules_result =
-        remove_proxy_nftables_tables(data_dir).await.context("cannot remove the proxy's rules");
+    let rules_result = remove_proxy_nftables_tables(data_dir)
+        .await
+        .context("cannot remove the proxy's rules for Services from nftables");
     routes_result.and(rules_result)
 }
 

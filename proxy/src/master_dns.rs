@@ -40,7 +40,8 @@ pub async fn run(
         warn!(
             %address,
             %error,
-            "cannot serve cluster DNS for the pods on kubelet nodes, will try again"
+            "cannot serve cluster DNS for the pods on kubelet nodes (nodes that run Kubernetes' \
+             kubelet instead of Skiff's agent), will try again"
         );
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -324,8 +324,8 @@ impl Rules {
                 // Skiff created such a set with another type.
                 Err(err) => warn!(
                     error = chain(&err),
-                    "cannot keep the clients of the old nftables table, so session affinity is \
-                     reset"
+                    "cannot keep the clients of the old nftables table (its record of which \
+                     client uses which endpoint), so session affinity is reset"
                 ),
             }
         }
@@ -352,6 +352,10 @@ async fn delete_outdated_flows(family: Family, flows_to_check: Judged) {
     match flows::forget(family, flows_to_check).await {
         Ok(0) => {}
         Ok(count) => debug!(count, "deleted outdated UDP flows"),
-        Err(err) => warn!(error = chain(&err), "cannot delete outdated UDP flows"),
+        Err(err) => warn!(
+            error = chain(&err),
+            "cannot delete outdated UDP flows from the kernel's connection tracking table, so \
+             some UDP clients of Services may time out"
+        ),
     }
 }

@@ -247,8 +247,10 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     // Subscribe to changes in the cluster and in the kernel.
     let watches = ClusterWatches::new(client, node_name, Arc::clone(&view));
-    let mut table_notices =
-        TableNotices::subscribe(TABLE).context("cannot listen for changed nftables tables")?;
+    let mut table_notices = TableNotices::subscribe(TABLE).context(
+        "cannot listen for changed nftables tables: subscribing to the kernel's \
+         notifications failed",
+    )?;
     let service_ranges = tables.iter().map(Rules::service_cidr).collect();
     let mut network_notices = host::subscribe_to_route_changes(service_ranges)?;
 
@@ -529,8 +531,8 @@ async fn ensure_routes_to_local_services(
     if let Err(err) = host::ensure_local_service_routes(desired).await {
         warn!(
             error = chain(&err),
-            "cannot update the routes to DNS and the API, so a change of network may stall this \
-             host's clients of the API"
+            "cannot update the routes to DNS and the API (the cluster IPs that this host serves \
+             itself), so a change of network may stall this host's clients of the API"
         );
     }
 }
