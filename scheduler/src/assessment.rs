@@ -1,13 +1,13 @@
 //! Caches how well each node suits a pod, so that similar pods (such as replicas) reuse the work.
 //!
-//! An [`Assessment`] stores the results that depend only on one node and its pods. It always stores
+//! An [`CachedNodeAssessments`] stores the results that depend only on one node and its pods. It always stores
 //! the number of pods on the node that each selector matches. When a search reaches the node, it
 //! also stores the node's refusals and points. After a decision, only the chosen node has changed.
 //! For the next replica, the scheduler therefore checks one node again, and does only some
 //! arithmetic for the other nodes.
 //!
 //! Inter-pod rules (pod affinity and topology spread constraints) compare the numbers of pods in
-//! whole topology domains. [`DomainCounts`] keeps these sums up to date.
+//! whole topology domains. [`PodCountsByTopologyDomain`] keeps these sums up to date.
 //!
 //! A nominee is a pod that waits for room on a node after a preemption. The nominee's room counts
 //! as used, except for pods with a higher priority. A nominee does not satisfy the affinity of
@@ -19,16 +19,18 @@ use crate::affinity::Term;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
 use crate::filter::{Refusal, filter};
 use crate::images::ImageShares;
-use crate::score::{LocalScores, RawScores, preferred_node_affinity};
-use crate::spread::{SpreadConstraint, SpreadPeers, crowding_costs, pod_count_as_i32};
-use crate::topology::{DomainCounts, Topology};
+use crate::score::{RawScores, SingleNodeScores, preferred_node_affinity};
+use crate::spread::{
+    SpreadConstraint, TopologySpreadPodSelector, pod_count_as_i32, topology_spread_penalties,
+};
+use crate::topology::{PodCountsByTopologyDomain, Topology};
 
 /// A scheduling rule whose result depends on where other pods run.
 #[derive(Debug)]
 enum InterPodRule {
     /// A topology spread constraint with `DoNotSchedule`. `without_nominees` counts the matching
     /// pods a second time, because nominees must not raise the lowest number of pods in a domain.
-    HardSpread { constraint: SpreadConstraint, without_nominees: DomainCounts },
+    HardSpread { constraint: SpreadConstraint, without_nominees: PodCountsByTopologyDomain },
     /// The pod's required affinity. The rule counts the other pods that match all required terms at
     /// once.
     Affinity,
@@ -53,7 +55,7 @@ impl InterPodRule {
         !matches!(self, Self::SoftSpread(_) | Self::Preferred(..) | Self::ExistingPreferred(_))
     }
 
-    fn is_default_spread(&self) -> bool {
+    fn is_default_topology_spread_constraint(&self) -> bool {
         matches!(self, Self::SoftSpread(constraint) if constraint.is_default())
     }
 
@@ -64,7 +66,12 @@ impl InterPodRule {
 
     /// Returns the number of pods on `node` that this rule counts when `pod` is scheduled. For
     /// `ExistingPreferred`, the result is a sum of weights.
-    fn count_on_node(&self, pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> i32 {
+    fn count_matching_pods_on_node(
+        &self,
+        pod: &PodInfo,
+        node: &NodeInfo,
+        cluster: &Cluster,
+    ) -> i32 {
         let count_pods_where = |is_counted: &dyn Fn(&PodInfo) -> bool| {
             pod_count_as_i32(node.pods.iter().filter(|other| is_counted(other)).count())
         };
@@ -74,7 +81,7 @@ impl InterPodRule {
 
         match self {
             Self::HardSpread { constraint, .. } | Self::SoftSpread(constraint) => {
-                constraint.count_peers_on_node(pod, node)
+                constraint.count_selected_pods_on_node(pod, node)
             }
             Self::ExistingPreferred(key) => {
                 let terms = node.pods.iter().flat_map(|other| other.weighted_affinity_terms());
@@ -108,7 +115,7 @@ pub(crate) struct NodeVerdict {
     /// filters.
     pub(crate) refusals: Vec<Refusal>,
     /// The node's scores. They are calculated only if there are no refusals.
-    pub(crate) points: LocalScores,
+    pub(crate) points: SingleNodeScores,
 }
 
 impl NodeVerdict {
@@ -116,9 +123,9 @@ impl NodeVerdict {
         let with_nominees = node.with_nominees(pod.priority);
         let refusals = filter(pod, with_nominees.as_ref().unwrap_or(node));
         let points = if refusals.is_empty() {
-            LocalScores::for_node(pod, images, node)
+            SingleNodeScores::for_node(pod, images, node)
         } else {
-            LocalScores::default()
+            SingleNodeScores::default()
         };
         Self { refusals, points }
     }
@@ -127,7 +134,7 @@ impl NodeVerdict {
 /// The cached results of checking and scoring all nodes for one pod. Other pods with the same
 /// requirements can reuse these results.
 #[derive(Debug)]
-pub(crate) struct Assessment {
+pub(crate) struct CachedNodeAssessments {
     /// The pod for which the assessment was created.
     pod: Arc<PodInfo>,
     /// The cluster's version when the assessment was last brought up to date.
@@ -137,13 +144,13 @@ pub(crate) struct Assessment {
     structure_version: u64,
     image_shares: ImageShares,
     /// The pods that the default topology spread constraints count.
-    default_peers: SpreadPeers,
+    default_peers: TopologySpreadPodSelector,
     /// The verdict for each node, by the node's index. A verdict is calculated when it is first
     /// needed.
     verdicts: Vec<OnceLock<NodeVerdict>>,
     /// The inter-pod rules, each with its pod counts. The required rules come before the preferred
     /// rules.
-    rules: Vec<(InterPodRule, DomainCounts)>,
+    rules: Vec<(InterPodRule, PodCountsByTopologyDomain)>,
     /// The number of required rules at the start of `rules`.
     required_rule_count: usize,
     /// Whether the pod's required affinity selects the pod itself. Such a pod may be placed even if
@@ -151,15 +158,15 @@ pub(crate) struct Assessment {
     matches_itself: bool,
 }
 
-impl Assessment {
+impl CachedNodeAssessments {
     /// Creates an assessment for `pod`, and counts the pods on all nodes for the inter-pod rules.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
-        let default_peers = SpreadPeers::for_default_constraints(&pod, cluster);
+        let default_peers = TopologySpreadPodSelector::for_default_constraints(&pod, cluster);
         let rules = inter_pod_rules_for(&pod, &default_peers, cluster);
         let mut assessment = Self {
             seen_version: cluster.version(),
-            structure_version: cluster.structure_version(),
-            image_shares: cluster.image_shares(&pod),
+            structure_version: cluster.cluster_wide_change_version(),
+            image_shares: cluster.fraction_of_nodes_per_image(&pod),
             default_peers,
             verdicts: Vec::new(),
             required_rule_count: rules.iter().filter(|(rule, _)| rule.is_required()).count(),
@@ -182,12 +189,14 @@ impl Assessment {
     pub(crate) fn is_reusable_for(&self, pod: &PodInfo, cluster: &Cluster) -> bool {
         // The pod's labels matter only to rules that select pods. The default constraints are
         // covered by the comparison of their peers below.
-        let labels_matter = self.rules.iter().any(|(rule, _)| !rule.is_default_spread());
+        let labels_matter =
+            self.rules.iter().any(|(rule, _)| !rule.is_default_topology_spread_constraint());
 
-        self.structure_version == cluster.structure_version()
+        self.structure_version == cluster.cluster_wide_change_version()
             && self.pod.has_same_requirements(pod)
             && (!labels_matter || self.pod.labels == pod.labels)
-            && self.default_peers == SpreadPeers::for_default_constraints(pod, cluster)
+            && self.default_peers
+                == TopologySpreadPodSelector::for_default_constraints(pod, cluster)
     }
 
     /// Brings the assessment up to date by looking again at the nodes that have changed.
@@ -198,7 +207,7 @@ impl Assessment {
 
         // An image's points depend on how many nodes have the image. If that has changed, the
         // verdicts of all nodes are out of date.
-        let image_shares = cluster.image_shares(&self.pod);
+        let image_shares = cluster.fraction_of_nodes_per_image(&self.pod);
         if self.image_shares != image_shares {
             self.image_shares = image_shares;
             self.verdicts.fill_with(OnceLock::new);
@@ -223,12 +232,15 @@ impl Assessment {
 
         for (rule, counts) in &mut self.rules {
             let counted_node = if rule.counts_nominees() { node_with_nominees } else { node };
-            let count = rule.count_on_node(pod, counted_node, cluster);
+            let count = rule.count_matching_pods_on_node(pod, counted_node, cluster);
             counts.set_node_count(index, count);
 
             if let InterPodRule::HardSpread { constraint, without_nominees } = rule {
-                let count_without_nominees =
-                    if has_nominees { constraint.count_peers_on_node(pod, node) } else { count };
+                let count_without_nominees = if has_nominees {
+                    constraint.count_selected_pods_on_node(pod, node)
+                } else {
+                    count
+                };
                 without_nominees.set_node_count(index, count_without_nominees);
             }
         }
@@ -244,9 +256,10 @@ impl Assessment {
 
     /// Returns `true` if the pod's own spec prefers some nodes to others. Default constraints and
     /// the affinity of existing pods do not count.
-    pub(crate) fn has_preferences(&self) -> bool {
+    pub(crate) fn pod_prefers_some_nodes(&self) -> bool {
         let is_from_pod_spec = |rule: &InterPodRule| {
-            !rule.is_default_spread() && !matches!(rule, InterPodRule::ExistingPreferred(_))
+            !rule.is_default_topology_spread_constraint()
+                && !matches!(rule, InterPodRule::ExistingPreferred(_))
         };
         let preferred_rules = &self.rules[self.required_rule_count..];
 
@@ -256,11 +269,11 @@ impl Assessment {
 
     /// Returns the lowest number of matching pods in any topology domain, for each hard spread
     /// constraint. Kubernetes calls this number the global minimum. It is the same for all nodes.
-    pub(crate) fn global_minimums(&self) -> Vec<i64> {
+    pub(crate) fn min_pods_per_topology_domain(&self) -> Vec<i64> {
         let mut minimums = Vec::new();
         for (rule, _) in &self.rules {
             let InterPodRule::HardSpread { constraint, without_nominees } = rule else { continue };
-            let (minimum, domain_count) = without_nominees.minimum_and_domain_count();
+            let (minimum, domain_count) = without_nominees.min_pod_count_and_domain_count();
             // If there are fewer domains than `minDomains`, the missing domains count as empty.
             let lacks_domains = domain_count < constraint.min_domains;
             minimums.push(if lacks_domains { 0 } else { minimum });
@@ -269,7 +282,7 @@ impl Assessment {
     }
 
     /// Checks the node at `index` against the required inter-pod rules, and returns the first
-    /// refusal. `minimums` must be the result of [`Self::global_minimums`].
+    /// refusal. `minimums` must be the result of [`Self::min_pods_per_topology_domain`].
     pub(crate) fn check_inter_pod_rules(
         &self,
         index: usize,
@@ -339,7 +352,7 @@ impl Assessment {
                 .filter_map(|(weight, counts)| Some(weight * counts.count_in_domain_of(index)?))
                 .sum()
         };
-        let costs = crowding_costs(&soft_constraints, fitting_nodes);
+        let costs = topology_spread_penalties(&soft_constraints, fitting_nodes);
         let scores = fitting_nodes.iter().zip(costs).map(|(&index, crowding)| RawScores {
             local: self.node_verdict(index, cluster).points,
             affinity: affinity_of(index),
@@ -351,7 +364,7 @@ impl Assessment {
     /// Checks whether the pod would fit if `node` replaced the real node at `index`. Preemption
     /// uses this to try a node without its victims. All other nodes remain unchanged.
     ///
-    /// The simulation changes the pod counts, so call [`Self::undo_simulation`] afterwards.
+    /// The simulation changes the pod counts, so call [`Self::restore_pod_counts_of_node`] afterwards.
     pub(crate) fn check_simulated_node(
         &mut self,
         index: usize,
@@ -371,19 +384,22 @@ impl Assessment {
         // Replace the counts of the real node with the counts of the simulated node.
         for (rule, counts) in &mut self.rules {
             let counted_node = if rule.counts_nominees() { node_with_nominees } else { node };
-            counts.set_node_count(index, rule.count_on_node(&self.pod, counted_node, cluster));
+            counts.set_node_count(
+                index,
+                rule.count_matching_pods_on_node(&self.pod, counted_node, cluster),
+            );
             if let InterPodRule::HardSpread { constraint, without_nominees } = rule {
-                let count = constraint.count_peers_on_node(&self.pod, node);
+                let count = constraint.count_selected_pods_on_node(&self.pod, node);
                 without_nominees.set_node_count(index, count);
             }
         }
 
-        let minimums = self.global_minimums();
+        let minimums = self.min_pods_per_topology_domain();
         self.check_inter_pod_rules(index, &minimums).map_err(|refusal| vec![refusal])
     }
 
     /// Restores the real pod counts of the node at `index` after [`Self::check_simulated_node`].
-    pub(crate) fn undo_simulation(&mut self, index: usize, cluster: &Cluster) {
+    pub(crate) fn restore_pod_counts_of_node(&mut self, index: usize, cluster: &Cluster) {
         if !self.rules.is_empty() {
             self.reassess_node(index, cluster);
         }
@@ -394,18 +410,18 @@ impl Assessment {
 /// first, in the order in which Kubernetes checks them.
 fn inter_pod_rules_for(
     pod: &PodInfo,
-    default_peers: &SpreadPeers,
+    default_peers: &TopologySpreadPodSelector,
     cluster: &Cluster,
-) -> Vec<(InterPodRule, DomainCounts)> {
+) -> Vec<(InterPodRule, PodCountsByTopologyDomain)> {
     // Rules with the same topology key share one `Topology`.
     let mut topologies: Vec<(String, Arc<Topology>)> = Vec::new();
     let mut empty_counts = |key: &str| {
         if let Some((_, topology)) = topologies.iter().find(|(known_key, _)| known_key == key) {
-            return DomainCounts::new(topology.clone());
+            return PodCountsByTopologyDomain::new(topology.clone());
         }
         let topology = Arc::new(Topology::for_key(key, cluster.nodes()));
         topologies.push((key.to_owned(), topology.clone()));
-        DomainCounts::new(topology)
+        PodCountsByTopologyDomain::new(topology)
     };
     let mut rules = Vec::new();
 

@@ -1,6 +1,6 @@
 //! Writes the scheduler's decisions to the API: bindings, pod conditions and evictions.
 //!
-//! A decision exists only in the scheduler's memory until [`Binder`] writes it. The most important
+//! A decision exists only in the scheduler's memory until [`SchedulingDecisionWriter`] writes it. The most important
 //! write is the *binding*, which sets a pod's `spec.nodeName`. The agent of that node then starts
 //! the pod.
 //!
@@ -55,7 +55,7 @@ pub(crate) struct RefusalReport {
 impl RefusalReport {
     /// Merges an `earlier` report that was never written into this newer report, so that one write
     /// has the effect of both reports.
-    pub(crate) fn merge_earlier(&mut self, earlier: Self) {
+    pub(crate) fn merge_earlier_report(&mut self, earlier: Self) {
         // The earlier report may be the only one with a new message. If it was the pod's first
         // report, the merged report must set the condition's transition time in its place.
         if self.kind.is_none() || earlier.kind == Some(ReportKind::First) {
@@ -81,12 +81,12 @@ pub(crate) enum NominationChange {
 
 /// Writes the scheduler's decisions to the API. A `Binder` is cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Binder {
+pub(crate) struct SchedulingDecisionWriter {
     client: Client,
     recorder: Recorder,
 }
 
-impl Binder {
+impl SchedulingDecisionWriter {
     pub(crate) fn new(client: Client, recorder: Recorder) -> Self {
         Self { client, recorder }
     }
@@ -185,7 +185,11 @@ impl Binder {
 
     /// Reports why `pod` has no node, both in the pod's status and in an Event. Returns `false` if
     /// the status could not be written.
-    pub(crate) async fn write_refusal(&self, pod: &PodInfo, report: RefusalReport) -> bool {
+    pub(crate) async fn report_pod_unschedulable(
+        &self,
+        pod: &PodInfo,
+        report: RefusalReport,
+    ) -> bool {
         let patch = refusal_status_patch(pod, &report, jiff::Timestamp::now());
         let succeeded = self.patch_pod_status(pod, patch).await;
 

@@ -31,7 +31,7 @@ struct BudgetInfo {
 
 impl BudgetInfo {
     /// Returns `true` if evicting `pod` would use one of the disruptions that this budget allows.
-    fn counts_eviction_of(&self, pod: &PodInfo) -> bool {
+    fn is_reduced_by_evicting(&self, pod: &PodInfo) -> bool {
         let selects = |selector: &LabelSelector| selector.matches_labels(Some(&pod.labels));
         self.namespace == pod.namespace
             && !self.disrupted_pods.contains(&pod.name)
@@ -66,7 +66,7 @@ impl Budgets {
     /// Subtracts the eviction of `pod` from the budgets that protect the pod. This keeps the
     /// budgets correct until their next status update includes the eviction.
     pub fn use_for(&mut self, pod: &PodInfo) {
-        for budget in self.0.values_mut().filter(|budget| budget.counts_eviction_of(pod)) {
+        for budget in self.0.values_mut().filter(|budget| budget.is_reduced_by_evicting(pod)) {
             budget.disruptions_allowed -= 1;
             budget.disrupted_pods.insert(pod.name.clone());
         }
@@ -82,7 +82,7 @@ impl Budgets {
         let simulate_eviction = |pod: &PodInfo| {
             let mut violates_budget = false;
             for (budget, remaining) in &mut budgets {
-                if budget.counts_eviction_of(pod) {
+                if budget.is_reduced_by_evicting(pod) {
                     *remaining -= 1;
                     violates_budget |= *remaining < 0;
                 }

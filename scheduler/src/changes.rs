@@ -11,9 +11,9 @@ use crate::place::Unschedulable;
 
 /// A set of kinds of changes in the cluster. Each bit stands for one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Changes(u8);
+pub(crate) struct ClusterChangeKinds(u8);
 
-impl Changes {
+impl ClusterChangeKinds {
     /// Nothing changed.
     pub(crate) const NONE: Self = Self(0);
     /// A pod was assigned to a node, or its labels changed.
@@ -35,20 +35,20 @@ impl Changes {
 
     /// Returns the kinds of changes after which a pod that was refused for these reasons may become
     /// schedulable.
-    pub(crate) fn that_may_help_pod(refused: &Unschedulable) -> Self {
+    pub(crate) fn from_unschedulable_reasons(refused: &Unschedulable) -> Self {
         if refused.problem.is_some() {
             return Self::ALL;
         }
         // A change of the nodes can always help, because a new node may fit the pod.
         let mut changes = Self::NODE;
         for refusal in refused.refusals.keys() {
-            changes = changes | Self::that_may_resolve_refusal(refusal);
+            changes = changes | Self::changes_that_may_resolve_refusal(refusal);
         }
         changes
     }
 
     /// Returns the kinds of changes after which a node may no longer have this `refusal`.
-    fn that_may_resolve_refusal(refusal: &Refusal) -> Self {
+    fn changes_that_may_resolve_refusal(refusal: &Refusal) -> Self {
         match refusal {
             _ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
             _ if *refusal == NO_CAPACITY => Self::STORAGE,
@@ -73,7 +73,7 @@ impl Changes {
     }
 }
 
-impl BitOr for Changes {
+impl BitOr for ClusterChangeKinds {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
@@ -99,22 +99,26 @@ mod tests {
         let larger_than_node = refused(Refusal::TooSmall("cpu".into()));
         let lacks_affinity_match = refused(Refusal::PodAffinity);
         let cases = [
-            ("resources are freed", &lacks_free_cpu, Changes::POD_GONE, true),
-            ("another pod takes resources", &lacks_free_cpu, Changes::POD_PLACED, false),
-            ("a larger node", &lacks_free_cpu, Changes::NODE, true),
+            ("resources are freed", &lacks_free_cpu, ClusterChangeKinds::POD_GONE, true),
+            ("another pod takes resources", &lacks_free_cpu, ClusterChangeKinds::POD_PLACED, false),
+            ("a larger node", &lacks_free_cpu, ClusterChangeKinds::NODE, true),
             (
                 "resources of too small a node are freed",
                 &larger_than_node,
-                Changes::POD_GONE,
+                ClusterChangeKinds::POD_GONE,
                 false,
             ),
-            ("a pod for the affinity", &lacks_affinity_match, Changes::POD_PLACED, true),
-            ("a detachment", &refused(TOO_MANY_VOLUMES), Changes::STORAGE, true),
-            ("new capacity", &refused(NO_CAPACITY), Changes::STORAGE, true),
-            ("a volume", &lacks_affinity_match, Changes::STORAGE, false),
+            ("a pod for the affinity", &lacks_affinity_match, ClusterChangeKinds::POD_PLACED, true),
+            ("a detachment", &refused(TOO_MANY_VOLUMES), ClusterChangeKinds::STORAGE, true),
+            ("new capacity", &refused(NO_CAPACITY), ClusterChangeKinds::STORAGE, true),
+            ("a volume", &lacks_affinity_match, ClusterChangeKinds::STORAGE, false),
         ];
         for (name, refused, change, helps) in cases {
-            assert_eq!(Changes::that_may_help_pod(refused).intersects(change), helps, "{name}");
+            assert_eq!(
+                ClusterChangeKinds::from_unschedulable_reasons(refused).intersects(change),
+                helps,
+                "{name}"
+            );
         }
     }
 }

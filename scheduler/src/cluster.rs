@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 
 use crate::affinity::Term;
 use crate::budgets::Budgets;
-use crate::images::{ImageCounts, ImageShares};
+use crate::images::{ImageShares, NodeCountsByImage};
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
 use crate::resource_claims::ResourceClaims;
@@ -35,7 +35,7 @@ pub struct Cluster {
     /// All nodes, sorted by name. Other modules refer to a node by its index in this list.
     nodes: Vec<NodeInfo>,
     /// Version numbers that show which nodes have changed.
-    versions: Versions,
+    versions: ClusterChangeVersions,
 
     /// All bound and assumed pods, by UID.
     pods: HashMap<String, Arc<PodInfo>>,
@@ -45,12 +45,12 @@ pub struct Cluster {
     /// watches, so a pod may arrive before its node.
     pods_on_unknown_nodes: BTreeSet<String>,
     /// The pending pods for which room is reserved on a node, by UID.
-    nominees: HashMap<String, Nominee>,
+    nominees: HashMap<String, NominatedPod>,
     /// The topology keys that pods have used in their pod affinity and anti-affinity.
     topology_keys: TopologyKeys,
 
     /// For each container image, the number of nodes that have the image.
-    images: ImageCounts,
+    images: NodeCountsByImage,
     /// The selectors of all Services. Pods behind the same Services are spread over the nodes.
     pub(crate) services: ServiceSelectors,
     /// The labels of each namespace, by the namespace's name.
@@ -66,7 +66,7 @@ pub struct Cluster {
 /// A counter of the changes to the cached cluster, with the counter's value at each node's last
 /// change.
 #[derive(Debug, Clone, Default)]
-struct Versions {
+struct ClusterChangeVersions {
     /// The version of the newest change. Each change increments this number.
     latest: u64,
     /// The version of each node's last change, in the same order as the cluster's list of nodes.
@@ -76,7 +76,7 @@ struct Versions {
     structure: u64,
 }
 
-impl Versions {
+impl ClusterChangeVersions {
     /// Records that the node at `index`, one of its pods or one of its nominees has changed.
     fn mark_node_changed(&mut self, index: usize) {
         self.latest += 1;
@@ -84,7 +84,7 @@ impl Versions {
     }
 
     /// Records a change after which all nodes must be assessed again.
-    fn mark_structure_changed(&mut self) {
+    fn record_cluster_wide_change(&mut self) {
         self.latest += 1;
         self.structure = self.latest;
     }
@@ -92,7 +92,7 @@ impl Versions {
 
 /// A pending pod for which room is reserved on a node.
 #[derive(Debug, Clone)]
-struct Nominee {
+struct NominatedPod {
     pod: Arc<PodInfo>,
     /// The name of the node on which the room is reserved.
     node: String,
@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     /// Returns the version of the last change after which all nodes must be assessed again.
-    pub(crate) fn structure_version(&self) -> u64 {
+    pub(crate) fn cluster_wide_change_version(&self) -> u64 {
         self.versions.structure
     }
 
@@ -172,8 +172,8 @@ impl Cluster {
 
     /// Returns the container images of `pod`, each with the fraction of the nodes that have the
     /// image.
-    pub(crate) fn image_shares(&self, pod: &PodInfo) -> ImageShares {
-        self.images.shares_for_pod(pod, self.nodes.len())
+    pub(crate) fn fraction_of_nodes_per_image(&self, pod: &PodInfo) -> ImageShares {
+        self.images.fraction_of_nodes_per_image(pod, self.nodes.len())
     }
 
     /// Returns the cached claims, volumes and StorageClasses.
@@ -189,14 +189,14 @@ impl Cluster {
     /// Returns what the pod's claims require of a node. Fails if a claim has a problem that no node
     /// can solve, for example if the claim does not exist.
     pub(crate) fn claim_requirements(&self, pod: &PodInfo) -> Result<Wants<'_>, ClaimError> {
-        self.resource_claims.check_all_exist(pod)?;
+        self.resource_claims.check_resource_claims_exist(pod)?;
 
         // A claim with the access mode `ReadWriteOncePod` may be taken by a pod that has a node, or
         // by a nominee that has at least the same priority.
         let nominees = self.nominees.values().map(|nominee| &nominee.pod);
         let preceding_nominees = nominees.filter(|nominee| nominee.priority >= pod.priority);
         let competing_pods = self.pods.values().chain(preceding_nominees);
-        self.volumes.claim_requirements_among(pod, competing_pods)
+        self.volumes.node_requirements_of_pod_claims(pod, competing_pods)
     }
 
     /// Returns the cached PodDisruptionBudgets.
@@ -254,7 +254,7 @@ impl Cluster {
         self.versions.mark_node_changed(index);
         // A new label can move the node to another zone, which affects the other nodes too.
         if labels_changed {
-            self.versions.mark_structure_changed();
+            self.versions.record_cluster_wide_change();
         }
         may_fit_other_pods
     }
@@ -286,7 +286,7 @@ impl Cluster {
 
         // The insertion shifts the indexes of other nodes, so all nodes must be assessed again.
         self.nodes.insert(index, node);
-        self.versions.mark_structure_changed();
+        self.versions.record_cluster_wide_change();
         self.versions.by_node.insert(index, self.versions.latest);
     }
 
@@ -301,7 +301,7 @@ impl Cluster {
         for pod in &node.pods {
             self.pods_on_unknown_nodes.insert(pod.uid.clone());
         }
-        self.versions.mark_structure_changed();
+        self.versions.record_cluster_wide_change();
     }
 
     /// Records the topology keys of the pod's affinity and anti-affinity terms.
@@ -316,7 +316,7 @@ impl Cluster {
 
         // Each topology key needs a rule, which the existing assessments do not have.
         if has_new_key {
-            self.versions.mark_structure_changed();
+            self.versions.record_cluster_wide_change();
         }
     }
 
@@ -377,7 +377,7 @@ impl Cluster {
         self.withdraw(&pod.uid);
         self.add_topology_keys(&pod);
 
-        let nominee = Nominee { pod: pod.clone(), node: node.to_owned() };
+        let nominee = NominatedPod { pod: pod.clone(), node: node.to_owned() };
         self.nominees.insert(pod.uid.clone(), nominee);
         if let Ok(index) = self.node_index(node) {
             self.nodes[index].nominees.push(pod);
@@ -419,7 +419,7 @@ impl Cluster {
 
         // Affinity terms select namespaces by their labels, so the change may affect every node.
         if labels_changed {
-            self.versions.mark_structure_changed();
+            self.versions.record_cluster_wide_change();
         }
         labels_changed
     }
@@ -435,7 +435,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod_info::SharedSpecs;
+    use crate::pod_info::PodSpecDeduplicator;
     use crate::testing::{node, pod};
 
     #[test]
@@ -470,11 +470,11 @@ mod tests {
             let containers = json!([{"name": "c", "command": ["sleep"], "volumeMounts": mounts}]);
             pod(name, json!({"volumes": volumes, "containers": containers}))
         };
-        let mut specs = SharedSpecs::default();
+        let mut specs = PodSpecDeduplicator::default();
         let mut first = replica("a");
         let mut second = replica("b");
-        specs.share_spec("set", &mut first);
-        specs.share_spec("set", &mut second);
+        specs.deduplicate_pod_spec("set", &mut first);
+        specs.deduplicate_pod_spec("set", &mut second);
         assert!(Arc::ptr_eq(&first.spec, &second.spec));
         let volume_names: Vec<&str> =
             first.spec.volumes.iter().flatten().map(|volume| volume.name.as_str()).collect();

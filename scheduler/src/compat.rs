@@ -8,6 +8,6 @@ impl Volumes {
     /// Returns what the pod's PersistentVolumeClaims require of a node. The error is the reason why
     /// no node can meet these requirements.
     pub fn wants<'a>(&'a self, pod: &PodInfo, cluster: &'a Cluster) -> Result<Wants<'a>, String> {
-        self.claim_requirements_among(pod, cluster.pods()).map_err(|error| error.to_string())
+        self.node_requirements_of_pod_claims(pod, cluster.pods()).map_err(|error| error.to_string())
     }
 }

@@ -35,14 +35,14 @@ const MAX_ALTERNATIVE_FIXES: usize = 3;
 
 /// The scheduler's most recent placements of pods, stored so that they can be explained later.
 #[derive(Debug, Default)]
-pub(crate) struct RecentDecisions {
+pub(crate) struct RecentPodPlacements {
     /// Each pod's placement and the time of the decision, by the pod's UID.
     by_uid: HashMap<String, (Placement, Timestamp)>,
     /// The UIDs of the pods in `by_uid`, with the oldest decision first.
     uids_by_age: VecDeque<String>,
 }
 
-impl RecentDecisions {
+impl RecentPodPlacements {
     /// Stores the placement of the pod with this `uid`. If too many decisions are stored, the
     /// oldest decision is removed.
     pub(crate) fn add(&mut self, uid: &str, placement: Placement, now: Timestamp) {
@@ -116,7 +116,8 @@ impl RecentDecisions {
 /// `holder` is the other scheduler that holds the Lease `kube-system/kube-scheduler`, if there is
 /// one.
 pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
-    if let Err(explanation) = pending_pod_or_explanation(object, &RecentDecisions::default()) {
+    if let Err(explanation) = check_pod_waits_for_scheduler(object, &RecentPodPlacements::default())
+    {
         return *explanation;
     }
     let Some(holder) = holder else {
@@ -149,9 +150,9 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
 /// Returns the pod's scheduling data if the pod is waiting for the default scheduler. Otherwise,
 /// the error is the finished explanation, for example that the pod already has a node or has
 /// scheduling gates.
-fn pending_pod_or_explanation(
+fn check_pod_waits_for_scheduler(
     object: &Pod,
-    decisions: &RecentDecisions,
+    decisions: &RecentPodPlacements,
 ) -> Result<PodInfo, Box<Explanation>> {
     let ignored_because =
         |message: String| Err(Box::new(Explanation { message, ..Explanation::default() }));
@@ -192,11 +193,11 @@ fn pending_pod_or_explanation(
 pub(crate) fn explain_pod(
     object: &Pod,
     last_event_message: Option<&str>,
-    decisions: &RecentDecisions,
+    decisions: &RecentPodPlacements,
     placer: &mut Placer,
     cluster: &mut Cluster,
 ) -> Explanation {
-    let info = match pending_pod_or_explanation(object, decisions) {
+    let info = match check_pod_waits_for_scheduler(object, decisions) {
         Ok(info) => Arc::new(info),
         Err(explanation) => return *explanation,
     };
@@ -205,7 +206,8 @@ pub(crate) fn explain_pod(
     // pod would look like room that another pod uses.
     let nominated_node = cluster.withdraw(&info.uid);
     let mut explanation = explain_pending_pod(&info, placer, cluster);
-    let obstacle = cluster.volumes().find_obstacle(&info, cluster.nodes(), Duration::ZERO);
+    let obstacle =
+        cluster.volumes().find_claim_blocking_pod(&info, cluster.nodes(), Duration::ZERO);
 
     if let Some(node) = nominated_node {
         // A nominated pod that does not fit yet waits for the terminating pods on its node.
@@ -296,8 +298,8 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
         return Explanation { message, changes: vec!["add a node".into()], ..template };
     }
     // Collect all refusals of each node, and suggest a fix for each refusal.
-    let assessment = placer.assessment_for(pod, cluster);
-    let minimums = assessment.global_minimums();
+    let assessment = placer.node_check_results_for_pod(pod, cluster);
+    let minimums = assessment.min_pods_per_topology_domain();
     let volumes = cluster.volumes();
     let claim_requirements = cluster.claim_requirements(pod).unwrap_or_default();
     let mut refused = Vec::new();
@@ -310,7 +312,7 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
         let reasons = refusals.iter().map(|refusal| Reason {
             plugin: refusal.plugin().to_owned(),
             message: refusal.to_string(),
-            change: fix_for_refusal(refusal, pod, node, volumes),
+            change: suggest_fix_for_failed_filter(refusal, pod, node, volumes),
         });
         refused.push(RefusedNode { name: node.name().to_owned(), reasons: reasons.collect() });
     }
@@ -343,7 +345,12 @@ fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
 
 /// Returns advice for the user: a change after which `node` would no longer have this `refusal` for
 /// `pod`.
-fn fix_for_refusal(refusal: &Refusal, pod: &PodInfo, node: &NodeInfo, volumes: &Volumes) -> String {
+fn suggest_fix_for_failed_filter(
+    refusal: &Refusal,
+    pod: &PodInfo,
+    node: &NodeInfo,
+    volumes: &Volumes,
+) -> String {
     match refusal {
         _ if *refusal == TOO_MANY_VOLUMES => {
             "remove a pod that uses a volume of the same CSI driver from the node".into()

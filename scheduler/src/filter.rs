@@ -208,14 +208,18 @@ pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
 }
 
 /// Returns `true` if `node` refuses `pod` for a reason that removing other pods cannot resolve.
-pub(crate) fn refuses_despite_preemption(pod: &PodInfo, node: &NodeInfo) -> bool {
+pub(crate) fn is_node_unsuitable_despite_preemption(pod: &PodInfo, node: &NodeInfo) -> bool {
     let refusals = filter(pod, node);
     refusals.iter().any(|refusal| !refusal.yields_to_preemption())
 }
 
 /// Returns `true` if `node` would still have too little CPU or memory for `pod` after the pod
 /// `other` is removed from the node.
-pub(crate) fn lacks_room_even_without(pod: &PodInfo, node: &NodeInfo, other: &PodInfo) -> bool {
+pub(crate) fn lacks_room_after_removing_pod(
+    pod: &PodInfo,
+    node: &NodeInfo,
+    other: &PodInfo,
+) -> bool {
     // `amount_of` selects one resource, such as CPU, from a set of resources.
     let has_too_little = |amount_of: fn(&Resources) -> i64| {
         let used = amount_of(&node.requested).saturating_sub(amount_of(&other.requests));
@@ -286,11 +290,11 @@ fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
 /// Returns a refusal for each resource of which `node` has too little for `pod`. A request of zero
 /// always fits, even on an overcommitted node.
 ///
-/// [`lacks_room_even_without`] must make the same exceptions as this function. Otherwise,
+/// [`lacks_room_after_removing_pod`] must make the same exceptions as this function. Otherwise,
 /// preemption could skip the best node.
 fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
-    if shares_room_with_predecessor(pod, node) {
+    if can_reuse_resources_of_replaced_pod(pod, node) {
         return refusals;
     }
 
@@ -311,7 +315,7 @@ fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
 
 /// Returns `true` if `pod` belongs to Skiff's gateway or mesh, and replaces a pod on `node` that
 /// has the same requests. The new pod then needs no room of its own (see [`built_in_daemon`]).
-fn shares_room_with_predecessor(pod: &PodInfo, node: &NodeInfo) -> bool {
+fn can_reuse_resources_of_replaced_pod(pod: &PodInfo, node: &NodeInfo) -> bool {
     let Some(daemon) = built_in_daemon(&pod.namespace, &pod.spec) else { return false };
 
     node.pods.iter().any(|other| {

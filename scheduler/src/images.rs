@@ -17,9 +17,9 @@ const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 
 /// For each image name, the number of nodes that have the image.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ImageCounts(HashMap<String, usize>);
+pub(crate) struct NodeCountsByImage(HashMap<String, usize>);
 
-impl ImageCounts {
+impl NodeCountsByImage {
     /// Counts the images of a node that was added or updated.
     pub(crate) fn add_node(&mut self, node: &Properties) {
         for name in node.images.keys() {
@@ -41,7 +41,11 @@ impl ImageCounts {
 
     /// Returns the image of each container of `pod`, with the share of the nodes that have the
     /// image. `node_count` is the number of all nodes in the cluster.
-    pub(crate) fn shares_for_pod(&self, pod: &PodInfo, node_count: usize) -> ImageShares {
+    pub(crate) fn fraction_of_nodes_per_image(
+        &self,
+        pod: &PodInfo,
+        node_count: usize,
+    ) -> ImageShares {
         let containers = pod.spec.init_containers.iter().flatten().chain(&pod.spec.containers);
         let shares = containers.map(|container| {
             let mut name = container.image.clone().unwrap_or_default();
@@ -67,7 +71,7 @@ pub(crate) struct ImageShares(Vec<(String, f64)>);
 
 impl ImageShares {
     /// Returns the points, from 0 to `max`, that `node` gets for already having the pod's images.
-    pub(crate) fn locality_points(&self, node: &NodeInfo, max: i64) -> i64 {
+    pub(crate) fn image_locality_score(&self, node: &NodeInfo, max: i64) -> i64 {
         let weighted_sizes = self.0.iter().filter_map(|(name, share)| {
             let size_bytes = *node.properties.images.get(name)?;
             Some(size_bytes as f64 * share)

@@ -18,11 +18,11 @@ use std::sync::Arc;
 
 use skiff_api::messages::PREEMPTION;
 
-use crate::assessment::Assessment;
+use crate::assessment::CachedNodeAssessments;
 use crate::cluster::{Cluster, PodInfo};
 use crate::filter::Refusal;
 use crate::sampling::Candidates;
-use crate::score::{RULES, points_by_rule, weighted_total};
+use crate::score::{RULES, node_scores_per_scoring_rule, weighted_total};
 use crate::volumes::Wants;
 
 /// The maximum number of assessments that are cached for later pods. An assessment takes about 60
@@ -121,7 +121,7 @@ pub struct Ranked {
 #[derive(Debug, Default)]
 pub struct Placer {
     /// The cached assessments. The most recently used assessment comes first.
-    assessments: VecDeque<Assessment>,
+    assessments: VecDeque<CachedNodeAssessments>,
     /// The indexes of the nodes on which the current pod fits. The list is a field only so that
     /// all decisions can reuse its allocation.
     fitting_nodes: Vec<usize>,
@@ -151,14 +151,14 @@ impl Placer {
             Ok(requirements) => requirements,
             Err(problem) => return Err(unschedulable(BTreeMap::new(), Some(problem.to_string()))),
         };
-        let assessment = find_or_create_assessment(&mut self.assessments, pod, cluster);
+        let assessment = find_or_create_node_check_results(&mut self.assessments, pod, cluster);
         let search = NodeSearch::new(assessment, claim_requirements, cluster);
 
         // Candidates: take the nominated node, or else all nodes or a sample of the nodes.
-        let mut candidates = search.choose_candidates(nominated);
+        let mut candidates = search.choose_nodes_to_check(nominated);
 
         // Filter: keep the candidates that meet every requirement of the pod.
-        let refusals = search.filter_candidates(&mut candidates, &mut self.fitting_nodes);
+        let refusals = search.find_nodes_that_fit_pod(&mut candidates, &mut self.fitting_nodes);
 
         // Score: rank the remaining nodes by the preferences, and take the best node.
         let ranking = search.rank_by_score(&self.fitting_nodes);
@@ -176,26 +176,26 @@ impl Placer {
     }
 
     /// Returns an up-to-date assessment of the nodes for `pod`.
-    pub(crate) fn assessment_for(
+    pub(crate) fn node_check_results_for_pod(
         &mut self,
         pod: &Arc<PodInfo>,
         cluster: &Cluster,
-    ) -> &mut Assessment {
-        find_or_create_assessment(&mut self.assessments, pod, cluster)
+    ) -> &mut CachedNodeAssessments {
+        find_or_create_node_check_results(&mut self.assessments, pod, cluster)
     }
 }
 
 /// Returns an up-to-date assessment of the nodes for `pod`. The assessment is taken from `cache` if
 /// possible, and is created otherwise.
-fn find_or_create_assessment<'a>(
-    cache: &'a mut VecDeque<Assessment>,
+fn find_or_create_node_check_results<'a>(
+    cache: &'a mut VecDeque<CachedNodeAssessments>,
     pod: &Arc<PodInfo>,
     cluster: &Cluster,
-) -> &'a mut Assessment {
+) -> &'a mut CachedNodeAssessments {
     // Reuse the assessment of an earlier pod with the same requirements, if there is one.
     let index = cache.iter().position(|assessment| assessment.is_reusable_for(pod, cluster));
     let cached = index.and_then(|index| cache.remove(index));
-    let mut assessment = cached.unwrap_or_else(|| Assessment::new(pod.clone(), cluster));
+    let mut assessment = cached.unwrap_or_else(|| CachedNodeAssessments::new(pod.clone(), cluster));
 
     // Check again the nodes that have changed since the assessment was last used.
     assessment.reassess_changed_nodes(cluster);
@@ -210,7 +210,7 @@ fn find_or_create_assessment<'a>(
 /// cluster's list of nodes.
 struct NodeSearch<'a> {
     /// The cached results of checking the nodes for the pod.
-    assessment: &'a Assessment,
+    assessment: &'a CachedNodeAssessments,
     /// For each required topology spread constraint, the lowest number of matching pods in any
     /// topology domain.
     spread_minimums: Vec<i64>,
@@ -221,27 +221,27 @@ struct NodeSearch<'a> {
 
 impl<'a> NodeSearch<'a> {
     fn new(
-        assessment: &'a Assessment,
+        assessment: &'a CachedNodeAssessments,
         claim_requirements: Wants<'a>,
         cluster: &'a Cluster,
     ) -> Self {
-        let spread_minimums = assessment.global_minimums();
+        let spread_minimums = assessment.min_pods_per_topology_domain();
         Self { assessment, spread_minimums, claim_requirements, cluster }
     }
 
     /// Chooses the nodes that the search will check.
-    fn choose_candidates(&self, nominated_node: Option<&str>) -> Candidates {
+    fn choose_nodes_to_check(&self, nominated_node: Option<&str>) -> Candidates {
         // A preemption has made room on the nominated node, so use that node if the pod fits.
         if let Some(name) = nominated_node
             && let Ok(index) = self.cluster.node_index(name)
             && self.pod_fits_on(index)
         {
-            return Candidates::only(index);
+            return Candidates::single_node(index);
         }
 
         // A sample could miss the nodes that the pod prefers.
         let node_count = self.cluster.nodes().len();
-        if self.assessment.has_preferences() {
+        if self.assessment.pod_prefers_some_nodes() {
             return Candidates::all(node_count);
         }
 
@@ -269,12 +269,12 @@ impl<'a> NodeSearch<'a> {
     ///
     /// Returns the refusals of the other candidates. Their counts are complete only if no
     /// candidate fits.
-    fn filter_candidates(
+    fn find_nodes_that_fit_pod(
         &self,
         candidates: &mut Candidates,
         fitting_nodes: &mut Vec<usize>,
-    ) -> RefusalCounter {
-        let mut refusals = RefusalCounter::default();
+    ) -> FilterFailureCounter {
+        let mut refusals = FilterFailureCounter::default();
         fitting_nodes.clear();
 
         while let Some(index) = candidates.next() {
@@ -312,7 +312,7 @@ impl<'a> NodeSearch<'a> {
     /// always leads to the same decision.
     fn rank_by_score(&self, fitting_nodes: &[usize]) -> Vec<Ranked> {
         let raw_scores = self.assessment.raw_scores(fitting_nodes, self.cluster);
-        let points_of_nodes = points_by_rule(&raw_scores);
+        let points_of_nodes = node_scores_per_scoring_rule(&raw_scores);
 
         // Keep only the best nodes in a short sorted list, instead of sorting all nodes.
         let mut best_nodes: Vec<ScoredNode> = Vec::with_capacity(MAX_RANKED_NODES + 1);
@@ -353,14 +353,14 @@ struct ScoredNode {
 /// Consecutive nodes often have the same refusal. Such a series is counted separately, which saves
 /// a lookup in the map for each node.
 #[derive(Default)]
-struct RefusalCounter {
+struct FilterFailureCounter {
     /// The number of nodes for each refusal, without the nodes of `current_series`.
     counts: BTreeMap<Refusal, usize>,
     /// The most recent refusal, and the number of times in a row that it has occurred.
     current_series: Option<(Refusal, usize)>,
 }
 
-impl RefusalCounter {
+impl FilterFailureCounter {
     /// Counts one more node that has this `refusal`.
     fn add(&mut self, refusal: &Refusal) {
         if let Some((previous_refusal, count)) = &mut self.current_series

@@ -3,7 +3,7 @@
 //! The scheduler keeps every unfinished pod of the cluster in memory. Complete Pod objects would
 //! take too much memory, and their fields would have to be parsed again for every node. So
 //! [`PodInfo`] contains only the fields that affect placement, in a form that is quick to check.
-//! [`SharedSpecs`] saves more memory, because it lets replicas share one copy of their spec.
+//! [`PodSpecDeduplicator`] saves more memory, because it lets replicas share one copy of their spec.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -147,7 +147,7 @@ impl PodInfo {
         }
 
         // During a resize, the pod may still have more resources than its spec requests.
-        let with_defaults = Resources::requests_with_defaults(&self.spec);
+        let with_defaults = Resources::cpu_and_memory_requests_with_defaults(&self.spec);
         let cpu_milli = with_defaults.cpu_milli.max(self.requests.cpu_milli);
         let memory_bytes = with_defaults.memory_bytes.max(self.requests.memory_bytes);
         (cpu_milli, memory_bytes)
@@ -177,13 +177,13 @@ fn requests_cpu_and_memory(container: &Container) -> bool {
 /// Copies the parts of a pod's spec that the scheduler reads. Commands, environment variables and
 /// volumes without a claim are left out, because they would take most of the scheduler's memory.
 fn spec_for_placement(spec: &PodSpec) -> PodSpec {
-    let containers = spec.containers.iter().map(container_for_placement).collect();
+    let containers = spec.containers.iter().map(copy_container_fields_for_scheduling).collect();
     let init_containers = spec
         .init_containers
         .as_ref()
-        .map(|containers| containers.iter().map(container_for_placement).collect());
+        .map(|containers| containers.iter().map(copy_container_fields_for_scheduling).collect());
     let claim_volumes: Vec<Volume> =
-        spec.volumes.iter().flatten().filter_map(volume_for_placement).collect();
+        spec.volumes.iter().flatten().filter_map(copy_volume_fields_for_scheduling).collect();
 
     PodSpec {
         affinity: spec.affinity.clone(),
@@ -203,7 +203,7 @@ fn spec_for_placement(spec: &PodSpec) -> PodSpec {
 }
 
 /// Copies the parts of a container that the scheduler reads.
-fn container_for_placement(container: &Container) -> Container {
+fn copy_container_fields_for_scheduling(container: &Container) -> Container {
     Container {
         name: container.name.clone(),
         image: container.image.clone(),
@@ -216,7 +216,7 @@ fn container_for_placement(container: &Container) -> Container {
 
 /// Copies the parts of a pod's volume that the scheduler reads. Returns `None` if the volume uses
 /// no claim, because the scheduler ignores such a volume.
-fn volume_for_placement(volume: &Volume) -> Option<Volume> {
+fn copy_volume_fields_for_scheduling(volume: &Volume) -> Option<Volume> {
     if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() {
         return None;
     }
@@ -237,10 +237,10 @@ fn copy_only_requests(resources: &ResourceRequirements) -> ResourceRequirements 
 
 /// Lets the pods of one owner share a single copy of their spec, to save memory.
 #[derive(Debug, Default)]
-pub(crate) struct SharedSpecs {
+pub(crate) struct PodSpecDeduplicator {
     /// The most recent spec of each group of pods. The key is the UID of the pods' owner, or the
     /// namespace for pods without an owner.
-    last_specs: HashMap<String, WeakSpec>,
+    last_specs: HashMap<String, WeakPodSpecReference>,
     /// When `last_specs` has this many entries, the entries that no pod uses are removed.
     cleanup_threshold: usize,
 }
@@ -248,15 +248,15 @@ pub(crate) struct SharedSpecs {
 /// Weak references to a pod's spec and to its parsed affinity terms. The references are weak so
 /// that the spec is freed together with the last pod that uses it.
 #[derive(Debug)]
-struct WeakSpec {
+struct WeakPodSpecReference {
     spec: Weak<PodSpec>,
     terms: Option<Weak<Terms>>,
 }
 
-impl SharedSpecs {
+impl PodSpecDeduplicator {
     /// Makes `pod` share the spec of the previous pod of the same `group`, if both specs are equal.
     /// Otherwise, remembers the pod's spec for the next pod of the group.
-    pub(crate) fn share_spec(&mut self, group: &str, pod: &mut PodInfo) {
+    pub(crate) fn deduplicate_pod_spec(&mut self, group: &str, pod: &mut PodInfo) {
         if let Some(last) = self.last_specs.get(group)
             && let Some(spec) = last.spec.upgrade()
             && spec == pod.spec
@@ -272,15 +272,15 @@ impl SharedSpecs {
         }
 
         if self.last_specs.len() >= self.cleanup_threshold {
-            self.remove_unused_specs();
+            self.remove_unused_pod_specs();
         }
         let spec = Arc::downgrade(&pod.spec);
         let terms = pod.terms.as_ref().map(Arc::downgrade);
-        self.last_specs.insert(group.to_owned(), WeakSpec { spec, terms });
+        self.last_specs.insert(group.to_owned(), WeakPodSpecReference { spec, terms });
     }
 
     /// Removes the entries whose spec no pod uses any more.
-    fn remove_unused_specs(&mut self) {
+    fn remove_unused_pod_specs(&mut self) {
         self.last_specs.retain(|_, last| last.spec.strong_count() > 0);
         // A cleanup visits every entry, so let the map double in size before the next cleanup.
         self.cleanup_threshold = (2 * self.last_specs.len()).max(64);

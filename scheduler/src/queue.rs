@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //!
-//! - Each pod has one [`State`], and this state alone decides which indexes list the pod. A pod's
+//! - Each pod has one [`QueuedPodState`], and this state alone decides which indexes list the pod. A pod's
 //!   sort key changes only while no index lists the pod.
 //! - A pod remains in the queue until the watch shows that the pod needs no node from this
 //!   scheduler. So the queue still knows the pod's number of attempts when a binding fails.
@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use skiff_clock::after;
 
-use crate::changes::Changes;
+use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 
 /// The back-off after a pod's first failed binding or lost nomination.
@@ -88,7 +88,7 @@ pub(crate) struct Queue {
 struct QueuedPod {
     pod: Arc<PodInfo>,
     sort_key: SortKey,
-    state: State,
+    state: QueuedPodState,
     /// The number of the pod's failed bindings and lost nominations.
     failures: u32,
     /// The number of attempts in which no node fitted the pod.
@@ -102,7 +102,7 @@ struct QueuedPod {
 
 /// The state of a pod in the scheduling queue.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum State {
+enum QueuedPodState {
     /// The pod is ready for its next scheduling attempt.
     Active,
     /// The scheduler has taken the pod from the queue. This state lasts until the attempt fails or
@@ -126,7 +126,7 @@ enum State {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct QueueingHint {
     /// The kinds of changes after which the pod should be tried again.
-    pub(crate) changes: Changes,
+    pub(crate) changes: ClusterChangeKinds,
     /// Whether only node-local rules refused the pod. If so, a check of the changed nodes is enough
     /// to find out whether the pod may fit now.
     pub(crate) is_node_local: bool,
@@ -155,13 +155,13 @@ impl Queue {
 
         // The change may have made the pod schedulable, but it does not shorten a back-off.
         let new_state = match queued.state {
-            State::Backoff(due) => State::Backoff(due),
-            _ => State::Active,
+            QueuedPodState::Backoff(due) => QueuedPodState::Backoff(due),
+            _ => QueuedPodState::Active,
         };
 
         // Take the pod out of all indexes while its sort key changes.
         let uid = pod.uid.clone();
-        self.set_state(&uid, State::InFlight);
+        self.set_state(&uid, QueuedPodState::InFlight);
         let Some(queued) = self.pods.get_mut(&uid) else { return };
         queued.sort_key.priority = Reverse(pod.priority);
         queued.pod = pod;
@@ -178,7 +178,7 @@ impl Queue {
         let queued = QueuedPod {
             pod,
             sort_key,
-            state: State::Active,
+            state: QueuedPodState::Active,
             failures: 0,
             refusals: 0,
             last_message: None,
@@ -214,7 +214,7 @@ impl Queue {
     /// Removes a pod that no longer needs a node, for example because the pod is bound or deleted.
     pub(crate) fn remove(&mut self, uid: &str) {
         // No index lists a pod that is in flight, so this call removes the pod from all indexes.
-        self.set_state(uid, State::InFlight);
+        self.set_state(uid, QueuedPodState::InFlight);
         self.pods.remove(uid);
     }
 
@@ -228,7 +228,7 @@ impl Queue {
     pub(crate) fn pop(&mut self) -> Option<Arc<PodInfo>> {
         let (_, uid) = self.active.pop_first()?;
         let queued = self.pods.get_mut(&uid)?;
-        queued.state = State::InFlight;
+        queued.state = QueuedPodState::InFlight;
         Some(queued.pod.clone())
     }
 
@@ -241,7 +241,7 @@ impl Queue {
 
         let backoff_until = after(now, backoff);
         let due = after(now, RETRY_AFTER);
-        self.set_state(uid, State::Unschedulable { due, backoff_until, hint });
+        self.set_state(uid, QueuedPodState::Unschedulable { due, backoff_until, hint });
     }
 
     /// Finds the unschedulable pods that `changes` may help, and makes each of them active or puts
@@ -250,7 +250,7 @@ impl Queue {
     /// `may_fit` returns `true` if a pod may now run on one of the changed nodes.
     pub(crate) fn requeue_after_changes(
         &mut self,
-        changes: Changes,
+        changes: ClusterChangeKinds,
         now: Instant,
         may_fit: impl Fn(&PodInfo) -> bool,
     ) {
@@ -272,12 +272,14 @@ impl Queue {
     fn state_after_changes(
         &self,
         uid: &str,
-        changes: Changes,
+        changes: ClusterChangeKinds,
         now: Instant,
         may_fit: impl Fn(&PodInfo) -> bool,
-    ) -> Option<State> {
+    ) -> Option<QueuedPodState> {
         let queued = self.pods.get(uid)?;
-        let State::Unschedulable { due, backoff_until, hint } = queued.state else { return None };
+        let QueuedPodState::Unschedulable { due, backoff_until, hint } = queued.state else {
+            return None;
+        };
 
         // The pod keeps waiting if this kind of change cannot resolve any of its refusals.
         if !hint.changes.intersects(changes) {
@@ -288,20 +290,21 @@ impl Queue {
         if hint.is_node_local && !may_fit(&queued.pod) {
             // A node that is new, or that has lost a taint, may now lack only free resources. So
             // from now on, the deletion of another pod may help this pod too.
-            let wider_hint = QueueingHint { changes: hint.changes | Changes::POD_GONE, ..hint };
+            let wider_hint =
+                QueueingHint { changes: hint.changes | ClusterChangeKinds::POD_GONE, ..hint };
             if wider_hint == hint {
                 return None;
             }
-            return Some(State::Unschedulable { due, backoff_until, hint: wider_hint });
+            return Some(QueuedPodState::Unschedulable { due, backoff_until, hint: wider_hint });
         }
 
         // The pod gets another attempt. It skips its back-off if the check above has found a
         // promising node, or if a node has changed, which is rare.
-        let skips_backoff = hint.is_node_local || changes.intersects(Changes::NODE);
+        let skips_backoff = hint.is_node_local || changes.intersects(ClusterChangeKinds::NODE);
         if skips_backoff || backoff_until <= now {
-            Some(State::Active)
+            Some(QueuedPodState::Active)
         } else {
-            Some(State::Backoff(backoff_until))
+            Some(QueuedPodState::Backoff(backoff_until))
         }
     }
 
@@ -316,7 +319,7 @@ impl Queue {
 
         let backoff = exponential_backoff(FIRST_FAILURE_BACKOFF, queued.failures);
         queued.failures = queued.failures.saturating_add(1);
-        self.set_state(&uid, State::Backoff(after(now, backoff)));
+        self.set_state(&uid, QueuedPodState::Backoff(after(now, backoff)));
     }
 
     /// Activates the pods whose timers have expired. Returns the time at which the next timer
@@ -326,7 +329,7 @@ impl Queue {
             if due > now {
                 return Some(due);
             }
-            self.set_state(&uid, State::Active);
+            self.set_state(&uid, QueuedPodState::Active);
         }
         None
     }
@@ -336,7 +339,11 @@ impl Queue {
     ///
     /// Returns `None` if nothing needs to be reported, because the message equals the last message
     /// or the pod is not in the queue.
-    pub(crate) fn record_report(&mut self, uid: &str, message: &str) -> Option<ReportKind> {
+    pub(crate) fn record_unschedulable_message(
+        &mut self,
+        uid: &str,
+        message: &str,
+    ) -> Option<ReportKind> {
         let queued = self.pods.get_mut(uid)?;
         if queued.last_message.as_deref() == Some(message) {
             return None;
@@ -372,35 +379,35 @@ impl Queue {
     }
 
     /// Makes the pod with this UID active at once, unless the pod is in flight.
-    pub(crate) fn activate(&mut self, uid: &str) {
-        if self.pods.get(uid).is_some_and(|queued| queued.state != State::InFlight) {
-            self.set_state(uid, State::Active);
+    pub(crate) fn make_pod_ready_for_scheduling(&mut self, uid: &str) {
+        if self.pods.get(uid).is_some_and(|queued| queued.state != QueuedPodState::InFlight) {
+            self.set_state(uid, QueuedPodState::Active);
         }
     }
 
     /// Changes the state of a pod, and moves the pod to the indexes that belong to the new state.
-    fn set_state(&mut self, uid: &str, new_state: State) {
+    fn set_state(&mut self, uid: &str, new_state: QueuedPodState) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
 
         // Remove the pod from the indexes of its old state.
         match queued.state {
-            State::Active => {
+            QueuedPodState::Active => {
                 self.active.remove(&queued.sort_key);
             }
-            State::Unschedulable { due, .. } => {
+            QueuedPodState::Unschedulable { due, .. } => {
                 self.unschedulable.remove(&queued.sort_key);
                 self.timers.remove(&(due, uid.to_owned()));
             }
-            State::Backoff(due) => {
+            QueuedPodState::Backoff(due) => {
                 self.timers.remove(&(due, uid.to_owned()));
             }
-            State::InFlight => {}
+            QueuedPodState::InFlight => {}
         }
 
         // Add the pod to the indexes of its new state.
         queued.state = new_state;
         match new_state {
-            State::Active => {
+            QueuedPodState::Active => {
                 // A pod that was unschedulable counts as a new arrival, so that it cannot starve
                 // the other pods of the same priority.
                 if queued.refusals > 0 {
@@ -409,14 +416,14 @@ impl Queue {
                 }
                 self.active.insert(queued.sort_key, uid.to_owned());
             }
-            State::Unschedulable { due, .. } => {
+            QueuedPodState::Unschedulable { due, .. } => {
                 self.unschedulable.insert(queued.sort_key, uid.to_owned());
                 self.timers.insert((due, uid.to_owned()));
             }
-            State::Backoff(due) => {
+            QueuedPodState::Backoff(due) => {
                 self.timers.insert((due, uid.to_owned()));
             }
-            State::InFlight => {}
+            QueuedPodState::InFlight => {}
         }
     }
 }
@@ -441,7 +448,11 @@ mod tests {
 
     /// Takes all active pods from the queue, and marks them as unschedulable. Returns the names of
     /// the pods in the order in which they were taken.
-    fn refuse_all_active_pods(queue: &mut Queue, changes: Changes, now: Instant) -> Vec<String> {
+    fn refuse_all_active_pods(
+        queue: &mut Queue,
+        changes: ClusterChangeKinds,
+        now: Instant,
+    ) -> Vec<String> {
         let taken: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         let hint = QueueingHint { changes, is_node_local: false };
         taken.iter().for_each(|pod| queue.mark_unschedulable(&pod.uid, hint, now));
@@ -455,11 +466,17 @@ mod tests {
         for (name, priority) in [("a", 0), ("b", 0), ("urgent", 10)] {
             queue.upsert(pod_with_priority(name, priority));
         }
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["urgent", "a", "b"]);
+        assert_eq!(
+            refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now),
+            ["urgent", "a", "b"]
+        );
         assert!(queue.pop().is_none());
-        queue.requeue_after_changes(Changes::NODE, now, |_| true);
+        queue.requeue_after_changes(ClusterChangeKinds::NODE, now, |_| true);
         queue.remove("a");
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["urgent", "b"]);
+        assert_eq!(
+            refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now),
+            ["urgent", "b"]
+        );
     }
 
     #[test]
@@ -467,11 +484,11 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         queue.upsert(pod_with_priority("a", 0));
-        refuse_all_active_pods(&mut queue, Changes::ALL, now);
+        refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now);
         queue.upsert(pod_with_priority("a", 0));
         assert!(queue.pop().is_none());
         queue.upsert(pod_with_priority("a", 5));
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["a"]);
+        assert_eq!(refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now), ["a"]);
     }
 
     #[test]
@@ -480,7 +497,7 @@ mod tests {
         let now = Instant::now();
         queue.upsert(pod_with_priority("a", 0));
         let taken = queue.pop().unwrap();
-        queue.requeue_after_changes(Changes::ALL, now, |_| true);
+        queue.requeue_after_changes(ClusterChangeKinds::ALL, now, |_| true);
         assert!(queue.pop().is_none());
         queue.back_off(taken, now);
         assert_eq!(queue.activate_due_pods(now), Some(now + FIRST_FAILURE_BACKOFF));
@@ -491,12 +508,16 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         queue.upsert(pod_with_priority("a", 0));
-        refuse_all_active_pods(&mut queue, Changes::POD_GONE, now);
+        refuse_all_active_pods(&mut queue, ClusterChangeKinds::POD_GONE, now);
         let later = now + MAX_BACKOFF;
-        queue.requeue_after_changes(Changes::POD_PLACED | Changes::STORAGE, later, |_| true);
+        queue.requeue_after_changes(
+            ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::STORAGE,
+            later,
+            |_| true,
+        );
         assert!(queue.pop().is_none());
-        queue.requeue_after_changes(Changes::POD_GONE, later, |_| true);
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::POD_GONE, later), ["a"]);
+        queue.requeue_after_changes(ClusterChangeKinds::POD_GONE, later, |_| true);
+        assert_eq!(refuse_all_active_pods(&mut queue, ClusterChangeKinds::POD_GONE, later), ["a"]);
     }
 
     #[test]
@@ -505,11 +526,11 @@ mod tests {
         let now = Instant::now();
         queue.upsert(pod_with_priority("a", 0));
         let pod = queue.pop().unwrap();
-        let hint = QueueingHint { changes: Changes::POD_GONE, is_node_local: true };
+        let hint = QueueingHint { changes: ClusterChangeKinds::POD_GONE, is_node_local: true };
         queue.mark_unschedulable(&pod.uid, hint, now);
-        queue.requeue_after_changes(Changes::POD_GONE, now, |_| false);
+        queue.requeue_after_changes(ClusterChangeKinds::POD_GONE, now, |_| false);
         assert!(queue.pop().is_none());
-        queue.requeue_after_changes(Changes::POD_GONE, now, |pod| pod.name == "a");
+        queue.requeue_after_changes(ClusterChangeKinds::POD_GONE, now, |pod| pod.name == "a");
         assert!(queue.pop().is_some(), "the pod must become active without a back-off");
     }
 
@@ -518,10 +539,13 @@ mod tests {
         let mut queue = Queue::default();
         let now = Instant::now();
         queue.upsert(pod_with_priority("old", 0));
-        refuse_all_active_pods(&mut queue, Changes::ALL, now);
+        refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now);
         queue.upsert(pod_with_priority("new", 0));
-        queue.requeue_after_changes(Changes::NODE, now, |_| true);
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["new", "old"]);
+        queue.requeue_after_changes(ClusterChangeKinds::NODE, now, |_| true);
+        assert_eq!(
+            refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now),
+            ["new", "old"]
+        );
     }
 
     #[test]
@@ -531,8 +555,8 @@ mod tests {
         queue.upsert(pod_with_priority("a", 0));
         let mut backoffs_ms = Vec::new();
         for _ in 0..9 {
-            assert_eq!(refuse_all_active_pods(&mut queue, Changes::ALL, now), ["a"]);
-            queue.requeue_after_changes(Changes::POD_GONE, now, |_| true);
+            assert_eq!(refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now), ["a"]);
+            queue.requeue_after_changes(ClusterChangeKinds::POD_GONE, now, |_| true);
             assert!(queue.pop().is_none(), "the pod must be in back-off");
             let due = queue.activate_due_pods(now).unwrap();
             backoffs_ms.push((due - now).as_millis());
@@ -540,10 +564,10 @@ mod tests {
             queue.activate_due_pods(now);
         }
         assert_eq!(backoffs_ms, [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-        refuse_all_active_pods(&mut queue, Changes::ALL, now);
-        queue.requeue_after_changes(Changes::NODE, now, |_| true);
+        refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now);
+        queue.requeue_after_changes(ClusterChangeKinds::NODE, now, |_| true);
         assert_eq!(
-            refuse_all_active_pods(&mut queue, Changes::ALL, now),
+            refuse_all_active_pods(&mut queue, ClusterChangeKinds::ALL, now),
             ["a"],
             "a change to a node must activate the pod without a back-off"
         );
@@ -555,10 +579,10 @@ mod tests {
         let now = Instant::now();
         assert_eq!(queue.activate_due_pods(now), None, "an empty queue must have no timer");
         queue.upsert(pod_with_priority("a", 0));
-        refuse_all_active_pods(&mut queue, Changes::NODE, now);
+        refuse_all_active_pods(&mut queue, ClusterChangeKinds::NODE, now);
         assert_eq!(queue.activate_due_pods(now), Some(now + RETRY_AFTER));
         assert_eq!(queue.activate_due_pods(now + RETRY_AFTER), None);
-        assert_eq!(refuse_all_active_pods(&mut queue, Changes::NODE, now), ["a"]);
+        assert_eq!(refuse_all_active_pods(&mut queue, ClusterChangeKinds::NODE, now), ["a"]);
     }
 
     #[test]
@@ -566,7 +590,7 @@ mod tests {
         let mut queue = Queue::default();
         let start = Instant::now();
         queue.back_off(pod_with_priority("a", 0), start);
-        queue.requeue_after_changes(Changes::ALL, start, |_| true);
+        queue.requeue_after_changes(ClusterChangeKinds::ALL, start, |_| true);
         assert!(queue.pop().is_none(), "changes in the cluster must not shorten the back-off");
         assert_eq!(queue.activate_due_pods(start), Some(start + FIRST_FAILURE_BACKOFF));
         assert_eq!(queue.activate_due_pods(start + FIRST_FAILURE_BACKOFF), None);
@@ -579,14 +603,17 @@ mod tests {
     fn a_refusal_is_reported_once() {
         let mut queue = Queue::default();
         queue.upsert(pod_with_priority("a", 0));
-        assert_eq!(queue.record_report("a", "no room"), Some(ReportKind::First));
-        assert_eq!(queue.record_report("a", "no room"), None);
-        assert_eq!(queue.record_report("a", "no room on 2"), Some(ReportKind::Again));
-        assert_eq!(queue.record_report("gone", "no room"), None);
+        assert_eq!(queue.record_unschedulable_message("a", "no room"), Some(ReportKind::First));
+        assert_eq!(queue.record_unschedulable_message("a", "no room"), None);
+        assert_eq!(
+            queue.record_unschedulable_message("a", "no room on 2"),
+            Some(ReportKind::Again)
+        );
+        assert_eq!(queue.record_unschedulable_message("gone", "no room"), None);
         // The status of pod "b" shows that an earlier scheduler has already reported the pod as
         // unschedulable.
         queue.upsert(pod_with_priority("b", 0));
         queue.mark_reported("b");
-        assert_eq!(queue.record_report("b", "no room"), Some(ReportKind::Again));
+        assert_eq!(queue.record_unschedulable_message("b", "no room"), Some(ReportKind::Again));
     }
 }

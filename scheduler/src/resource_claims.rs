@@ -21,7 +21,7 @@ pub(crate) struct ResourceClaims {
 impl ResourceClaims {
     /// Checks that all ResourceClaims and templates that `pod` refers to exist. The error reports
     /// the first missing object.
-    pub(crate) fn check_all_exist(&self, pod: &PodInfo) -> Result<(), ClaimError> {
+    pub(crate) fn check_resource_claims_exist(&self, pod: &PodInfo) -> Result<(), ClaimError> {
         for claim in pod.spec.resource_claims.iter().flatten() {
             let references = [
                 ("ResourceClaim", &self.claims, &claim.resource_claim_name),

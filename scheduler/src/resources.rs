@@ -68,7 +68,7 @@ impl Resources {
 
     /// Returns the CPU and memory requests that scoring uses for a pod. A container without a
     /// request counts with a default request.
-    pub(crate) fn requests_with_defaults(spec: &PodSpec) -> Self {
+    pub(crate) fn cpu_and_memory_requests_with_defaults(spec: &PodSpec) -> Self {
         Self::total_for_pod(spec, |container| {
             let request = |name: &str| container.resources.as_ref()?.requests.as_ref()?.get(name);
             Self {

@@ -39,7 +39,7 @@ impl Candidates {
     }
 
     /// Selects only the node at `index`.
-    pub(crate) fn only(index: usize) -> Self {
+    pub(crate) fn single_node(index: usize) -> Self {
         Self { next_index: index, unvisited_nodes: 1, ..Self::all(index + 1) }
     }
 
@@ -52,7 +52,7 @@ impl Candidates {
 
         Self {
             next_index: fibonacci_hash(seed) % node_count,
-            step: long_coprime_step(node_count),
+            step: step_size_for_node_sampling(node_count),
             needed_fitting_nodes: ENOUGH_FITTING_NODES,
             ..Self::all(node_count)
         }
@@ -90,7 +90,7 @@ impl Iterator for Candidates {
 
 /// Returns a step size with which a search visits each of `node_count` nodes exactly once, and
 /// reaches all parts of the list of nodes early.
-fn long_coprime_step(node_count: usize) -> usize {
+fn step_size_for_node_sampling(node_count: usize) -> usize {
     // A step of 0.618 times the length (the golden ratio) spreads the visited nodes most evenly.
     let ideal_step = node_count * 618 / 1000;
 

@@ -9,7 +9,7 @@
 //! that decisions are reproducible.
 //!
 //! Scoring has two steps. First, the values of each node are measured (`RawScores`). Then
-//! `points_by_rule` compares the values of all fitting nodes, and converts them into points.
+//! `node_scores_per_scoring_rule` compares the values of all fitting nodes, and converts them into points.
 
 use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;
@@ -37,7 +37,7 @@ pub const RULES: [(&str, i64); 7] = [
 
 /// The values for scoring a node that do not depend on any other node.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LocalScores {
+pub(crate) struct SingleNodeScores {
     /// The points for the share of the node's CPU and memory that remains free with the pod.
     free_resources: i32,
     /// The points for using equal shares of the node's CPU and memory. Balance matters because a
@@ -51,14 +51,14 @@ pub(crate) struct LocalScores {
     node_affinity: i32,
 }
 
-impl LocalScores {
+impl SingleNodeScores {
     /// Measures how well `node` suits `pod`, without looking at other nodes.
     pub(crate) fn for_node(pod: &PodInfo, images: &ImageShares, node: &NodeInfo) -> Self {
         let to_i32 = |value: i64| i32::try_from(value).unwrap_or(i32::MAX);
         Self {
-            free_resources: to_i32(free_resource_points(pod, node)),
-            balance: to_i32(balance_points(pod, node)),
-            image_locality: to_i32(images.locality_points(node, MAX)),
+            free_resources: to_i32(score_node_by_free_resources(pod, node)),
+            balance: to_i32(score_cpu_and_memory_balance(pod, node)),
+            image_locality: to_i32(images.image_locality_score(node, MAX)),
             soft_taints: to_i32(count_untolerated_soft_taints(pod, node)),
             node_affinity: to_i32(matching_node_affinity_weight(pod, node)),
         }
@@ -75,7 +75,7 @@ impl LocalScores {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RawScores {
     /// The values that depend only on this node and its pods.
-    pub(crate) local: LocalScores,
+    pub(crate) local: SingleNodeScores,
     /// The total weight of the pod affinity terms between the new pod and the pods in the node's
     /// topology domains. Anti-affinity counts as negative, so the total may be negative.
     pub(crate) affinity: i64,
@@ -90,32 +90,36 @@ pub(crate) struct RawScores {
 /// Each rule has its own scale. Only pod affinity stretches even a small difference to the whole
 /// range of points. If spreading did the same, a single replica on a node would cancel the pod's
 /// strongest preference.
-pub(crate) fn points_by_rule(nodes: &[RawScores]) -> impl Iterator<Item = [i64; RULES.len()]> {
+pub(crate) fn node_scores_per_scoring_rule(
+    nodes: &[RawScores],
+) -> impl Iterator<Item = [i64; RULES.len()]> {
     // Four rules compare the nodes with each other, so first find the range of each value.
-    let soft_taints = ValueRange::among(nodes, |node| Some(node.local.soft_taints.into()));
-    let node_affinity = ValueRange::among(nodes, |node| Some(node.local.node_affinity.into()));
-    let pod_affinity = ValueRange::among(nodes, |node| Some(node.affinity));
-    let spread_cost = ValueRange::among(nodes, |node| node.crowding);
+    let soft_taints =
+        ValueRange::from_node_values(nodes, |node| Some(node.local.soft_taints.into()));
+    let node_affinity =
+        ValueRange::from_node_values(nodes, |node| Some(node.local.node_affinity.into()));
+    let pod_affinity = ValueRange::from_node_values(nodes, |node| Some(node.affinity));
+    let spread_cost = ValueRange::from_node_values(nodes, |node| node.crowding);
 
     nodes.iter().map(move |node| {
         // The node with the most untolerated taints gets no points.
-        let taint_penalty = share_as_points(node.local.soft_taints.into(), soft_taints.max);
+        let taint_penalty = fraction_to_score(node.local.soft_taints.into(), soft_taints.max);
         let taint_points = MAX - taint_penalty.unwrap_or(0);
 
         // The node that best matches the pod's preferred node affinity gets all points.
         let node_affinity_points =
-            share_as_points(node.local.node_affinity.into(), node_affinity.max).unwrap_or(0);
+            fraction_to_score(node.local.node_affinity.into(), node_affinity.max).unwrap_or(0);
 
         // The node with the lowest pod affinity gets no points, and the highest gets all points.
         let above_lowest = node.affinity - pod_affinity.min;
         let pod_affinity_points =
-            share_as_points(above_lowest, pod_affinity.max - pod_affinity.min).unwrap_or(0);
+            fraction_to_score(above_lowest, pod_affinity.max - pod_affinity.min).unwrap_or(0);
 
         // The least crowded node gets all points, and the other nodes lose points for their cost.
         let spread_points = match node.crowding {
             Some(cost) => {
                 let inverted_cost = spread_cost.max + spread_cost.min - cost;
-                share_as_points(inverted_cost, spread_cost.max).unwrap_or(MAX)
+                fraction_to_score(inverted_cost, spread_cost.max).unwrap_or(MAX)
             }
             None => 0,
         };
@@ -141,7 +145,7 @@ struct ValueRange {
 impl ValueRange {
     /// Finds the range of the values that `value_of` returns for `nodes`. If no node has a value,
     /// both ends of the range are 0.
-    fn among(nodes: &[RawScores], value_of: fn(&RawScores) -> Option<i64>) -> Self {
+    fn from_node_values(nodes: &[RawScores], value_of: fn(&RawScores) -> Option<i64>) -> Self {
         let values = nodes.iter().filter_map(value_of);
         let min = values.clone().min().unwrap_or(0);
         let max = values.max().unwrap_or(0);
@@ -151,7 +155,7 @@ impl ValueRange {
 
 /// Converts the fraction `part / whole` into points, where the whole is worth [`MAX`] points.
 /// Returns `None` if `whole` is 0.
-fn share_as_points(part: i64, whole: i64) -> Option<i64> {
+fn fraction_to_score(part: i64, whole: i64) -> Option<i64> {
     (MAX * part).checked_div(whole)
 }
 
@@ -166,13 +170,14 @@ pub(crate) fn weighted_total(points: &[i64; RULES.len()]) -> i64 {
 }
 
 /// Gives points for the share of the node's CPU and memory that remains free after `pod` is added.
-fn free_resource_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
+fn score_node_by_free_resources(pod: &PodInfo, node: &NodeInfo) -> i64 {
     let allocatable = &node.properties.allocatable;
     let (used_cpu, used_memory) = node.nominal;
     let (pod_cpu, pod_memory) = pod.requests_for_scoring();
 
-    let cpu_points = free_share_points(allocatable.cpu_milli, used_cpu, pod_cpu);
-    let memory_points = free_share_points(allocatable.memory_bytes, used_memory, pod_memory);
+    let cpu_points = score_free_fraction_of_resource(allocatable.cpu_milli, used_cpu, pod_cpu);
+    let memory_points =
+        score_free_fraction_of_resource(allocatable.memory_bytes, used_memory, pod_memory);
 
     // Take the average over the resources that the node has.
     match (cpu_points, memory_points) {
@@ -184,7 +189,7 @@ fn free_resource_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
 
 /// Gives points for the share of one resource that remains free after the `requested` amount is
 /// added to the `used` amount. Returns `None` if the node has none of this resource.
-fn free_share_points(allocatable: i64, used: i64, requested: i64) -> Option<i64> {
+fn score_free_fraction_of_resource(allocatable: i64, used: i64, requested: i64) -> Option<i64> {
     if allocatable <= 0 {
         return None;
     }
@@ -197,7 +202,7 @@ fn free_share_points(allocatable: i64, used: i64, requested: i64) -> Option<i64>
 }
 
 /// Gives points if the used shares of the node's CPU and memory are similar after `pod` is added.
-fn balance_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
+fn score_cpu_and_memory_balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
     // A pod without requests does not change the balance of any node. If this rule gave points
     // for such pods, all of them would be placed on the same node.
     let requested = &pod.requests;
@@ -207,9 +212,13 @@ fn balance_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
 
     let allocatable = &node.properties.allocatable;
     let used = &node.requested;
-    let cpu_share = used_share(allocatable.cpu_milli, used.cpu_milli, requested.cpu_milli);
-    let memory_share =
-        used_share(allocatable.memory_bytes, used.memory_bytes, requested.memory_bytes);
+    let cpu_share =
+        used_fraction_of_resource(allocatable.cpu_milli, used.cpu_milli, requested.cpu_milli);
+    let memory_share = used_fraction_of_resource(
+        allocatable.memory_bytes,
+        used.memory_bytes,
+        requested.memory_bytes,
+    );
 
     // The standard deviation of two values is half of their difference.
     let deviation = match (cpu_share, memory_share) {
@@ -221,7 +230,7 @@ fn balance_points(pod: &PodInfo, node: &NodeInfo) -> i64 {
 
 /// Returns the share of one resource (at most 1) that is in use after the `requested` amount is
 /// added to the `used` amount. Returns `None` if the node has none of this resource.
-fn used_share(allocatable: i64, used: i64, requested: i64) -> Option<f64> {
+fn used_fraction_of_resource(allocatable: i64, used: i64, requested: i64) -> Option<f64> {
     if allocatable <= 0 {
         return None;
     }

@@ -15,7 +15,7 @@ use skiff_api::selector::LabelSelector;
 
 use crate::affinity::compile_selector;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::topology::{DomainCounts, IGNORED_NODE};
+use crate::topology::{IGNORED_NODE, PodCountsByTopologyDomain};
 
 /// The topology key and the `maxSkew` of each default spread constraint.
 const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
@@ -24,7 +24,7 @@ const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
 /// Specifies which other pods a spread constraint counts. The new pod is placed away from these
 /// peers.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum SpreadPeers {
+pub(crate) enum TopologySpreadPodSelector {
     /// The constraint counts no pods.
     None,
     /// The constraint counts the pods that have the same owner as the new pod.
@@ -33,7 +33,7 @@ pub(crate) enum SpreadPeers {
     Selected(LabelSelector),
 }
 
-impl SpreadPeers {
+impl TopologySpreadPodSelector {
     /// Returns the pods that the default spread constraints count when `pod` is scheduled.
     pub(crate) fn for_default_constraints(pod: &PodInfo, cluster: &Cluster) -> Self {
         // The default constraints apply only to a pod that has no constraints in its spec.
@@ -73,7 +73,7 @@ pub(crate) struct SpreadConstraint {
     /// The number that placing the pod adds to its domain's count: 1 if the selector matches the
     /// pod itself, and 0 otherwise.
     pub(crate) self_match_count: i64,
-    peers: SpreadPeers,
+    peers: TopologySpreadPodSelector,
     /// The labels that a node must have to be counted. For a hard constraint, these are the
     /// topology keys of all hard constraints of the pod, and likewise for a soft constraint. For a
     /// default constraint, the list is empty.
@@ -107,7 +107,7 @@ impl SpreadConstraint {
                 max_skew: constraint.max_skew.into(),
                 min_domains: usize::try_from(constraint.min_domains.unwrap_or(0)).unwrap_or(0),
                 self_match_count: i64::from(matches_itself),
-                peers: SpreadPeers::from_selector(selector),
+                peers: TopologySpreadPodSelector::from_selector(selector),
                 required_node_labels: topology_keys.clone(),
                 honors_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
                 honors_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
@@ -118,8 +118,10 @@ impl SpreadConstraint {
 
     /// Returns the soft constraints for a pod whose spec has no spread constraints. Returns no
     /// constraints if there are no `peers` to spread the pod from.
-    pub(crate) fn default_constraints(peers: &SpreadPeers) -> impl Iterator<Item = Self> {
-        let has_peers = *peers != SpreadPeers::None;
+    pub(crate) fn default_constraints(
+        peers: &TopologySpreadPodSelector,
+    ) -> impl Iterator<Item = Self> {
+        let has_peers = *peers != TopologySpreadPodSelector::None;
         DEFAULT_CONSTRAINTS.into_iter().filter(move |_| has_peers).map(|(key, max_skew)| Self {
             topology_key: key.to_owned(),
             max_skew,
@@ -139,8 +141,8 @@ impl SpreadConstraint {
 
     /// Returns the number of peers of `pod` that run on `node`, or [`IGNORED_NODE`] if the
     /// constraint ignores the node.
-    pub(crate) fn count_peers_on_node(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
-        if self.ignores_node(pod, node) {
+    pub(crate) fn count_selected_pods_on_node(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
+        if self.is_node_excluded_from_spreading(pod, node) {
             return IGNORED_NODE;
         }
         let peers = node.pods.iter().filter(|other| self.is_peer(pod, other));
@@ -150,7 +152,7 @@ impl SpreadConstraint {
     /// Returns `true` if `node` lacks one of the topology labels, or if `nodeAffinityPolicy` or
     /// `nodeTaintsPolicy` excludes the node. The pod cannot run on such a node, so the node must
     /// not count as an empty domain.
-    fn ignores_node(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
+    fn is_node_excluded_from_spreading(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
         let lacks_label = self.required_node_labels.iter().any(|key| node.label(key).is_none());
         if lacks_label {
             return true;
@@ -172,9 +174,11 @@ impl SpreadConstraint {
             return false;
         }
         match &self.peers {
-            SpreadPeers::None => false,
-            SpreadPeers::Siblings => other.owner == pod.owner,
-            SpreadPeers::Selected(selector) => selector.matches_labels(Some(&other.labels)),
+            TopologySpreadPodSelector::None => false,
+            TopologySpreadPodSelector::Siblings => other.owner == pod.owner,
+            TopologySpreadPodSelector::Selected(selector) => {
+                selector.matches_labels(Some(&other.labels))
+            }
         }
     }
 }
@@ -187,8 +191,8 @@ impl SpreadConstraint {
 ///
 /// Each peer costs more if there are many domains to choose from. A large `maxSkew` adds the same
 /// amount to the cost of every node, so that the differences between the nodes matter less.
-pub(crate) fn crowding_costs(
-    soft_constraints: &[(&SpreadConstraint, &DomainCounts)],
+pub(crate) fn topology_spread_penalties(
+    soft_constraints: &[(&SpreadConstraint, &PodCountsByTopologyDomain)],
     fitting_nodes: &[usize],
 ) -> Vec<Option<i64>> {
     let gets_cost = |node: &usize| {

@@ -39,7 +39,7 @@ impl Topology {
 /// The number of pods that one inter-pod rule counts, on each node and in each topology domain.
 /// Some rules store sums of weights instead of numbers of pods.
 #[derive(Debug, Clone)]
-pub(crate) struct DomainCounts {
+pub(crate) struct PodCountsByTopologyDomain {
     topology: Arc<Topology>,
     by_node: Vec<i32>,
     by_domain: Vec<i32>,
@@ -48,7 +48,7 @@ pub(crate) struct DomainCounts {
     total: i64,
 }
 
-impl DomainCounts {
+impl PodCountsByTopologyDomain {
     /// Creates counts in which all nodes are ignored until their pod counts are set.
     pub(crate) fn new(topology: Arc<Topology>) -> Self {
         let domain_count = topology.domain_count;
@@ -115,7 +115,7 @@ impl DomainCounts {
 
     /// Returns the lowest number of matching pods in any domain, and the number of domains. Domains
     /// in which all nodes are ignored are left out. If no domain remains, both results are 0.
-    pub(crate) fn minimum_and_domain_count(&self) -> (i64, usize) {
+    pub(crate) fn min_pod_count_and_domain_count(&self) -> (i64, usize) {
         let mut minimum = i32::MAX;
         let mut domain_count = 0;
         for (pod_count, node_count) in self.by_domain.iter().zip(&self.counted_nodes) {
@@ -148,8 +148,8 @@ mod tests {
         ];
         let cluster = cluster(&nodes, vec![]);
         let topology = Topology::for_key("topology.kubernetes.io/zone", cluster.nodes());
-        let mut counts = DomainCounts::new(Arc::new(topology));
-        assert_eq!(counts.minimum_and_domain_count(), (0, 0), "no node counts yet");
+        let mut counts = PodCountsByTopologyDomain::new(Arc::new(topology));
+        assert_eq!(counts.min_pod_count_and_domain_count(), (0, 0), "no node counts yet");
         for (node, number) in [(0, 2), (1, 1), (3, 7)] {
             counts.set_node_count(node, number);
         }
@@ -161,9 +161,9 @@ mod tests {
             ),
             (Some(3), Some(0), None)
         );
-        assert_eq!(counts.minimum_and_domain_count(), (3, 1), "west has no node that counts");
+        assert_eq!(counts.min_pod_count_and_domain_count(), (3, 1), "west has no node that counts");
         counts.set_node_count(2, 0);
-        assert_eq!(counts.minimum_and_domain_count(), (0, 2));
+        assert_eq!(counts.min_pod_count_and_domain_count(), (0, 2));
         counts.set_node_count(0, IGNORED_NODE);
         assert_eq!((counts.count_in_domain_of(1), counts.total()), (Some(1), 1));
     }

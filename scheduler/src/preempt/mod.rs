@@ -23,9 +23,11 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::assessment::Assessment;
+use crate::assessment::CachedNodeAssessments;
 use crate::cluster::{Cluster, NodeInfo, PodInfo};
-use crate::filter::{Refusal, filter, lacks_room_even_without, refuses_despite_preemption};
+use crate::filter::{
+    Refusal, filter, is_node_unsuitable_despite_preemption, lacks_room_after_removing_pod,
+};
 use crate::place::{Placer, no_nodes_available_message};
 use crate::volumes::Wants;
 
@@ -48,7 +50,7 @@ pub struct Preemption {
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
     // Waiting is useless if the node refuses the pod for a reason that no eviction can remove.
-    if refuses_despite_preemption(pod, node) {
+    if is_node_unsuitable_despite_preemption(pod, node) {
         return false;
     }
     let is_terminating_victim = |other: &Arc<PodInfo>| {
@@ -68,7 +70,7 @@ pub(crate) fn terminating_pods_free_enough_room(
     let Ok(index) = cluster.node_index(nominated) else { return false };
     let Ok(requirements) = cluster.claim_requirements(pod) else { return false };
 
-    let assessment = placer.assessment_for(pod, cluster);
+    let assessment = placer.node_check_results_for_pod(pod, cluster);
     let candidate = find_victims_on_node(pod, index, assessment, &requirements, cluster);
     candidate.is_ok_and(|candidate| candidate.victims.is_empty())
 }
@@ -78,7 +80,7 @@ pub(crate) fn terminating_pods_free_enough_room(
 ///
 /// A retry is useful if the pod fits on one of these nodes, or if the pod could preempt other pods
 /// there. A pod cannot preempt while it waits for the victims of an earlier preemption.
-pub(crate) fn may_run_on_changed_nodes(
+pub(crate) fn should_retry_pod_after_node_changes(
     pod: &PodInfo,
     changed_nodes: &[usize],
     cluster: &Cluster,
@@ -131,7 +133,7 @@ pub fn plan_preemption(
     };
 
     // Find the nodes on which evictions could help.
-    let assessment = placer.assessment_for(pod, cluster);
+    let assessment = placer.node_check_results_for_pod(pod, cluster);
     let promising_nodes = nodes_where_preemption_may_help(assessment, &requirements, cluster);
     let unhelpful_count = nodes.len() - promising_nodes.len();
 
@@ -149,15 +151,17 @@ pub fn plan_preemption(
     reasons.insert(NOT_HELPFUL.to_owned(), unhelpful_count);
     let mut best: Option<CandidateNode> = None;
     for index in promising_nodes {
-        let cannot_beat_best = best
-            .as_ref()
-            .is_some_and(|best| best.cost() < cost_lower_bound(pod, index, &nodes[index]));
+        let cannot_beat_best = best.as_ref().is_some_and(|best| {
+            best.cost_of_evicting_victims() < cost_lower_bound(pod, index, &nodes[index])
+        });
         if cannot_beat_best {
             continue;
         }
         match find_victims_on_node(pod, index, assessment, &requirements, cluster) {
             Ok(candidate) => {
-                if best.as_ref().is_none_or(|best| candidate.cost() < best.cost()) {
+                if best.as_ref().is_none_or(|best| {
+                    candidate.cost_of_evicting_victims() < best.cost_of_evicting_victims()
+                }) {
                     best = Some(candidate);
                 }
             }
@@ -179,12 +183,12 @@ pub fn plan_preemption(
 /// Returns the indexes of the nodes that refuse the pod only for reasons that evictions can
 /// remove.
 fn nodes_where_preemption_may_help(
-    assessment: &Assessment,
+    assessment: &CachedNodeAssessments,
     requirements: &Wants<'_>,
     cluster: &Cluster,
 ) -> Vec<usize> {
     let nodes = cluster.nodes();
-    let minimums = assessment.global_minimums();
+    let minimums = assessment.min_pods_per_topology_domain();
 
     let may_help = |index: usize| {
         let refusals = &assessment.node_verdict(index, cluster).refusals;
@@ -225,7 +229,7 @@ impl CandidateNode {
     /// 4. There are fewer victims.
     /// 5. The oldest victim with the highest priority started later.
     /// 6. The node's name comes first in alphabetical order.
-    fn cost(&self) -> PreemptionCost {
+    fn cost_of_evicting_victims(&self) -> PreemptionCost {
         let highest_priority = self.victims.first().map(|pod| pod.priority);
 
         // Priorities can be negative. They are shifted into the non-negative range, so that an
@@ -256,7 +260,8 @@ fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionC
         let eligible_pods = node.pods.iter().filter(|other| is_eligible(other));
         eligible_pods.max_by_key(|other| importance_sort_key(other))
     };
-    let cost_of_evicting = |victims| CandidateNode { index, budget_violations: 0, victims }.cost();
+    let cost_of_evicting =
+        |victims| CandidateNode { index, budget_violations: 0, victims }.cost_of_evicting_victims();
 
     // Terminating pods may free enough room, so that no victim is needed.
     if node.pods.iter().any(|other| other.terminating) {
@@ -267,13 +272,14 @@ fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionC
     let Some(cheapest) = least_important_pod(&|_| true) else {
         return cost_of_evicting(Vec::new());
     };
-    if !lacks_room_even_without(pod, node, cheapest) {
+    if !lacks_room_after_removing_pod(pod, node, cheapest) {
         return cost_of_evicting(vec![cheapest.clone()]);
     }
 
     // That pod frees too little room. So the victims are either one pod that is large enough, or
     // at least two pods.
-    let large_enough = least_important_pod(&|other| !lacks_room_even_without(pod, node, other));
+    let large_enough =
+        least_important_pod(&|other| !lacks_room_after_removing_pod(pod, node, other));
     let second_cheapest = least_important_pod(&|other| !std::ptr::eq(other, &**cheapest));
     let two_victims = second_cheapest.into_iter().chain([cheapest]).cloned().collect();
     let cost_of_two = cost_of_evicting(two_victims);
@@ -294,7 +300,7 @@ fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
 fn find_victims_on_node(
     pod: &Arc<PodInfo>,
     index: usize,
-    assessment: &mut Assessment,
+    assessment: &mut CachedNodeAssessments,
     requirements: &Wants<'_>,
     cluster: &Cluster,
 ) -> Result<CandidateNode, Vec<String>> {
@@ -312,7 +318,7 @@ fn find_victims_on_node(
     // Remove all pods of lower priority. If the pod still does not fit, preemption cannot help.
     let (mut simulated_node, removed_pods) = real_node.without(has_lower_priority);
     if let Err(refusals) = check_fit(&simulated_node) {
-        assessment.undo_simulation(index, cluster);
+        assessment.restore_pod_counts_of_node(index, cluster);
         return Err(refusals.iter().map(ToString::to_string).collect());
     }
 
@@ -338,7 +344,7 @@ fn find_victims_on_node(
     }
     victims.sort_by_key(importance_sort_key);
 
-    assessment.undo_simulation(index, cluster);
+    assessment.restore_pod_counts_of_node(index, cluster);
     Ok(CandidateNode { index, budget_violations, victims })
 }
 

@@ -39,7 +39,8 @@ fn a_pod_that_frees_too_little_does_not_lower_the_bound() {
     let node = &cluster.nodes()[0];
     let bound = |cores| cost_lower_bound(&pod_with_cores("new", cores, 1, 0), 0, node);
     let cost = |pods: &[_]| {
-        CandidateNode { index: 0, budget_violations: 0, victims: pods.to_vec() }.cost()
+        CandidateNode { index: 0, budget_violations: 0, victims: pods.to_vec() }
+            .cost_of_evicting_victims()
     };
     assert_eq!(bound(1), cost(&node.pods[1..]));
     assert_eq!(bound(3), cost(&node.pods[..1]));
@@ -284,8 +285,9 @@ fn a_pod_that_awaits_its_victims_wakes_only_where_it_fits() {
         cluster(&nodes, vec![(pod_with_cores("low", 4, 0, 0), "full"), (victim, "own")]);
     let pod = Arc::new(pod_with_cores("p", 4, 9, 0));
     cluster.nominate(pod.clone(), "own");
-    let wakes =
-        |cluster: &Cluster| [0, 1, 2].map(|node| may_run_on_changed_nodes(&pod, &[node], cluster));
+    let wakes = |cluster: &Cluster| {
+        [0, 1, 2].map(|node| should_retry_pod_after_node_changes(&pod, &[node], cluster))
+    };
     assert_eq!(wakes(&cluster), [true, false, false]);
     cluster.remove_pod("v");
     assert_eq!(wakes(&cluster), [true, true, true]);

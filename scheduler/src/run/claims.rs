@@ -18,12 +18,12 @@ use skiff_client::chain;
 use tracing::debug;
 
 use super::writes::WriteLane;
-use super::{Scheduler, Update};
+use super::{MainLoopMessage, Scheduler};
 use crate::bind::NominationChange;
 use crate::cluster::{NodeInfo, PodInfo};
-use crate::filter::refuses_despite_preemption;
+use crate::filter::is_node_unsuitable_despite_preemption;
 use crate::volumes::Choice;
-use crate::volumes::obstacle::{ClaimObstacle, PROVISION_TIMEOUT, START_TIMEOUT};
+use crate::volumes::obstacle::{PROVISION_TIMEOUT, START_TIMEOUT, VolumeClaimProblem};
 
 /// The assumed pods that cannot be bound until their claims are bound.
 #[derive(Default)]
@@ -47,7 +47,11 @@ pub(super) struct WaitingPod {
 impl Scheduler {
     /// Chooses a volume or a node for each unbound claim of `pod`, and reserves these choices in
     /// the cache. Returns the choices, or `None` if the pod need not wait for any claim.
-    pub(super) fn assume_volumes(&mut self, pod: &PodInfo, node_name: &str) -> Option<Vec<Choice>> {
+    pub(super) fn reserve_volumes_for_pod(
+        &mut self,
+        pod: &PodInfo,
+        node_name: &str,
+    ) -> Option<Vec<Choice>> {
         let requirements = self.cluster.claim_requirements(pod).unwrap_or_default();
         let must_wait = requirements.must_wait();
         let choices = match self.cluster.node(node_name) {
@@ -88,7 +92,7 @@ impl Scheduler {
                 );
                 let claims = choices.iter().map(Choice::claim).collect();
                 // Sending fails only if the scheduler is stopping, so the error can be ignored.
-                let _ = updates_tx.send(Update::VolumeChoiceFailed(pod, claims)).await;
+                let _ = updates_tx.send(MainLoopMessage::VolumeChoiceFailed(pod, claims)).await;
             }
         });
     }
@@ -112,7 +116,7 @@ impl Scheduler {
     fn check_waiting_pod(&mut self, waiting_pod: WaitingPod) {
         let WaitingPod { pod, node: node_name, since } = waiting_pod;
         let node = self.cluster.node(&node_name);
-        let suitable_node = node.filter(|node| !refuses_despite_preemption(&pod, node));
+        let suitable_node = node.filter(|node| !is_node_unsuitable_despite_preemption(&pod, node));
 
         // Bind the pod if its node still suits it, and all its claims are ready on that node.
         if suitable_node.is_some_and(|node| self.are_claims_ready(&pod, node)) {
@@ -127,8 +131,12 @@ impl Scheduler {
 
         // Tell the user if a claim has a problem.
         self.schedule_provisioner_check(since);
-        if let Some(obstacle) = self.claim_obstacle(&pod) {
-            self.report_if_changed(&pod, obstacle.to_string(), NominationChange::Keep);
+        if let Some(obstacle) = self.find_volume_claim_problem(&pod) {
+            self.report_unschedulable_if_changed(
+                &pod,
+                obstacle.to_string(),
+                NominationChange::Keep,
+            );
         }
 
         // If waiting cannot succeed, free the pod's room, and schedule the pod again later.
@@ -161,12 +169,12 @@ impl Scheduler {
     }
 
     /// Returns the first problem with one of the pod's claims that keeps the pod from running.
-    pub(super) fn claim_obstacle(&self, pod: &PodInfo) -> Option<ClaimObstacle> {
+    pub(super) fn find_volume_claim_problem(&self, pod: &PodInfo) -> Option<VolumeClaimProblem> {
         let waited = match self.waiting_for_claims.pods.get(&pod.uid) {
             Some(waiting_pod) => waiting_pod.since.elapsed(),
             None => Duration::ZERO,
         };
-        self.cluster.volumes().find_obstacle(pod, self.cluster.nodes(), waited)
+        self.cluster.volumes().find_claim_blocking_pod(pod, self.cluster.nodes(), waited)
     }
 
     /// Explains to a user why the pod with this UID waits for its claims. Returns `None` if the pod
@@ -180,7 +188,7 @@ impl Scheduler {
             ..Default::default()
         };
 
-        if let Some(obstacle) = self.claim_obstacle(pod) {
+        if let Some(obstacle) = self.find_volume_claim_problem(pod) {
             explanation.verdict = Verdict::Unschedulable;
             explanation.message = obstacle.cause;
             explanation.changes = vec![obstacle.fix];

@@ -1,7 +1,7 @@
 //! Applies updates to the scheduler's cache and queue.
 //!
 //! The scheduler decides from its cache, so the cache must follow every change in the cluster. Each
-//! watch event and each failed background write arrives here as an [`Update`]. Its handler changes
+//! watch event and each failed background write arrives here as an [`MainLoopMessage`]. Its handler changes
 //! the cache or the queue. The handler also records what kind of change has happened, so that the
 //! next round can retry the unschedulable pods that the change may help.
 //!
@@ -21,11 +21,11 @@ use skiff_api::volume::is_built_in;
 use skiff_client::Change;
 use skiff_panics::{Work, catch};
 
-use super::quarantine::{Quarantine, QuarantineSubject};
-use super::{Question, RebuildReason, Scheduler, SyncedKinds, Update};
+use super::quarantine::{ObjectsIgnoredAfterPanic, PanicSuspectObject};
+use super::{CacheRebuildReason, MainLoopMessage, Question, Scheduler, SyncedKinds};
 use crate::SCHEDULER_NAME;
 use crate::bind::is_reported_unschedulable;
-use crate::changes::Changes;
+use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 use crate::explain::explain_pod;
 use crate::pod_info::controlling_owner;
@@ -34,7 +34,7 @@ use crate::volumes::{ClaimKey, Volumes, is_bound};
 
 /// The functions that apply the watch events of one kind of storage object to the cache. They allow
 /// claims, volumes and StorageClasses to share one event handler.
-struct StorageHandlers<K> {
+struct StorageWatchEventHandlers<K> {
     /// Returns the flag that shows whether the cache has the complete list of this kind.
     synced_flag: fn(&mut SyncedKinds) -> &mut bool,
     /// Removes all objects of this kind from the cache.
@@ -45,21 +45,22 @@ struct StorageHandlers<K> {
     remove: fn(&mut Volumes, &K),
 }
 
-const CLAIM_HANDLERS: StorageHandlers<PersistentVolumeClaim> = StorageHandlers {
-    synced_flag: |synced| &mut synced.claims,
-    clear: Volumes::clear_claims,
-    upsert: Volumes::upsert_claim,
-    remove: Volumes::remove_claim,
-};
+const CLAIM_HANDLERS: StorageWatchEventHandlers<PersistentVolumeClaim> =
+    StorageWatchEventHandlers {
+        synced_flag: |synced| &mut synced.claims,
+        clear: Volumes::clear_claims,
+        upsert: Volumes::upsert_claim,
+        remove: Volumes::remove_claim,
+    };
 
-const VOLUME_HANDLERS: StorageHandlers<PersistentVolume> = StorageHandlers {
+const VOLUME_HANDLERS: StorageWatchEventHandlers<PersistentVolume> = StorageWatchEventHandlers {
     synced_flag: |synced| &mut synced.volumes,
     clear: Volumes::clear_volumes,
     upsert: Volumes::upsert_volume,
     remove: Volumes::remove_volume,
 };
 
-const CLASS_HANDLERS: StorageHandlers<StorageClass> = StorageHandlers {
+const CLASS_HANDLERS: StorageWatchEventHandlers<StorageClass> = StorageWatchEventHandlers {
     synced_flag: |synced| &mut synced.classes,
     clear: Volumes::clear_classes,
     upsert: Volumes::upsert_class,
@@ -72,19 +73,19 @@ fn upserted_object<K>(change: &Change<K>) -> Option<&K> {
     if let Change::Put(object) = change { Some(object) } else { None }
 }
 
-impl Update {
+impl MainLoopMessage {
     /// Returns the object that is quarantined if this update causes a panic. Returns `None` for an
     /// update that is never skipped, such as a deletion.
-    fn quarantine_subject(&self) -> Option<QuarantineSubject> {
+    fn object_to_ignore_after_panic(&self) -> Option<PanicSuspectObject> {
         match self {
-            Self::Pod(change) => QuarantineSubject::for_pod(upserted_object(change)?),
-            Self::Node(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Namespace(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Claim(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Volume(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Class(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Budget(change) => QuarantineSubject::for_object(upserted_object(change)?),
-            Self::Question(question) => QuarantineSubject::for_pod(&question.pod),
+            Self::Pod(change) => PanicSuspectObject::from_api_pod(upserted_object(change)?),
+            Self::Node(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Namespace(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Claim(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Volume(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Class(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Budget(change) => PanicSuspectObject::for_object(upserted_object(change)?),
+            Self::Question(question) => PanicSuspectObject::from_api_pod(&question.pod),
             _ => None,
         }
     }
@@ -93,30 +94,30 @@ impl Update {
 impl Scheduler {
     /// Applies an update, unless the update is about an object that is in quarantine. Returns an
     /// error if the cache must be rebuilt, for example because the update caused a panic.
-    pub(super) fn apply_unless_quarantined(
+    pub(super) fn apply_update_with_panic_guard(
         &mut self,
-        update: Update,
-        quarantine: &Quarantine,
-    ) -> Result<(), RebuildReason> {
+        update: MainLoopMessage,
+        quarantine: &ObjectsIgnoredAfterPanic,
+    ) -> Result<(), CacheRebuildReason> {
         // A new list of pods may miss the bindings that are still being written. The cache would
         // then show the room of these pods as free.
         let starts_new_pod_list =
-            matches!(&update, Update::Pod(change) if matches!(**change, Change::Listing));
+            matches!(&update, MainLoopMessage::Pod(change) if matches!(**change, Change::Listing));
         if starts_new_pod_list && self.has_assumed_pods() {
-            return Err(RebuildReason::RelistDuringBindings);
+            return Err(CacheRebuildReason::RelistDuringBindings);
         }
 
-        let Some(subject) = update.quarantine_subject() else {
+        let Some(subject) = update.object_to_ignore_after_panic() else {
             self.apply_update(update);
             return Ok(());
         };
-        if quarantine.contains(&subject) {
+        if quarantine.is_object_ignored(&subject) {
             return Ok(());
         }
 
         // If the update causes a panic, the cache is rebuilt without the update's object.
         let result = catch(Work::Scheduling, || subject.name.clone(), || self.apply_update(update));
-        result.map_err(|_| RebuildReason::PanicOnObject(subject))
+        result.map_err(|_| CacheRebuildReason::PanicOnObject(subject))
     }
 
     /// Returns `true` if any pod is assumed. Only assumed pods are in both the cache and the queue.
@@ -125,49 +126,53 @@ impl Scheduler {
     }
 
     /// Passes an update to the handler for its kind.
-    pub(super) fn apply_update(&mut self, update: Update) {
+    pub(super) fn apply_update(&mut self, update: MainLoopMessage) {
         self.start_optional_watches(&update);
 
         match update {
-            Update::Pod(change) => self.handle_pod_change(*change),
-            Update::Node(change) => self.handle_node_change(*change),
-            Update::Namespace(change) => self.handle_namespace_change(*change),
-            Update::Budget(change) => self.handle_budget_change(*change),
-            Update::Service(change) => self.cluster.services.apply(*change),
+            MainLoopMessage::Pod(change) => self.handle_pod_change(*change),
+            MainLoopMessage::Node(change) => self.handle_node_change(*change),
+            MainLoopMessage::Namespace(change) => self.handle_namespace_change(*change),
+            MainLoopMessage::Budget(change) => self.handle_budget_change(*change),
+            MainLoopMessage::Service(change) => self.cluster.services.apply(*change),
 
-            Update::Claim(change) => self.handle_storage_change(*change, &CLAIM_HANDLERS),
-            Update::Volume(change) => self.handle_storage_change(*change, &VOLUME_HANDLERS),
-            Update::Class(change) => self.handle_storage_change(*change, &CLASS_HANDLERS),
-            Update::Csi(change) => {
+            MainLoopMessage::Claim(change) => self.handle_storage_change(*change, &CLAIM_HANDLERS),
+            MainLoopMessage::Volume(change) => {
+                self.handle_storage_change(*change, &VOLUME_HANDLERS)
+            }
+            MainLoopMessage::Class(change) => self.handle_storage_change(*change, &CLASS_HANDLERS),
+            MainLoopMessage::Csi(change) => {
                 self.cluster.volumes_mut().csi.apply(change);
                 self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
-                self.changes.record(Changes::STORAGE);
+                self.changes.record(ClusterChangeKinds::STORAGE);
             }
-            Update::ClaimEvent(change) => {
+            MainLoopMessage::ClaimEvent(change) => {
                 self.cluster.volumes_mut().record_event(&change);
-                self.changes.record(Changes::STORAGE);
+                self.changes.record(ClusterChangeKinds::STORAGE);
             }
-            Update::ResourceClaim(change) => {
+            MainLoopMessage::ResourceClaim(change) => {
                 let is_new_claim = self.cluster.resource_claims.claims.apply(*change);
                 if is_new_claim {
-                    self.changes.record(Changes::STORAGE);
+                    self.changes.record(ClusterChangeKinds::STORAGE);
                 }
             }
-            Update::ClaimTemplate(change) => {
+            MainLoopMessage::ClaimTemplate(change) => {
                 let is_new_template = self.cluster.resource_claims.templates.apply(*change);
                 if is_new_template {
-                    self.changes.record(Changes::STORAGE);
+                    self.changes.record(ClusterChangeKinds::STORAGE);
                 }
             }
 
-            Update::Question(question) => self.answer_question(question),
+            MainLoopMessage::Question(question) => self.answer_pod_explanation_request(question),
 
-            Update::BindingFailed(pod) => self.handle_failed_binding(pod),
-            Update::VolumeChoiceFailed(pod, claims) => {
+            MainLoopMessage::BindingFailed(pod) => self.handle_failed_binding(pod),
+            MainLoopMessage::VolumeChoiceFailed(pod, claims) => {
                 self.handle_failed_volume_choice(pod, claims)
             }
-            Update::EvictionFailed(pod, victim) => self.handle_failed_eviction(pod, victim),
-            Update::ReportFailed(pod) => self.queue.forget_report(&pod.uid),
+            MainLoopMessage::EvictionFailed(pod, victim) => {
+                self.handle_failed_eviction(pod, victim)
+            }
+            MainLoopMessage::ReportFailed(pod) => self.queue.forget_report(&pod.uid),
         }
     }
 
@@ -192,7 +197,7 @@ impl Scheduler {
     /// needs a node.
     fn upsert_pod(&mut self, pod: &Pod) {
         let Some(mut info) = PodInfo::of(pod) else { return };
-        self.shared_specs.share_spec(spec_sharing_group(pod), &mut info);
+        self.shared_specs.deduplicate_pod_spec(pod_owner_uid_or_namespace(pod), &mut info);
 
         if info.node.is_some() {
             self.upsert_bound_pod(info);
@@ -297,17 +302,17 @@ impl Scheduler {
             }
             Change::Listed(_) => {
                 self.synced.nodes = true;
-                self.changes.record(Changes::NODE);
+                self.changes.record(ClusterChangeKinds::NODE);
             }
             Change::Put(node) => {
                 let affects_placement = self.cluster.upsert_node(&node);
                 if affects_placement {
-                    self.changes.record(Changes::NODE);
+                    self.changes.record(ClusterChangeKinds::NODE);
                 }
             }
             Change::Delete(node) => {
                 self.cluster.remove_node(&node.metadata.name.unwrap_or_default());
-                self.changes.record(Changes::NODE);
+                self.changes.record(ClusterChangeKinds::NODE);
             }
         }
     }
@@ -322,7 +327,8 @@ impl Scheduler {
                 // effect as if the namespace's pods had been placed or removed.
                 let labels_changed = self.cluster.upsert_namespace(&namespace);
                 if labels_changed {
-                    self.changes.record(Changes::POD_PLACED | Changes::POD_GONE);
+                    self.changes
+                        .record(ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::POD_GONE);
                 }
             }
             Change::Delete(namespace) => {
@@ -346,7 +352,11 @@ impl Scheduler {
     }
 
     /// Applies an event from the watch of claims, volumes or StorageClasses to the cache.
-    fn handle_storage_change<K>(&mut self, change: Change<K>, handlers: &StorageHandlers<K>) {
+    fn handle_storage_change<K>(
+        &mut self,
+        change: Change<K>,
+        handlers: &StorageWatchEventHandlers<K>,
+    ) {
         let volumes = self.cluster.volumes_mut();
         let is_synced = (handlers.synced_flag)(&mut self.synced);
         match change {
@@ -358,17 +368,19 @@ impl Scheduler {
             Change::Put(object) => (handlers.upsert)(volumes, object),
             Change::Delete(object) => (handlers.remove)(volumes, &object),
         }
-        self.changes.record(Changes::STORAGE);
+        self.changes.record(ClusterChangeKinds::STORAGE);
     }
 
     /// Starts an optional watch if `update` shows that the cluster needs this watch.
-    fn start_optional_watches(&mut self, update: &Update) {
+    fn start_optional_watches(&mut self, update: &MainLoopMessage) {
         // The kinds of CSI matter only if a StorageClass or a volume uses a CSI driver.
         let uses_csi_driver = match update {
-            Update::Class(change) => {
+            MainLoopMessage::Class(change) => {
                 upserted_object(change).is_some_and(|class| !is_built_in(&class.provisioner))
             }
-            Update::Volume(change) => upserted_object(change).and_then(csi::source).is_some(),
+            MainLoopMessage::Volume(change) => {
+                upserted_object(change).and_then(csi::source).is_some()
+            }
             _ => false,
         };
         if uses_csi_driver {
@@ -377,7 +389,7 @@ impl Scheduler {
         }
 
         // The Events about claims matter only to explain why a claim is not bound.
-        if let Update::Claim(change) = update
+        if let MainLoopMessage::Claim(change) = update
             && let Some(claim) = upserted_object(change)
             && !is_bound(claim)
         {
@@ -386,7 +398,7 @@ impl Scheduler {
     }
 
     /// Sends the explanation that a user has requested for a pod.
-    fn answer_question(&mut self, question: Question) {
+    fn answer_pod_explanation_request(&mut self, question: Question) {
         let explanation = self.explanation_for(&question.pod);
         // Sending fails only if the user no longer waits for the answer.
         let _ = question.answer_tx.send(explanation);
@@ -399,7 +411,7 @@ impl Scheduler {
             return explanation;
         }
 
-        if !self.synced.are_all_listed() {
+        if !self.synced.is_cache_complete() {
             let message = "The scheduler has just started and reads the cluster. Ask again.";
             return Explanation { message: message.to_owned(), ..Explanation::default() };
         }
@@ -423,7 +435,7 @@ impl Scheduler {
     /// pod still waits for these claims, the pod is scheduled again later.
     fn handle_failed_volume_choice(&mut self, pod: Arc<PodInfo>, claims: Vec<ClaimKey>) {
         self.cluster.volumes_mut().forget_assumed(claims);
-        self.changes.record(Changes::STORAGE);
+        self.changes.record(ClusterChangeKinds::STORAGE);
 
         let was_waiting = self.waiting_for_claims.pods.remove(&pod.uid).is_some();
         if was_waiting {
@@ -451,7 +463,7 @@ impl Scheduler {
 ///
 /// The key is the UID of the pod's controlling owner. A pod without an owner is often equal to the
 /// previous such pod in its namespace, so its key is the namespace.
-fn spec_sharing_group(pod: &Pod) -> &str {
+fn pod_owner_uid_or_namespace(pod: &Pod) -> &str {
     match controlling_owner(pod) {
         Some(owner) => &owner.uid,
         None => pod.metadata.namespace.as_deref().unwrap_or_default(),
@@ -466,16 +478,16 @@ fn has_scheduling_gates(pod: &Pod) -> bool {
 
 /// Compares the `new` version of a bound pod with its `old` version in the cache. Returns the kinds
 /// of changes that may help unschedulable pods.
-fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> Changes {
-    let Some(old) = old else { return Changes::POD_PLACED };
+fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> ClusterChangeKinds {
+    let Some(old) = old else { return ClusterChangeKinds::POD_PLACED };
 
     // With other labels or on another node, the pod counts like a removed pod and a new pod.
     if old.labels != new.labels || old.node != new.node {
-        return Changes::POD_PLACED | Changes::POD_GONE;
+        return ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::POD_GONE;
     }
     // A pod that is terminating or was resized may leave room for another pod.
     if old.terminating != new.terminating || old.requests != new.requests {
-        return Changes::POD_GONE;
+        return ClusterChangeKinds::POD_GONE;
     }
-    Changes::NONE
+    ClusterChangeKinds::NONE
 }

@@ -67,20 +67,20 @@ use tracing::{debug, info};
 
 use self::claims::WaitingForClaims;
 use self::nominees::PreemptionOutcome;
-use self::quarantine::{Quarantine, QuarantineSubject};
+use self::quarantine::{ObjectsIgnoredAfterPanic, PanicSuspectObject};
 use self::questions::Question;
-use self::refused_replicas::RefusedReplicas;
+use self::refused_replicas::UnschedulableReplicaCache;
 use self::start::OptionalWatches;
 use self::writes::{BackgroundWrites, WriteLane};
-use crate::bind::{Binder, NominationChange, RefusalReport};
-use crate::changes::Changes;
+use crate::bind::{NominationChange, RefusalReport, SchedulingDecisionWriter};
+use crate::changes::ClusterChangeKinds;
 use crate::cluster::{Cluster, PodInfo};
-use crate::explain::RecentDecisions;
+use crate::explain::RecentPodPlacements;
 use crate::filter::Refusal;
 use crate::metrics;
 use crate::place::{Placement, Placer, Unschedulable};
-use crate::pod_info::SharedSpecs;
-use crate::preempt::may_run_on_changed_nodes;
+use crate::pod_info::PodSpecDeduplicator;
+use crate::preempt::should_retry_pod_after_node_changes;
 use crate::queue::{Queue, QueueingHint};
 use crate::volumes::csi::CsiChange;
 use crate::volumes::{Choice, ClaimKey};
@@ -105,7 +105,7 @@ const MAX_CHECKED_NODES: usize = 256;
 
 /// A message to the main loop: a watch event, a user's question, or the news that a background
 /// write has failed.
-enum Update {
+enum MainLoopMessage {
     Pod(Box<Change<Pod>>),
     Node(Box<Change<Node>>),
     Namespace(Box<Change<Namespace>>),
@@ -133,10 +133,10 @@ enum Update {
 
 /// Tells the scheduler why and how it must discard its cache, and rebuild the cache from new lists.
 #[derive(Debug)]
-enum RebuildReason {
+enum CacheRebuildReason {
     /// The scheduler panicked while it worked on this object. The new cache must leave the object
     /// out.
-    PanicOnObject(QuarantineSubject),
+    PanicOnObject(PanicSuspectObject),
     /// The quarantine of an object is over, so the new cache must include the object again.
     QuarantineOver,
     /// The watch lists all pods again, and the new list may miss bindings that are still being
@@ -164,7 +164,7 @@ struct SyncedKinds {
 
 impl SyncedKinds {
     /// Returns `true` if the cache contains the complete lists of all kinds that decisions need.
-    fn are_all_listed(&self) -> bool {
+    fn is_cache_complete(&self) -> bool {
         let storage_is_listed = self.claims && self.volumes && self.classes && !self.lacks_csi;
         self.pods && self.nodes && self.namespaces && storage_is_listed && self.budgets
     }
@@ -174,14 +174,14 @@ impl SyncedKinds {
 #[derive(Default)]
 struct RecentChanges {
     /// The kinds of changes that have happened since the last check.
-    kinds: Changes,
+    kinds: ClusterChangeKinds,
     /// The cluster's version at the last check. Nodes with a higher version have changed since.
     checked_version: u64,
 }
 
 impl RecentChanges {
     /// Records that changes of these `kinds` have happened in the cluster.
-    fn record(&mut self, kinds: Changes) {
+    fn record(&mut self, kinds: ClusterChangeKinds) {
         self.kinds = self.kinds | kinds;
     }
 }
@@ -191,11 +191,11 @@ struct Scheduler {
     /// The cached nodes, pods and storage objects, on which all decisions are based.
     cluster: Cluster,
     /// Lets replicas share one copy of their spec, to save memory.
-    shared_specs: SharedSpecs,
+    shared_specs: PodSpecDeduplicator,
     /// Chooses the node for each pod.
     placer: Placer,
     /// The most recent placements, which are kept so that they can be explained to users.
-    decisions: RecentDecisions,
+    decisions: RecentPodPlacements,
 
     /// The changes in the cluster that may have made unschedulable pods schedulable.
     changes: RecentChanges,
@@ -223,7 +223,7 @@ struct Scheduler {
     /// The background tasks that write bindings, pod statuses and evictions.
     writes: BackgroundWrites,
     /// The channel through which background writes report their failures to the main loop.
-    updates_tx: mpsc::Sender<Update>,
+    updates_tx: mpsc::Sender<MainLoopMessage>,
 }
 
 impl Drop for Scheduler {
@@ -236,7 +236,7 @@ impl Drop for Scheduler {
 
 impl Scheduler {
     /// Creates a scheduler with an empty cache, and starts the task that writes its Events.
-    fn new(client: Client, updates_tx: mpsc::Sender<Update>) -> Self {
+    fn new(client: Client, updates_tx: mpsc::Sender<MainLoopMessage>) -> Self {
         let options = RecorderOptions {
             queue: MAX_UNWRITTEN_EVENTS,
             is_rate_limited: true,
@@ -246,13 +246,13 @@ impl Scheduler {
         let write_events: writes::BoxedTask =
             Box::pin(subtask(Work::Scheduling, || "the Events".into(), write_events));
         let event_writer = AbortOnDropHandle::new(tokio::spawn(write_events));
-        let binder = Binder::new(client, recorder);
+        let binder = SchedulingDecisionWriter::new(client, recorder);
 
         Self {
             cluster: Cluster::default(),
-            shared_specs: SharedSpecs::default(),
+            shared_specs: PodSpecDeduplicator::default(),
             placer: Placer::default(),
-            decisions: RecentDecisions::default(),
+            decisions: RecentPodPlacements::default(),
             changes: RecentChanges::default(),
             time_slice_used: Duration::ZERO,
             evicting: HashMap::new(),
@@ -271,26 +271,26 @@ impl Scheduler {
     /// rebuilt.
     async fn run_main_loop(
         &mut self,
-        mut updates_rx: mpsc::Receiver<Update>,
-        quarantine: &Quarantine,
-    ) -> RebuildReason {
+        mut updates_rx: mpsc::Receiver<MainLoopMessage>,
+        quarantine: &ObjectsIgnoredAfterPanic,
+    ) -> CacheRebuildReason {
         let mut updates = Vec::new();
         loop {
             // Schedule the active pods for one round.
-            let next_round = match self.run_round().await {
+            let next_round = match self.run_scheduling_round().await {
                 Ok(next_round) => next_round,
                 Err(reason) => return reason,
             };
             metrics::set_pending_pod_counts(self.queue.pod_counts_by_state());
 
             // Clean up after the background writes that have finished in the meantime.
-            if self.writes.collect_finished().is_err() {
-                return RebuildReason::OtherPanic;
+            if self.writes.clean_up_finished_writes().is_err() {
+                return CacheRebuildReason::OtherPanic;
             }
 
             // Wait for updates or for a timer. If all lists are complete and some pods are still
             // active, `next_round` is in the past, so the loop does not sleep.
-            let is_idle = self.synced.are_all_listed() && !self.queue.has_active_pods();
+            let is_idle = self.synced.is_cache_complete() && !self.queue.has_active_pods();
             let next_claim_check = self.waiting_for_claims.next_check;
             tokio::select! {
                 // Poll the branches in order, so that rare events are not starved, and so that
@@ -298,24 +298,24 @@ impl Scheduler {
                 biased;
 
                 // The task that writes Events finishes only if it panics.
-                _ = &mut self.event_writer => return RebuildReason::OtherPanic,
+                _ = &mut self.event_writer => return CacheRebuildReason::OtherPanic,
 
                 // Retry a quarantined object only after all other pods have had their attempt.
-                () = skiff_clock::sleep_until(quarantine.next_release()), if is_idle => {
-                    return RebuildReason::QuarantineOver;
+                () = skiff_clock::sleep_until(quarantine.next_object_retry_time()), if is_idle => {
+                    return CacheRebuildReason::QuarantineOver;
                 }
 
                 // A pod may have waited too long for its claims. Recording a storage change
                 // makes the next round check the waiting pods.
                 () = skiff_clock::sleep_until(next_claim_check.map(Into::into)) => {
                     self.waiting_for_claims.next_check = None;
-                    self.changes.record(Changes::STORAGE);
+                    self.changes.record(ClusterChangeKinds::STORAGE);
                 }
 
                 // The channel of updates never closes, because the scheduler itself has a sender.
                 _ = updates_rx.recv_many(&mut updates, UPDATE_CHANNEL_CAPACITY) => {
                     for update in updates.drain(..) {
-                        if let Err(reason) = self.apply_unless_quarantined(update, quarantine) {
+                        if let Err(reason) = self.apply_update_with_panic_guard(update, quarantine) {
                             return reason;
                         }
                     }
@@ -324,7 +324,7 @@ impl Scheduler {
                 // A background write has finished. An error means that its task has panicked.
                 Some(result) = self.writes.join_next() => {
                     if result.is_err() {
-                        return RebuildReason::OtherPanic;
+                        return CacheRebuildReason::OtherPanic;
                     }
                 }
 
@@ -338,18 +338,18 @@ impl Scheduler {
     ///
     /// Returns the time at which the next round is due, or `None` if no pod is waiting for a timer
     /// or an attempt.
-    async fn run_round(&mut self) -> Result<Option<Instant>, RebuildReason> {
+    async fn run_scheduling_round(&mut self) -> Result<Option<Instant>, CacheRebuildReason> {
         // Activate the pods whose timers have expired.
         let now = Instant::now();
         let next_timer = self.queue.activate_due_pods(now);
 
         // A decision that is based on an incomplete cache could overcommit a node.
-        if !self.synced.are_all_listed() {
+        if !self.synced.is_cache_complete() {
             return Ok(next_timer);
         }
 
         // Bind the assumed pods whose claims have been bound in the meantime.
-        if self.changes.kinds.intersects(Changes::STORAGE | Changes::NODE) {
+        if self.changes.kinds.intersects(ClusterChangeKinds::STORAGE | ClusterChangeKinds::NODE) {
             self.check_pods_waiting_for_claims();
         }
 
@@ -368,7 +368,7 @@ impl Scheduler {
     /// help.
     fn requeue_unschedulable_pods(&mut self, now: Instant) {
         let changes = self.changes.kinds;
-        if changes == Changes::NONE {
+        if changes == ClusterChangeKinds::NONE {
             return;
         }
 
@@ -376,20 +376,22 @@ impl Scheduler {
         let cluster = &self.cluster;
         let changed_nodes: Vec<usize> =
             cluster.nodes_changed_since(self.changes.checked_version).collect();
-        self.changes = RecentChanges { kinds: Changes::NONE, checked_version: cluster.version() };
+        self.changes =
+            RecentChanges { kinds: ClusterChangeKinds::NONE, checked_version: cluster.version() };
 
         // If many nodes have changed, a new attempt is cheaper than a check of each changed node.
         let skip_check = changed_nodes.len() > MAX_CHECKED_NODES;
-        let may_fit =
-            |pod: &PodInfo| skip_check || may_run_on_changed_nodes(pod, &changed_nodes, cluster);
+        let may_fit = |pod: &PodInfo| {
+            skip_check || should_retry_pod_after_node_changes(pod, &changed_nodes, cluster)
+        };
         self.queue.requeue_after_changes(changes, now, may_fit);
     }
 
     /// Schedules one active pod after another, until no pod is active or the round's time is used
     /// up.
-    async fn schedule_active_pods(&mut self) -> Result<(), RebuildReason> {
+    async fn schedule_active_pods(&mut self) -> Result<(), CacheRebuildReason> {
         let round_start = Instant::now();
-        let mut refused_replicas = RefusedReplicas::default();
+        let mut refused_replicas = UnschedulableReplicaCache::default();
 
         while round_start.elapsed() < MAX_ROUND_DURATION {
             let Some(pod) = self.queue.pop() else { break };
@@ -397,13 +399,15 @@ impl Scheduler {
             let old_nominated_node = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
 
             // Make one attempt. If it panics, the cache is rebuilt without this pod.
-            let describe_attempt = || QuarantineSubject::for_placement(&pod).name;
+            let describe_attempt = || PanicSuspectObject::for_placement(&pod).name;
             let attempt = || self.schedule_one(pod.clone(), &mut refused_replicas);
             let Ok(result) = catch(Work::Scheduling, describe_attempt, attempt) else {
-                return Err(RebuildReason::PanicOnObject(QuarantineSubject::for_placement(&pod)));
+                return Err(CacheRebuildReason::PanicOnObject(PanicSuspectObject::for_placement(
+                    &pod,
+                )));
             };
             if let Some(old_node) = old_nominated_node {
-                self.handle_ended_nomination(pod, &old_node, attempt_start);
+                self.handle_ended_node_reservation(pod, &old_node, attempt_start);
             }
 
             let attempt_duration = attempt_start.elapsed();
@@ -426,14 +430,14 @@ impl Scheduler {
     fn schedule_one(
         &mut self,
         pod: Arc<PodInfo>,
-        refused_replicas: &mut RefusedReplicas,
+        refused_replicas: &mut UnschedulableReplicaCache,
     ) -> &'static str {
         // If room is reserved for the pod, free that room, so that the pod itself can use it.
         let nominated_node = self.cluster.withdraw(&pod.uid);
 
         // If an equal replica was just refused, refuse this pod too, without another search.
         if nominated_node.is_none()
-            && let Some(replica) = refused_replicas.find_equivalent(&pod)
+            && let Some(replica) = refused_replicas.find_equivalent_unschedulable_pod(&pod)
         {
             let nomination = self.end_nomination(&pod, None);
             self.refuse_pod(&pod, &replica.reasons, replica.hint, nomination);
@@ -459,7 +463,7 @@ impl Scheduler {
         // Assume: count the pod on its node at once, so that the next decision need not wait until
         // the binding is written.
         let node = placement.node.clone();
-        let volume_choices = self.assume_pod(&pod, placement);
+        let volume_choices = self.reserve_node_for_pod(&pod, placement);
 
         // Bind: write the binding in the background. If the pod has claims that wait for their
         // first pod, these claims must be bound before the pod.
@@ -478,7 +482,7 @@ impl Scheduler {
         let was_on_node = self.cluster.remove_pod(uid);
 
         if was_on_node || was_nominated {
-            self.changes.record(Changes::POD_GONE);
+            self.changes.record(ClusterChangeKinds::POD_GONE);
         }
     }
 
@@ -486,7 +490,7 @@ impl Scheduler {
     ///
     /// Returns `None` if the pod can be bound at once. If the pod must first wait for its claims,
     /// returns the volumes or nodes that were chosen for these claims.
-    fn assume_pod(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
+    fn reserve_node_for_pod(&mut self, pod: &PodInfo, placement: Placement) -> Option<Vec<Choice>> {
         self.displaced_nominees.remove(&pod.uid);
         let node = placement.node.clone();
 
@@ -494,10 +498,10 @@ impl Scheduler {
         self.decisions.add(&pod.uid, placement, jiff::Timestamp::now());
 
         // Reserve the volumes for the pod's claims, and then the pod's resources on the node.
-        let volume_choices = self.assume_volumes(pod, &node);
+        let volume_choices = self.reserve_volumes_for_pod(pod, &node);
         let assumed_pod = PodInfo { node: Some(node), ..pod.clone() };
         self.cluster.upsert_pod(Arc::new(assumed_pod));
-        self.changes.record(Changes::POD_PLACED);
+        self.changes.record(ClusterChangeKinds::POD_PLACED);
 
         volume_choices
     }
@@ -530,7 +534,7 @@ impl Scheduler {
                     let note = format!("Binding to {node} rejected: {}", chain(&error));
                     binder.record_failed_scheduling(&pod, note);
                     // Sending fails only if the scheduler is stopping, so the error can be ignored.
-                    let _ = updates_tx.send(Update::BindingFailed(pod)).await;
+                    let _ = updates_tx.send(MainLoopMessage::BindingFailed(pod)).await;
                 }
             }
         });
@@ -547,22 +551,22 @@ impl Scheduler {
         self.queue.mark_unschedulable(&pod.uid, hint, Instant::now());
 
         // If one of the pod's claims has a problem, add its cause and its fix to the message.
-        let note = match self.claim_obstacle(pod) {
+        let note = match self.find_volume_claim_problem(pod) {
             Some(obstacle) => format!(" {obstacle}"),
             None => String::new(),
         };
-        self.report_if_changed(pod, reasons.message_with_note(&note), nomination);
+        self.report_unschedulable_if_changed(pod, reasons.message_with_note(&note), nomination);
     }
 
     /// Writes `message` and the change of `nomination` to the pod's status in the background.
     /// Nothing is written if the message was already reported and the nomination does not change.
-    fn report_if_changed(
+    fn report_unschedulable_if_changed(
         &mut self,
         pod: &Arc<PodInfo>,
         message: String,
         nomination: NominationChange,
     ) {
-        let report_kind = self.queue.record_report(&pod.uid, &message);
+        let report_kind = self.queue.record_unschedulable_message(&pod.uid, &message);
         let is_new_message = report_kind.is_some();
         if is_new_message {
             info!(pod = %pod.name, namespace = %pod.namespace, %message, "no node fits a pod");
@@ -579,7 +583,7 @@ impl Scheduler {
 fn queueing_hint_for(reasons: &Unschedulable) -> QueueingHint {
     let refusals = &reasons.refusals;
     let is_node_local = !refusals.is_empty() && refusals.keys().all(Refusal::is_node_local);
-    QueueingHint { changes: Changes::that_may_help_pod(reasons), is_node_local }
+    QueueingHint { changes: ClusterChangeKinds::from_unschedulable_reasons(reasons), is_node_local }
 }
 
 #[cfg(test)]

@@ -15,14 +15,14 @@ use skiff_client::chain;
 use tracing::{info, warn};
 
 use super::writes::WriteLane;
-use super::{Scheduler, Update, queueing_hint_for};
+use super::{MainLoopMessage, Scheduler, queueing_hint_for};
 use crate::bind::NominationChange;
-use crate::changes::Changes;
+use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 use crate::metrics;
 use crate::place::Unschedulable;
 use crate::preempt::{
-    Preemption, awaits_victims, may_run_on_changed_nodes, plan_preemption,
+    Preemption, awaits_victims, plan_preemption, should_retry_pod_after_node_changes,
     terminating_pods_free_enough_room,
 };
 use crate::queue::QueueingHint;
@@ -90,13 +90,13 @@ impl Scheduler {
         let cluster = &self.cluster;
         let hint = queueing_hint_for(reasons);
 
-        let needs_room = hint.changes.intersects(Changes::POD_GONE);
+        let needs_room = hint.changes.intersects(ClusterChangeKinds::POD_GONE);
         if needs_room && cluster.has_pod_below_priority(pod.priority) {
             // If some node has enough victims, the preemption failed because of a rule about other
             // nodes or about volumes. The refusals do not show that rule, so any change may help.
             let all_nodes: Vec<usize> = (0..cluster.nodes().len()).collect();
-            if may_run_on_changed_nodes(pod, &all_nodes, cluster) {
-                return QueueingHint { changes: Changes::ALL, is_node_local: false };
+            if should_retry_pod_after_node_changes(pod, &all_nodes, cluster) {
+                return QueueingHint { changes: ClusterChangeKinds::ALL, is_node_local: false };
             }
         }
         hint
@@ -122,7 +122,7 @@ impl Scheduler {
 
     /// Checks whether the last attempt has ended the nomination of `pod` for `old_node`. If so,
     /// lets other pods use the room that was reserved on that node.
-    pub(super) fn handle_ended_nomination(
+    pub(super) fn handle_ended_node_reservation(
         &mut self,
         pod: Arc<PodInfo>,
         old_node: &str,
@@ -131,7 +131,7 @@ impl Scheduler {
         if self.cluster.nominated_node(&pod.uid) == Some(old_node) {
             return;
         }
-        self.changes.record(Changes::POD_GONE);
+        self.changes.record(ClusterChangeKinds::POD_GONE);
 
         // Nominees could push each other from node to node without end. So a nominee that has lost
         // its node and was not placed must wait for a back-off.
@@ -154,7 +154,7 @@ impl Scheduler {
         for nominee in nominees {
             if nominee.priority < pod.priority {
                 self.cluster.withdraw(&nominee.uid);
-                self.queue.activate(&nominee.uid);
+                self.queue.make_pod_ready_for_scheduling(&nominee.uid);
                 self.displaced_nominees.insert(nominee.uid.clone());
             }
         }
@@ -174,7 +174,7 @@ impl Scheduler {
         self.cluster.nominate(pod.clone(), &node);
 
         // Topology spread constraints ignore terminating pods, so other pods may fit now.
-        self.changes.record(Changes::POD_GONE);
+        self.changes.record(ClusterChangeKinds::POD_GONE);
         info!(
             pod = %pod.name,
             namespace = %pod.namespace,
@@ -204,7 +204,8 @@ impl Scheduler {
                         "cannot preempt a pod, because its eviction failed"
                     );
                     // Sending fails only if the scheduler is stopping, so the error can be ignored.
-                    let _ = updates_tx.send(Update::EvictionFailed(pod.clone(), victim)).await;
+                    let _ =
+                        updates_tx.send(MainLoopMessage::EvictionFailed(pod.clone(), victim)).await;
                 }
             }
         });

@@ -21,7 +21,7 @@ use crate::pod_info::{PodInfo, controlling_owner};
 /// Identifies an object that the scheduler is working on, so that the object can be quarantined if
 /// the work panics.
 #[derive(Debug)]
-pub(super) struct QuarantineSubject {
+pub(super) struct PanicSuspectObject {
     /// The key under which the object is quarantined, which is usually the object's UID. Pending
     /// replicas use the UID of their owner, because all of them would cause the same panic.
     key: String,
@@ -29,7 +29,7 @@ pub(super) struct QuarantineSubject {
     pub(super) name: String,
 }
 
-impl QuarantineSubject {
+impl PanicSuspectObject {
     /// Identifies the attempt to choose a node for a pending `pod`.
     pub(super) fn for_placement(pod: &PodInfo) -> Self {
         let key = pod.owner.as_ref().unwrap_or(&pod.uid).clone();
@@ -45,7 +45,7 @@ impl QuarantineSubject {
 
     /// Identifies a pod from a watch event or a question. A pending pod is quarantined together
     /// with the other pending pods of its owner.
-    pub(super) fn for_pod(pod: &Pod) -> Option<Self> {
+    pub(super) fn from_api_pod(pod: &Pod) -> Option<Self> {
         let mut subject = Self::for_object(pod)?;
 
         let is_pending = skiff_api::pod::node_name(pod).is_empty();
@@ -58,23 +58,23 @@ impl QuarantineSubject {
 
 /// The objects that have recently caused a panic in the scheduler.
 #[derive(Default)]
-pub(super) struct Quarantine {
-    /// The panic history of each object, by the key of its [`QuarantineSubject`].
-    entries: HashMap<String, QuarantineEntry>,
+pub(super) struct ObjectsIgnoredAfterPanic {
+    /// The panic history of each object, by the key of its [`PanicSuspectObject`].
+    entries: HashMap<String, IgnoredObjectState>,
 }
 
 /// The quarantine state of one object that has caused a panic.
 #[derive(Default)]
-struct QuarantineEntry {
+struct IgnoredObjectState {
     /// Computes the length of the object's next quarantine, which grows with each panic.
     backoff: Backoff,
     /// The time at which the object's quarantine is over, or `None` if the object was released.
     release_time: Option<Instant>,
 }
 
-impl Quarantine {
+impl ObjectsIgnoredAfterPanic {
     /// Puts an object that has caused a panic into quarantine.
-    pub(super) fn add(&mut self, subject: QuarantineSubject) {
+    pub(super) fn add(&mut self, subject: PanicSuspectObject) {
         let entry = self.entries.entry(subject.key).or_default();
         let now = Instant::now();
         let duration = entry.backoff.failed();
@@ -82,18 +82,18 @@ impl Quarantine {
     }
 
     /// Returns `true` if the object is in quarantine, so that the scheduler must ignore it.
-    pub(super) fn contains(&self, subject: &QuarantineSubject) -> bool {
+    pub(super) fn is_object_ignored(&self, subject: &PanicSuspectObject) -> bool {
         self.entries.get(&subject.key).is_some_and(|entry| entry.release_time.is_some())
     }
 
     /// Returns the earliest time at which the quarantine of an object is over, or `None` if no
     /// object is in quarantine.
-    pub(super) fn next_release(&self) -> Option<Instant> {
+    pub(super) fn next_object_retry_time(&self) -> Option<Instant> {
         self.entries.values().filter_map(|entry| entry.release_time).min()
     }
 
     /// Releases the objects whose quarantine is over.
-    pub(super) fn release_due_objects(&mut self) {
+    pub(super) fn stop_ignoring_objects_after_backoff(&mut self) {
         self.entries.retain(|_, entry| {
             if entry.release_time.is_some_and(|time| time <= Instant::now()) {
                 entry.release_time = None;

@@ -14,14 +14,14 @@ use crate::queue::QueueingHint;
 
 /// The most recently refused pod of each group of replicas.
 #[derive(Default)]
-pub(super) struct RefusedReplicas {
+pub(super) struct UnschedulableReplicaCache {
     /// The refused pods, by the memory address of their spec. Replicas share one copy of their
     /// spec, so they have the same address.
-    by_spec_address: HashMap<usize, RefusedReplica>,
+    by_spec_address: HashMap<usize, UnschedulableReplica>,
 }
 
 /// A pod that no node fits, with the result of its scheduling attempt.
-pub(super) struct RefusedReplica {
+pub(super) struct UnschedulableReplica {
     pod: Arc<PodInfo>,
     /// The reasons why no node fits the pod.
     pub(super) reasons: Unschedulable,
@@ -29,18 +29,21 @@ pub(super) struct RefusedReplica {
     pub(super) hint: QueueingHint,
 }
 
-impl RefusedReplicas {
+impl UnschedulableReplicaCache {
     /// Returns a refused pod that has the same labels and requirements as `pod`, if there is one.
-    pub(super) fn find_equivalent(&self, pod: &PodInfo) -> Option<&RefusedReplica> {
-        let replica = self.by_spec_address.get(&spec_address(pod))?;
+    pub(super) fn find_equivalent_unschedulable_pod(
+        &self,
+        pod: &PodInfo,
+    ) -> Option<&UnschedulableReplica> {
+        let replica = self.by_spec_address.get(&memory_address_of_pod_spec(pod))?;
         let is_equal = replica.pod.labels == pod.labels && replica.pod.has_same_requirements(pod);
         is_equal.then_some(replica)
     }
 
     /// Remembers that no node fits `pod` for these `reasons`.
     pub(super) fn add(&mut self, pod: Arc<PodInfo>, reasons: Unschedulable, hint: QueueingHint) {
-        let address = spec_address(&pod);
-        self.by_spec_address.insert(address, RefusedReplica { pod, reasons, hint });
+        let address = memory_address_of_pod_spec(&pod);
+        self.by_spec_address.insert(address, UnschedulableReplica { pod, reasons, hint });
     }
 
     /// Forgets all refused pods. Call this method when the cluster has changed.
@@ -50,6 +53,6 @@ impl RefusedReplicas {
 }
 
 /// Returns the memory address of the pod's spec, which is the same for all pods that share it.
-fn spec_address(pod: &PodInfo) -> usize {
+fn memory_address_of_pod_spec(pod: &PodInfo) -> usize {
     Arc::as_ptr(&pod.spec).addr()
 }

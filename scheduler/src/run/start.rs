@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::quarantine::Quarantine;
+use super::quarantine::ObjectsIgnoredAfterPanic;
 use super::writes::BoxedTask;
-use super::{Questions, RebuildReason, Scheduler, UPDATE_CHANNEL_CAPACITY, Update};
+use super::{CacheRebuildReason, MainLoopMessage, Questions, Scheduler, UPDATE_CHANNEL_CAPACITY};
 use crate::volumes::csi::CsiChange;
 
 /// Runs the scheduler until `cancel` is cancelled. The scheduler also answers the `questions` of
@@ -27,17 +27,20 @@ pub async fn run(
     mut questions: Questions,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut quarantine = Quarantine::default();
+    let mut quarantine = ObjectsIgnoredAfterPanic::default();
     let mut backoff = Backoff::default();
     let schedule_forever = async {
         loop {
             // Each iteration starts with an empty cache. Only the quarantine is carried over.
-            let reason = run_until_rebuild(client.clone(), &mut questions, &quarantine).await;
+            let reason =
+                schedule_until_cache_rebuild(client.clone(), &mut questions, &quarantine).await;
             match reason {
-                RebuildReason::PanicOnObject(subject) => quarantine.add(subject),
-                RebuildReason::QuarantineOver => quarantine.release_due_objects(),
-                RebuildReason::RelistDuringBindings => {}
-                RebuildReason::OtherPanic => tokio::time::sleep(backoff.failed()).await,
+                CacheRebuildReason::PanicOnObject(subject) => quarantine.add(subject),
+                CacheRebuildReason::QuarantineOver => {
+                    quarantine.stop_ignoring_objects_after_backoff()
+                }
+                CacheRebuildReason::RelistDuringBindings => {}
+                CacheRebuildReason::OtherPanic => tokio::time::sleep(backoff.failed()).await,
             }
         }
     };
@@ -47,11 +50,11 @@ pub async fn run(
 
 /// Starts the watches and a scheduler with an empty cache. Schedules pods until the cache must be
 /// rebuilt, and returns the reason for the rebuild.
-async fn run_until_rebuild(
+async fn schedule_until_cache_rebuild(
     client: Client,
     questions: &mut Questions,
-    quarantine: &Quarantine,
-) -> RebuildReason {
+    quarantine: &ObjectsIgnoredAfterPanic,
+) -> CacheRebuildReason {
     let (updates_tx, updates_rx) = mpsc::channel(UPDATE_CHANNEL_CAPACITY);
 
     // The watches are aborted when this function returns and drops `watches`.
@@ -64,10 +67,10 @@ async fn run_until_rebuild(
     let main_loop = scheduler.run_main_loop(updates_rx, quarantine);
     let reason = tokio::select! {
         result = guard(Work::Scheduling, || "the main loop".into(), main_loop) => {
-            result.unwrap_or(RebuildReason::OtherPanic)
+            result.unwrap_or(CacheRebuildReason::OtherPanic)
         }
-        () = forward_questions(questions, &updates_tx) => RebuildReason::OtherPanic,
-        _ = watches.join_next() => RebuildReason::OtherPanic,
+        () = forward_pod_explanation_requests(questions, &updates_tx) => CacheRebuildReason::OtherPanic,
+        _ = watches.join_next() => CacheRebuildReason::OtherPanic,
     };
 
     // Wait for all background writes, so that the next list of pods shows every binding.
@@ -79,28 +82,46 @@ async fn run_until_rebuild(
 fn spawn_required_watches(
     watches: &mut JoinSet<()>,
     client: &Client,
-    updates_tx: &mpsc::Sender<Update>,
+    updates_tx: &mpsc::Sender<MainLoopMessage>,
 ) {
     // Ignore finished pods, because they neither wait for a node nor use resources.
     let all = watcher::Config::default;
     let unfinished = all().fields("status.phase!=Succeeded,status.phase!=Failed");
 
-    watches.spawn(watch_kind(client.clone(), unfinished, Update::Pod, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Node, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Namespace, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Claim, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Volume, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Class, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Budget, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::ResourceClaim, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::ClaimTemplate, updates_tx.clone()));
-    watches.spawn(watch_kind(client.clone(), all(), Update::Service, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), unfinished, MainLoopMessage::Pod, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Node, updates_tx.clone()));
+    watches.spawn(watch_kind(
+        client.clone(),
+        all(),
+        MainLoopMessage::Namespace,
+        updates_tx.clone(),
+    ));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Claim, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Volume, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Class, updates_tx.clone()));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Budget, updates_tx.clone()));
+    watches.spawn(watch_kind(
+        client.clone(),
+        all(),
+        MainLoopMessage::ResourceClaim,
+        updates_tx.clone(),
+    ));
+    watches.spawn(watch_kind(
+        client.clone(),
+        all(),
+        MainLoopMessage::ClaimTemplate,
+        updates_tx.clone(),
+    ));
+    watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Service, updates_tx.clone()));
 }
 
 /// Passes the questions of users to the main loop. Returns only if the main loop has stopped.
-async fn forward_questions(questions: &mut Questions, updates_tx: &mpsc::Sender<Update>) {
+async fn forward_pod_explanation_requests(
+    questions: &mut Questions,
+    updates_tx: &mpsc::Sender<MainLoopMessage>,
+) {
     while let Some(question) = questions.recv().await {
-        if updates_tx.send(Update::Question(question)).await.is_err() {
+        if updates_tx.send(MainLoopMessage::Question(question)).await.is_err() {
             return;
         }
     }
@@ -131,14 +152,19 @@ impl OptionalWatches {
     }
 
     /// Spawns the tasks of the optional watches. Each task does nothing until it gets its signal.
-    fn spawn(&self, watches: &mut JoinSet<()>, client: Client, updates_tx: mpsc::Sender<Update>) {
+    fn spawn(
+        &self,
+        watches: &mut JoinSet<()>,
+        client: Client,
+        updates_tx: mpsc::Sender<MainLoopMessage>,
+    ) {
         let watch_csi = watch_csi_kinds(client.clone(), updates_tx.clone());
         watches.spawn(start_when_needed(self.csi_needed.clone(), watch_csi));
 
         let about_claims =
             watcher::Config::default().fields("involvedObject.kind=PersistentVolumeClaim");
         let watch_claim_events = async move {
-            watch_kind(client, about_claims, Update::ClaimEvent, updates_tx).await;
+            watch_kind(client, about_claims, MainLoopMessage::ClaimEvent, updates_tx).await;
         };
         watches.spawn(start_when_needed(self.claim_events_needed.clone(), watch_claim_events));
     }
@@ -156,28 +182,32 @@ fn start_when_needed(
 }
 
 /// Watches the four kinds of CSI, and sends their events to the main loop.
-async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<Update>) {
+async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<MainLoopMessage>) {
     let all = watcher::Config::default;
     let drivers = watch_kind(
         client.clone(),
         all(),
-        |change| Update::Csi(CsiChange::Driver(change)),
+        |change| MainLoopMessage::Csi(CsiChange::Driver(change)),
         updates_tx.clone(),
     );
     let nodes = watch_kind(
         client.clone(),
         all(),
-        |change| Update::Csi(CsiChange::Node(change)),
+        |change| MainLoopMessage::Csi(CsiChange::Node(change)),
         updates_tx.clone(),
     );
     let capacities = watch_kind(
         client.clone(),
         all(),
-        |change| Update::Csi(CsiChange::Capacity(change)),
+        |change| MainLoopMessage::Csi(CsiChange::Capacity(change)),
         updates_tx.clone(),
     );
-    let attachments =
-        watch_kind(client, all(), |change| Update::Csi(CsiChange::Attachment(change)), updates_tx);
+    let attachments = watch_kind(
+        client,
+        all(),
+        |change| MainLoopMessage::Csi(CsiChange::Attachment(change)),
+        updates_tx,
+    );
 
     // Return as soon as one of the watches stops, so that the scheduler restarts.
     tokio::select! {
@@ -193,8 +223,8 @@ async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<Update>) {
 fn watch_kind<K>(
     client: Client,
     config: watcher::Config,
-    to_update: fn(Box<Change<K>>) -> Update,
-    updates_tx: mpsc::Sender<Update>,
+    to_update: fn(Box<Change<K>>) -> MainLoopMessage,
+    updates_tx: mpsc::Sender<MainLoopMessage>,
 ) -> BoxedTask
 where
     K: Resource<DynamicType = ()> + DeserializeOwned + Send + 'static,
@@ -209,12 +239,12 @@ where
             }
         }
     };
-    catch_watch_panic(K::plural(&()).into_owned(), Box::pin(watch))
+    log_and_stop_on_watch_panic(K::plural(&()).into_owned(), Box::pin(watch))
 }
 
 /// Wraps a watch so that a panic in the watch is logged and finishes the task. The scheduler
 /// restarts when the task finishes. `resource` is the name of the watched resource for the log.
-fn catch_watch_panic(resource: String, watch: BoxedTask) -> BoxedTask {
+fn log_and_stop_on_watch_panic(resource: String, watch: BoxedTask) -> BoxedTask {
     Box::pin(async move {
         let _ = guard(Work::Scheduling, || format!("watch of {resource}"), watch).await;
     })

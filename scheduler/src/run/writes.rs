@@ -18,8 +18,8 @@ use skiff_panics::{Work, subtask};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
 
-use super::Update;
-use crate::bind::{Binder, RefusalReport};
+use super::MainLoopMessage;
+use crate::bind::{RefusalReport, SchedulingDecisionWriter};
 use crate::pod_info::PodInfo;
 
 /// The maximum number of concurrent writes, not counting preemptions. Further writes wait. The
@@ -48,20 +48,20 @@ struct PodWriteState {
     /// The lock that a task holds while it writes, so that the pod's writes run one at a time.
     write_lock: tokio::sync::Mutex<()>,
     /// The newest report about the pod that is not written yet. The pod's next write sends it.
-    unwritten_report: Mutex<Option<UnwrittenReport>>,
+    unwritten_report: Mutex<Option<PendingPodStatusUpdate>>,
 }
 
 /// A report about why no node fits a pod, which still has to be written to the pod's status.
-struct UnwrittenReport {
+struct PendingPodStatusUpdate {
     pod: Arc<PodInfo>,
     refusal: RefusalReport,
 }
 
 /// The scheduler's API writes that are running or waiting in background tasks.
 pub(super) struct BackgroundWrites {
-    binder: Binder,
+    binder: SchedulingDecisionWriter,
     /// The channel through which a task tells the main loop that a report could not be written.
-    updates_tx: mpsc::Sender<Update>,
+    updates_tx: mpsc::Sender<MainLoopMessage>,
     /// Limits the number of concurrent writes in the normal lane.
     normal_permits: Arc<Semaphore>,
     /// Limits the number of concurrent writes in the urgent lane.
@@ -73,7 +73,10 @@ pub(super) struct BackgroundWrites {
 }
 
 impl BackgroundWrites {
-    pub(super) fn new(binder: Binder, updates_tx: mpsc::Sender<Update>) -> Self {
+    pub(super) fn new(
+        binder: SchedulingDecisionWriter,
+        updates_tx: mpsc::Sender<MainLoopMessage>,
+    ) -> Self {
         Self {
             binder,
             updates_tx,
@@ -92,22 +95,22 @@ impl BackgroundWrites {
 
         if let Some(earlier) = slot.take() {
             // A task is already waiting to send the earlier report. It will send this one instead.
-            refusal.merge_earlier(earlier.refusal);
+            refusal.merge_earlier_report(earlier.refusal);
         } else {
             // Every write first sends the report from the slot, so an empty write is enough. The
             // new task cannot see the slot until this function has filled and unlocked it.
             self.start_write(WriteLane::Normal, pod.clone(), |_, _| async {});
         }
-        *slot = Some(UnwrittenReport { pod: pod.clone(), refusal });
+        *slot = Some(PendingPodStatusUpdate { pod: pod.clone(), refusal });
     }
 
-    /// Starts a background write for `pod`. The closure `write` receives a [`Binder`] and the pod,
+    /// Starts a background write for `pod`. The closure `write` receives a [`SchedulingDecisionWriter`] and the pod,
     /// and returns the future that sends the requests.
     pub(super) fn start_write<W: Future<Output = ()> + Send + 'static>(
         &mut self,
         lane: WriteLane,
         pod: Arc<PodInfo>,
-        write: impl FnOnce(Binder, Arc<PodInfo>) -> W,
+        write: impl FnOnce(SchedulingDecisionWriter, Arc<PodInfo>) -> W,
     ) {
         let uid = pod.uid.clone();
         let write = Box::pin(write(self.binder.clone(), pod));
@@ -131,11 +134,11 @@ impl BackgroundWrites {
 
             // Send the pod's unwritten report first, so that it cannot arrive after a binding.
             let unwritten_report = state.unwritten_report.lock().take();
-            if let Some(UnwrittenReport { pod, refusal }) = unwritten_report {
-                let succeeded = binder.write_refusal(&pod, refusal).await;
+            if let Some(PendingPodStatusUpdate { pod, refusal }) = unwritten_report {
+                let succeeded = binder.report_pod_unschedulable(&pod, refusal).await;
                 if !succeeded {
                     // Sending fails only if the scheduler is stopping, so the error can be ignored.
-                    let _ = updates_tx.send(Update::ReportFailed(pod)).await;
+                    let _ = updates_tx.send(MainLoopMessage::ReportFailed(pod)).await;
                 }
             }
 
@@ -154,7 +157,7 @@ impl BackgroundWrites {
 
     /// Cleans up after all background writes that have already finished, without waiting for the
     /// other writes. Fails if a write has panicked.
-    pub(super) fn collect_finished(&mut self) -> Result<(), JoinError> {
+    pub(super) fn clean_up_finished_writes(&mut self) -> Result<(), JoinError> {
         while let Some(result) = self.tasks.try_join_next() {
             let uid = result?;
             self.forget_pod_if_idle(&uid);
@@ -211,7 +214,13 @@ mod tests {
         });
         let client = kube::Client::new(api, "default");
         let (recorder, _) = Recorder::new(client.clone(), RecorderOptions::default());
-        (BackgroundWrites::new(Binder::new(client, recorder), mpsc::channel(1).0), patches_rx)
+        (
+            BackgroundWrites::new(
+                SchedulingDecisionWriter::new(client, recorder),
+                mpsc::channel(1).0,
+            ),
+            patches_rx,
+        )
     }
 
     fn refusal_report(

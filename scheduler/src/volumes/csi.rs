@@ -25,14 +25,14 @@ pub(crate) enum CsiChange {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CsiCache {
     /// The CSI drivers that publish their free storage in CSIStorageCapacity objects.
-    drivers_with_capacity: GroupedWatchCache<()>,
+    drivers_with_capacity: WatchedValuesByGroupName<()>,
     /// For each node, the maximum number of volumes that each driver can attach to the node.
-    volume_limits: GroupedWatchCache<HashMap<String, usize>>,
+    volume_limits: WatchedValuesByGroupName<HashMap<String, usize>>,
     /// The CSIStorageCapacity objects, grouped by StorageClass. Each entry contains a selector for
     /// nodes, and the size of the largest volume that can be created for these nodes.
-    capacities: GroupedWatchCache<(LabelSelector, Quantity)>,
+    capacities: WatchedValuesByGroupName<(LabelSelector, Quantity)>,
     /// The names of the attached PersistentVolumes, grouped by the name of their node.
-    attachments: GroupedWatchCache<String>,
+    attachments: WatchedValuesByGroupName<String>,
 }
 
 impl CsiCache {
@@ -181,20 +181,20 @@ fn csi_volume_id(volume: &PersistentVolume) -> Option<CsiVolumeId<'_>> {
 /// A cache that stores one small value for each watched object of one kind. The caller chooses the
 /// key of each value, and can use the key's namespace to group the values.
 #[derive(Debug, Clone)]
-struct GroupedWatchCache<V> {
+struct WatchedValuesByGroupName<V> {
     /// The cached values, by their group (the key's namespace) and then by the key's name.
     groups: HashMap<String, HashMap<String, V>>,
     /// Whether the watch has delivered the complete list of objects.
     is_listed: bool,
 }
 
-impl<V> Default for GroupedWatchCache<V> {
+impl<V> Default for WatchedValuesByGroupName<V> {
     fn default() -> Self {
         Self { groups: HashMap::new(), is_listed: false }
     }
 }
 
-impl<V> GroupedWatchCache<V> {
+impl<V> WatchedValuesByGroupName<V> {
     /// Applies a change from the watch. `to_entry` converts an object into its key and its value.
     /// If the value is `None`, the object is not cached.
     fn apply<K>(&mut self, change: Change<K>, to_entry: impl FnOnce(K) -> (Key, Option<V>)) {

@@ -44,7 +44,7 @@ pub struct Volumes {
     claims: HashMap<ClaimKey, Arc<PersistentVolumeClaim>>,
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
     classes: HashMap<String, Arc<StorageClass>>,
-    assumed: HashMap<ClaimKey, AssumedChoice>,
+    assumed: HashMap<ClaimKey, UnconfirmedVolumeChoice>,
     /// The nodes that have no annotation with a directory for local volumes. Skiff's local
     /// provisioner rejects these nodes.
     nodes_without_directory: BTreeSet<String>,
@@ -56,7 +56,7 @@ pub struct Volumes {
 /// The node and the volume that the scheduler chose for a claim. No watch has confirmed this choice
 /// yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct AssumedChoice {
+struct UnconfirmedVolumeChoice {
     node: String,
     /// The name of the chosen free volume, or `None` if a new volume will be provisioned.
     volume: Option<String>,
@@ -264,7 +264,8 @@ impl Volumes {
                 Choice::Take(_, volume) => volume.metadata.name.clone(),
                 Choice::Provision(..) => None,
             };
-            self.assumed.insert(choice.claim(), AssumedChoice { node: node.to_owned(), volume });
+            self.assumed
+                .insert(choice.claim(), UnconfirmedVolumeChoice { node: node.to_owned(), volume });
         }
     }
 
@@ -301,7 +302,7 @@ impl Volumes {
     ///
     /// `pods` are the pods that could already use a `ReadWriteOncePod` claim: all pods that have a
     /// node, and the nominees that have at least the priority of `pod`.
-    pub(crate) fn claim_requirements_among<'a>(
+    pub(crate) fn node_requirements_of_pod_claims<'a>(
         &'a self,
         pod: &PodInfo,
         pods: impl Iterator<Item = &'a Arc<PodInfo>> + Clone,
@@ -415,7 +416,7 @@ impl Volumes {
         let are_volumes_accessible = wants
             .bound_volumes
             .iter()
-            .all(|volume| is_accessible_from(volume, node) && is_in_volume_zone(volume, node));
+            .all(|volume| is_accessible_from(volume, node) && is_node_in_volume_zone(volume, node));
         if !are_volumes_accessible {
             return Err(Refusal::VolumeElsewhere);
         }
@@ -442,7 +443,7 @@ impl Volumes {
 
         for claim in &wants.waiting_claims {
             if let Some(assumed) = self.assumed.get(&claim_key(claim)) {
-                if !self.is_assumed_choice_usable_on(claim, assumed, node) {
+                if !self.is_chosen_volume_usable_on_node(claim, assumed, node) {
                     return Err(Refusal::NoVolume);
                 }
                 continue;
@@ -470,10 +471,10 @@ impl Volumes {
 
     /// Returns `true` if a pod on `node` can use `claim`, for which the scheduler has already made
     /// the choice `assumed`.
-    fn is_assumed_choice_usable_on(
+    fn is_chosen_volume_usable_on_node(
         &self,
         claim: &PersistentVolumeClaim,
-        assumed: &AssumedChoice,
+        assumed: &UnconfirmedVolumeChoice,
         node: &NodeInfo,
     ) -> bool {
         if assumed.node == node.name() {
@@ -569,7 +570,7 @@ fn is_in_allowed_topologies(class: &StorageClass, node: &NodeInfo) -> bool {
 
 /// Returns `true` if `node` is in the zone and the region that the volume's labels specify. A node
 /// that has neither a zone label nor a region label matches every volume.
-fn is_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+fn is_node_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
     // The zone and region labels also have deprecated names. Each pair contains a label's name and

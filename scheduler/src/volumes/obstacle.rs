@@ -25,12 +25,12 @@ pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A problem with a claim that keeps a pod from running, described for the user.
-pub(crate) struct ClaimObstacle {
+pub(crate) struct VolumeClaimProblem {
     pub(crate) cause: String,
     pub(crate) fix: String,
 }
 
-impl fmt::Display for ClaimObstacle {
+impl fmt::Display for VolumeClaimProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} To solve this, {}.", self.cause, self.fix)
     }
@@ -96,25 +96,25 @@ impl Volumes {
 
     /// Returns the first problem with the pod's claims that keeps the pod from running. `waited` is
     /// the time since the scheduler chose a node for the pod.
-    pub(crate) fn find_obstacle(
+    pub(crate) fn find_claim_blocking_pod(
         &self,
         pod: &PodInfo,
         nodes: &[NodeInfo],
         waited: Duration,
-    ) -> Option<ClaimObstacle> {
+    ) -> Option<VolumeClaimProblem> {
         claims_of(pod).find_map(|key| {
             let claim = self.claims.get(&key)?;
             let (cause, fix) = if is_lost(claim) {
                 let fix = "create the claim's PersistentVolume again, or replace the claim";
                 ("has lost its volume".to_owned(), fix.to_owned())
             } else if is_bound(claim) {
-                self.diagnose_stranded_volume(claim, pod, nodes)?
+                self.diagnose_volume_on_unavailable_node(claim, pod, nodes)?
             } else {
                 self.diagnose_unbound_claim(claim, waited)?
             };
             let (_, name) = &key;
             let cause = format!("{BLOCKING_CLAIM}{name} {}.", cause.trim_end_matches('.'));
-            Some(ClaimObstacle { cause, fix })
+            Some(VolumeClaimProblem { cause, fix })
         })
     }
 
@@ -176,7 +176,7 @@ impl Volumes {
 
     /// Returns the cause and the fix if the claim's local volume is on a node that is cordoned, is
     /// not ready, or has left the cluster. Returns `None` otherwise.
-    fn diagnose_stranded_volume(
+    fn diagnose_volume_on_unavailable_node(
         &self,
         claim: &PersistentVolumeClaim,
         pod: &PodInfo,

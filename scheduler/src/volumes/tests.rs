@@ -222,8 +222,10 @@ fn zone_labels_of_a_volume_select_nodes() {
     use crate::testing::{cluster, zone_patch};
     let cluster =
         cluster(&[("a", zone_patch("x")), ("b", zone_patch("z")), ("c", json!({}))], vec![]);
-    let fits =
-        cluster.nodes().iter().map(|node| is_in_volume_zone(&from_json(zone_patch("y__z")), node));
+    let fits = cluster
+        .nodes()
+        .iter()
+        .map(|node| is_node_in_volume_zone(&from_json(zone_patch("y__z")), node));
     assert_eq!(Vec::from_iter(fits), [false, true, true]);
 }
 
@@ -355,7 +357,7 @@ fn a_stranded_local_volume_is_reported_with_a_fix() {
             json!({"metadata": {"annotations": {LOCAL_VOLUMES_DIR: "/v"}}}),
         ));
         cluster.upsert_node(&node("b", json!({"spec": spec})));
-        let obstacle = cluster.volumes().find_obstacle(
+        let obstacle = cluster.volumes().find_claim_blocking_pod(
             &pod_using_claim("p"),
             cluster.nodes(),
             Default::default(),
@@ -380,7 +382,7 @@ fn a_warning_ends_when_provisioning_begins_but_not_when_it_is_repeated() {
             "involvedObject": {"name": "data", "uid": "data"}, "type": severity, "reason": reason,
         }));
         cluster.volumes_mut().record_event(&skiff_client::Change::Put(event));
-        let obstacle = cluster.volumes().find_obstacle(
+        let obstacle = cluster.volumes().find_claim_blocking_pod(
             &pod_using_claim("p"),
             cluster.nodes(),
             Default::default(),

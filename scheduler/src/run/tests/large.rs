@@ -7,7 +7,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::assessment::Assessment;
+use crate::assessment::CachedNodeAssessments;
 use crate::preempt::plan_preemption;
 use crate::sampling::ENOUGH_FITTING_NODES;
 
@@ -38,8 +38,8 @@ fn spec_of_kind(kind: usize, priority: i32) -> Value {
 /// Returns the names of all nodes on which `pod` fits. This is the simple search, which checks
 /// every node and reuses no earlier results.
 fn all_fitting_nodes<'a>(pod: &Arc<PodInfo>, cluster: &'a Cluster) -> Vec<&'a str> {
-    let assessment = Assessment::new(pod.clone(), cluster);
-    let minimums = assessment.global_minimums();
+    let assessment = CachedNodeAssessments::new(pod.clone(), cluster);
+    let minimums = assessment.min_pods_per_topology_domain();
     let fits = |index: &usize| {
         assessment.node_verdict(*index, cluster).refusals.is_empty()
             && assessment.check_inter_pod_rules(*index, &minimums).is_ok()
@@ -79,7 +79,7 @@ impl Scheduler {
     /// back-off.
     async fn run_until_no_pod_is_active(&mut self) {
         for _ in 0..1000 {
-            self.run_round().await.unwrap();
+            self.run_scheduling_round().await.unwrap();
             self.queue.activate_due_pods(Instant::now() + Duration::from_secs(10));
             if !self.queue.has_active_pods() {
                 return;
@@ -206,7 +206,7 @@ async fn a_round_ends_though_pods_are_ready() {
     // When the scheduler first yields, this task blocks the thread for the whole duration of a
     // round.
     tokio::spawn(async { std::thread::sleep(MAX_ROUND_DURATION) });
-    let due = scheduler.run_round().await.unwrap().unwrap();
+    let due = scheduler.run_scheduling_round().await.unwrap().unwrap();
     assert!(scheduler.queue.has_active_pods() && due <= Instant::now());
 }
 
@@ -216,6 +216,6 @@ async fn short_rounds_share_a_time_slice() {
     let other = tokio::spawn(async {});
     scheduler.time_slice_used = TIME_SLICE - Duration::from_nanos(1);
     scheduler.receive_pending_pod("p", None, one_core_spec(10));
-    scheduler.run_round().await.unwrap();
+    scheduler.run_scheduling_round().await.unwrap();
     assert!(other.is_finished() && scheduler.time_slice_used.is_zero());
 }

@@ -48,7 +48,7 @@ fn pending_pod_json(name: &str, owner: Option<&str>, mut spec: Value) -> Value {
 impl Scheduler {
     fn receive_pod_json(&mut self, pod: Value) {
         let pod = from_json(pod);
-        self.apply_update(Update::Pod(Box::new(Change::Put(pod))));
+        self.apply_update(MainLoopMessage::Pod(Box::new(Change::Put(pod))));
     }
 
     fn receive_pending_pod(&mut self, name: &str, owner: Option<&str>, spec: Value) {
@@ -63,16 +63,16 @@ impl Scheduler {
 
     fn receive_pod_deletion(&mut self, name: &str) {
         let pod = from_json(pending_pod_json(name, None, json!({})));
-        self.apply_update(Update::Pod(Box::new(Change::Delete(pod))));
+        self.apply_update(MainLoopMessage::Pod(Box::new(Change::Delete(pod))));
     }
 
     fn receive_node(&mut self, name: &str, patch: Value) {
-        self.apply_update(Update::Node(Box::new(Change::Put(node(name, patch)))));
+        self.apply_update(MainLoopMessage::Node(Box::new(Change::Put(node(name, patch)))));
     }
 
     /// Runs scheduling rounds until the scheduler has no work that is due within the next minute.
     async fn run_until_idle(&mut self) {
-        while let Some(due) = self.run_round().await.unwrap() {
+        while let Some(due) = self.run_scheduling_round().await.unwrap() {
             let wait = due.saturating_duration_since(Instant::now());
             if wait > Duration::from_secs(60) {
                 return;
@@ -220,7 +220,7 @@ async fn a_victim_that_is_not_evicted_is_preempted_again() {
     scheduler.run_until_idle().await;
     let pod = scheduler.queue.get("high").unwrap().clone();
     let victim = scheduler.evicting["low"].clone();
-    scheduler.apply_update(Update::EvictionFailed(pod, victim));
+    scheduler.apply_update(MainLoopMessage::EvictionFailed(pod, victim));
     assert!(!scheduler.cluster.pods_by_uid("low").unwrap().terminating);
     scheduler.run_until_idle().await;
     assert!(scheduler.cluster.pods_by_uid("low").unwrap().terminating);
@@ -231,7 +231,7 @@ async fn a_binding_that_took_effect_keeps_its_room_despite_an_error() {
     let mut scheduler = scheduler_with_full_node().await;
     let pod = scheduler.queue.get("low").unwrap().clone();
     scheduler.receive_bound_pod("low", "a", 0);
-    scheduler.apply_update(Update::BindingFailed(pod));
+    scheduler.apply_update(MainLoopMessage::BindingFailed(pod));
     scheduler.receive_pending_pod("other", None, one_core_spec(0));
     scheduler.run_until_idle().await;
     assert_eq!((scheduler.node_of("low"), scheduler.node_of("other")), (Some("a"), None));
@@ -289,33 +289,38 @@ async fn hopeless_pods_are_not_tried_when_others_end() {
 async fn decisions_wait_for_a_new_list_of_budgets() {
     let mut scheduler = empty_scheduler();
     scheduler.receive_node("a", json!({}));
-    scheduler.apply_update(Update::Budget(Box::new(Change::Listing)));
+    scheduler.apply_update(MainLoopMessage::Budget(Box::new(Change::Listing)));
     scheduler.receive_pending_pod("web", None, json!({}));
     scheduler.run_until_idle().await;
     assert_eq!(scheduler.node_of("web"), None, "decided without any budget");
-    scheduler.apply_update(Update::Budget(Box::new(Change::Listed([].into()))));
+    scheduler.apply_update(MainLoopMessage::Budget(Box::new(Change::Listed([].into()))));
     scheduler.run_until_idle().await;
     assert_eq!(scheduler.node_of("web"), Some("a"));
 }
 
 #[tokio::test]
 async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
-    async fn placed_after_rebuild(quarantine: &Quarantine) -> Result<[bool; 3], RebuildReason> {
+    async fn placed_after_rebuild(
+        quarantine: &ObjectsIgnoredAfterPanic,
+    ) -> Result<[bool; 3], CacheRebuildReason> {
         let mut scheduler = empty_scheduler();
         scheduler.receive_node("a", json!({}));
         let pods = [("bug-1", "bug"), ("bug-2", "bug"), ("web", "web")];
         for (name, owner) in pods {
             let pod = from_json(pending_pod_json(name, Some(owner), json!({})));
-            scheduler
-                .apply_unless_quarantined(Update::Pod(Box::new(Change::Put(pod))), quarantine)?;
+            scheduler.apply_update_with_panic_guard(
+                MainLoopMessage::Pod(Box::new(Change::Put(pod))),
+                quarantine,
+            )?;
         }
-        while scheduler.run_round().await?.is_some() {}
+        while scheduler.run_scheduling_round().await?.is_some() {}
         Ok(pods.map(|(name, _)| scheduler.node_of(name).is_some()))
     }
     for panic_location in ["Pod default/bug-1", "placement of Pod default/bug-1"] {
         skiff_panics::plant(Work::Scheduling, panic_location);
-        let mut quarantine = Quarantine::default();
-        let Err(RebuildReason::PanicOnObject(subject)) = placed_after_rebuild(&quarantine).await
+        let mut quarantine = ObjectsIgnoredAfterPanic::default();
+        let Err(CacheRebuildReason::PanicOnObject(subject)) =
+            placed_after_rebuild(&quarantine).await
         else {
             panic!("{panic_location}")
         };
@@ -325,8 +330,8 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
             [false, false, true],
             "{panic_location}"
         );
-        skiff_clock::sleep_until(quarantine.next_release()).await;
-        quarantine.release_due_objects();
+        skiff_clock::sleep_until(quarantine.next_object_retry_time()).await;
+        quarantine.stop_ignoring_objects_after_backoff();
         assert_eq!(placed_after_rebuild(&quarantine).await.unwrap(), [true; 3], "{panic_location}");
     }
 }
@@ -334,14 +339,14 @@ async fn replicas_that_cause_a_panic_are_left_out_for_a_while() {
 #[tokio::test]
 async fn a_new_list_of_pods_waits_for_bindings() {
     let mut scheduler = scheduler_with_full_node().await;
-    let quarantine = Quarantine::default();
-    let list = || Update::Pod(Box::new(Change::Listing));
+    let quarantine = ObjectsIgnoredAfterPanic::default();
+    let list = || MainLoopMessage::Pod(Box::new(Change::Listing));
     assert!(matches!(
-        scheduler.apply_unless_quarantined(list(), &quarantine),
-        Err(RebuildReason::RelistDuringBindings)
+        scheduler.apply_update_with_panic_guard(list(), &quarantine),
+        Err(CacheRebuildReason::RelistDuringBindings)
     ));
     scheduler.receive_bound_pod("low", "a", 0);
-    assert!(scheduler.apply_unless_quarantined(list(), &quarantine).is_ok());
+    assert!(scheduler.apply_update_with_panic_guard(list(), &quarantine).is_ok());
 }
 
 #[tokio::test]
@@ -352,7 +357,7 @@ async fn a_nominee_whose_node_is_deleted_preempts_elsewhere() {
     scheduler.receive_pending_pod("high", None, one_core_spec(10));
     scheduler.run_until_idle().await;
     assert_eq!(scheduler.cluster.nominated_node("high"), Some("a"));
-    scheduler.apply_update(Update::Node(Box::new(Change::Delete(node("a", json!({}))))));
+    scheduler.apply_update(MainLoopMessage::Node(Box::new(Change::Delete(node("a", json!({}))))));
     scheduler.run_until_idle().await;
     assert_eq!(scheduler.cluster.nominated_node("high"), Some("b"));
 }
@@ -374,8 +379,8 @@ async fn a_pod_keeps_its_room_until_its_new_volume_is_known_or_lost() {
             "metadata": {"name": "data", "namespace": "default", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
             "spec": {"storageClassName": "later", "volumeName": volume}, "status": {"phase": phase},
         });
-        scheduler.apply_update(Update::Claim(Box::new(Change::Put(from_json(claim)))));
-        scheduler.run_round().await.unwrap();
+        scheduler.apply_update(MainLoopMessage::Claim(Box::new(Change::Put(from_json(claim)))));
+        scheduler.run_scheduling_round().await.unwrap();
         assert_eq!(scheduler.node_of(placed), Some("a"), "{phase}");
     }
 }
@@ -385,7 +390,7 @@ async fn a_change_during_a_failed_binding_counts_for_the_next_attempt() {
     let mut scheduler = scheduler_with_full_node().await;
     let pod = scheduler.queue.get("low").unwrap().clone();
     scheduler.receive_pending_pod("low", None, json!({"tolerations": [{"operator": "Exists"}]}));
-    scheduler.apply_update(Update::BindingFailed(pod));
+    scheduler.apply_update(MainLoopMessage::BindingFailed(pod));
     assert!(scheduler.queue.get("low").unwrap().spec.tolerations.is_some());
 }
 
@@ -460,7 +465,7 @@ async fn a_refused_binding_is_repeated_unless_the_pod_has_a_node() {
         scheduler.start_binding(Arc::new(crate::testing::pod("web", json!({}))), "a".into());
         scheduler.writes.join_next().await.unwrap().unwrap();
         assert_eq!(
-            matches!(updates_rx.try_recv(), Ok(Update::BindingFailed(_))),
+            matches!(updates_rx.try_recv(), Ok(MainLoopMessage::BindingFailed(_))),
             is_repeated,
             "{code}"
         );
