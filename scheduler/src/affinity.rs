@@ -17,7 +17,8 @@ pub struct Terms {
     pub near: Vec<Term>,
     /// The required anti-affinity terms, which select the pods that this pod must not run near.
     pub apart: Vec<Term>,
-    /// The preferred terms, each with its weight. Anti-affinity terms have a negative weight.
+    /// The affinity and anti-affinity terms that the pod prefers but does not require. Each term
+    /// comes with its weight in a node's score. Anti-affinity terms have a negative weight.
     pub preferred: Vec<(Term, i64)>,
 }
 
@@ -65,19 +66,24 @@ pub struct Term {
     /// The node label that defines the topology domains. Nodes with the same value of this label
     /// are in the same domain.
     pub topology_key: String,
-    /// The namespace of the pod whose spec contains this term.
+    /// The namespace of the pod whose spec contains this pod affinity or anti-affinity term.
     own_namespace: String,
-    /// The namespaces that the term lists by name.
+    /// The namespaces in which this affinity term looks for pods, as listed in its field
+    /// `namespaces`.
     namespaces: Vec<String>,
-    /// The selector for further namespaces. `None` means that the term has no namespace selector,
-    /// and `Some(None)` means that the selector is invalid.
+    /// The affinity term's `namespaceSelector`, which selects by label the namespaces in which to
+    /// look for pods. They are added to the namespaces that are listed by name.
+    ///
+    /// `None` means that the term has no such selector, and `Some(None)` means that the selector is
+    /// invalid.
     namespace_selector: Option<Option<LabelSelector>>,
     /// The selector for the labels of pods. If it is `None`, the term selects no pod.
     pod_selector: Option<LabelSelector>,
 }
 
 impl Term {
-    /// Compiles a term of a pod that belongs to `own_namespace`.
+    /// Converts a `PodAffinityTerm` from a pod's spec, and compiles its label selectors.
+    /// `own_namespace` is the namespace of that pod.
     fn from_api_term(term: &PodAffinityTerm, own_namespace: &str) -> Self {
         let namespace_selector = term.namespace_selector.as_ref();
         Self {
@@ -105,7 +111,7 @@ impl Term {
         self.pod_selector.as_ref().is_some_and(|selector| selector.matches_labels(Some(labels)))
     }
 
-    /// Returns `true` if the term looks for pods in `namespace`.
+    /// Returns `true` if this pod affinity or anti-affinity term can select pods in `namespace`.
     fn applies_to_namespace<'a>(
         &self,
         namespace: &String,

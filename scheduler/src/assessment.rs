@@ -28,8 +28,11 @@ use crate::topology::{PodCountsByTopologyDomain, Topology};
 /// A scheduling rule whose result depends on where other pods run.
 #[derive(Debug)]
 enum InterPodRule {
-    /// A topology spread constraint with `DoNotSchedule`. `without_nominees` counts the matching
-    /// pods a second time, because nominees must not raise the lowest number of pods in a domain.
+    /// A topology spread constraint with `DoNotSchedule`.
+    ///
+    /// Pods that wait for a preemption to make room on a node normally count as running there. But
+    /// they must not raise the number of pods in the emptiest topology domain. So
+    /// `without_nominees` has the pod counts without these waiting pods.
     HardSpread { constraint: SpreadConstraint, without_nominees: PodCountsByTopologyDomain },
     /// The pod's required affinity. The rule counts the other pods that match all required terms at
     /// once.
@@ -44,13 +47,15 @@ enum InterPodRule {
     /// One preferred affinity term of the pod, with its weight. An anti-affinity term has a
     /// negative weight.
     Preferred(Term, i64),
-    /// The affinity of existing pods that attracts or repels the new pod, for one topology key. The
-    /// rule adds up the weights of the terms that select the new pod.
+    /// The affinity and anti-affinity terms of existing pods that raise or lower a node's score for
+    /// the new pod. The string is the topology key of these terms. The rule adds up the weights of
+    /// the terms that select the new pod.
     ExistingPreferred(String),
 }
 
 impl InterPodRule {
-    /// Returns `true` if the rule can refuse a node, and `false` if the rule only gives points.
+    /// Returns `true` if this scheduling rule can forbid a node for the pod. Returns `false` if the
+    /// rule only affects a node's score.
     fn is_required(&self) -> bool {
         !matches!(self, Self::SoftSpread(_) | Self::Preferred(..) | Self::ExistingPreferred(_))
     }
@@ -59,13 +64,17 @@ impl InterPodRule {
         matches!(self, Self::SoftSpread(constraint) if constraint.is_default())
     }
 
-    /// Returns `true` if the rule counts a node's nominees as if they already ran on the node.
+    /// Returns `true` if this scheduling rule treats nominated pods as if they already ran on their
+    /// node. A nominated pod is waiting for a preemption to make room for it on that node.
     fn counts_nominees(&self) -> bool {
         self.is_required() && !matches!(self, Self::Affinity)
     }
 
-    /// Returns the number of pods on `node` that this rule counts when `pod` is scheduled. For
-    /// `ExistingPreferred`, the result is a sum of weights.
+    /// Counts the pods on `node` that matter to this scheduling rule, such as the pods that an
+    /// affinity term selects. `pod` is the pod that is being scheduled.
+    ///
+    /// For `ExistingPreferred`, the result is instead the sum of the weights of the affinity terms
+    /// that select `pod`.
     fn count_matching_pods_on_node(
         &self,
         pod: &PodInfo,
@@ -114,7 +123,7 @@ pub(crate) struct NodeVerdict {
     /// The reasons why the pod cannot run on the node. The list is empty if the node passes the
     /// filters.
     pub(crate) refusals: Vec<Refusal>,
-    /// The node's scores. They are calculated only if there are no refusals.
+    /// The node's scores for the pod. They are calculated only if the node passes all filters.
     pub(crate) points: SingleNodeScores,
 }
 
@@ -135,18 +144,19 @@ impl NodeVerdict {
 /// requirements can reuse these results.
 #[derive(Debug)]
 pub(crate) struct CachedNodeAssessments {
-    /// The pod for which the assessment was created.
+    /// The pod for which the nodes are checked and scored.
     pod: Arc<PodInfo>,
-    /// The cluster's version when the assessment was last brought up to date.
+    /// The value of the cluster's change counter when these cached results were last updated.
     seen_version: u64,
-    /// The cluster's structure version when the assessment was created. A change of the structure,
-    /// such as a new node, makes the whole assessment invalid.
+    /// The value of [`Cluster::cluster_wide_change_version`] when this cache of results was
+    /// created. A later change that affects all nodes, such as adding a node, makes all cached
+    /// results invalid.
     structure_version: u64,
     image_shares: ImageShares,
     /// The pods that the default topology spread constraints count.
     default_peers: TopologySpreadPodSelector,
-    /// The verdict for each node, by the node's index. A verdict is calculated when it is first
-    /// needed.
+    /// The result of filtering and scoring each node for the pod, by the node's index. A result is
+    /// calculated when it is first needed.
     verdicts: Vec<OnceLock<NodeVerdict>>,
     /// The inter-pod rules, each with its pod counts. The required rules come before the preferred
     /// rules.
@@ -159,7 +169,8 @@ pub(crate) struct CachedNodeAssessments {
 }
 
 impl CachedNodeAssessments {
-    /// Creates an assessment for `pod`, and counts the pods on all nodes for the inter-pod rules.
+    /// Creates the cache for the results of checking and scoring the nodes for `pod`. Also counts
+    /// the pods on each node that matter to pod affinity and to topology spread constraints.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
         let default_peers = TopologySpreadPodSelector::for_default_constraints(&pod, cluster);
         let rules = inter_pod_rules_for(&pod, &default_peers, cluster);
@@ -185,10 +196,12 @@ impl CachedNodeAssessments {
         assessment
     }
 
-    /// Returns `true` if this assessment can be reused for `pod`.
+    /// Returns `true` if these cached results of checking and scoring the nodes are also valid for
+    /// `pod`.
     pub(crate) fn is_reusable_for(&self, pod: &PodInfo, cluster: &Cluster) -> bool {
-        // The pod's labels matter only to rules that select pods. The default constraints are
-        // covered by the comparison of their peers below.
+        // The pod's labels matter only to scheduling rules that select pods by label. Ignore the
+        // default topology spread constraints here: the check of `default_peers` below makes sure
+        // that they count the same pods.
         let labels_matter =
             self.rules.iter().any(|(rule, _)| !rule.is_default_topology_spread_constraint());
 
@@ -199,14 +212,15 @@ impl CachedNodeAssessments {
                 == TopologySpreadPodSelector::for_default_constraints(pod, cluster)
     }
 
-    /// Brings the assessment up to date by looking again at the nodes that have changed.
+    /// Updates the cached results for the nodes that have changed since the last update.
     pub(crate) fn reassess_changed_nodes(&mut self, cluster: &Cluster) {
         if self.seen_version == cluster.version() {
             return;
         }
 
-        // An image's points depend on how many nodes have the image. If that has changed, the
-        // verdicts of all nodes are out of date.
+        // A node gets a higher score if it already has the pod's images. This score also depends on
+        // the fraction of all nodes that have each image. If a fraction has changed, discard the
+        // cached results of all nodes.
         let image_shares = cluster.fraction_of_nodes_per_image(&self.pod);
         if self.image_shares != image_shares {
             self.image_shares = image_shares;
@@ -219,8 +233,8 @@ impl CachedNodeAssessments {
         self.seen_version = cluster.version();
     }
 
-    /// Discards the cached verdict of the node at `index`, and counts the node's pods again for
-    /// each inter-pod rule.
+    /// Discards the cached filter result and scores of the node at `index`. Then counts the node's
+    /// pods again for each pod affinity rule and topology spread constraint.
     fn reassess_node(&mut self, index: usize, cluster: &Cluster) {
         let pod = &self.pod;
         let node = &cluster.nodes()[index];
@@ -246,8 +260,9 @@ impl CachedNodeAssessments {
         }
     }
 
-    /// Returns the refusals and points of the node at `index` that do not depend on other nodes.
-    /// They are calculated on the first call, and then cached.
+    /// Returns the reasons why the pod cannot run on the node at `index`, or else the node's
+    /// scores. Rules that depend on other nodes are not included. The result is calculated on the
+    /// first call, and then cached.
     pub(crate) fn node_verdict(&self, index: usize, cluster: &Cluster) -> &NodeVerdict {
         let calculate_verdict =
             || NodeVerdict::for_node(&self.pod, &self.image_shares, &cluster.nodes()[index]);
@@ -281,8 +296,11 @@ impl CachedNodeAssessments {
         minimums
     }
 
-    /// Checks the node at `index` against the required inter-pod rules, and returns the first
-    /// refusal. `minimums` must be the result of [`Self::min_pods_per_topology_domain`].
+    /// Checks the node at `index` against the required pod affinity, anti-affinity and topology
+    /// spread constraints. Returns the first reason why the pod cannot run there.
+    ///
+    /// `minimums` has the number of matching pods in the emptiest topology domain of each spread
+    /// constraint. It must come from [`Self::min_pods_per_topology_domain`].
     pub(crate) fn check_inter_pod_rules(
         &self,
         index: usize,
@@ -340,7 +358,8 @@ impl CachedNodeAssessments {
             match rule {
                 InterPodRule::SoftSpread(constraint) => soft_constraints.push((constraint, counts)),
                 InterPodRule::Preferred(_, weight) => weighted_counts.push((*weight, counts)),
-                // The counts of this rule are already sums of weights.
+                // For this rule, `counts` already contains the summed weights of the matching
+                // affinity terms, not numbers of pods. So multiply it by 1.
                 InterPodRule::ExistingPreferred(_) => weighted_counts.push((1, counts)),
                 _ => {}
             }
@@ -381,7 +400,9 @@ impl CachedNodeAssessments {
             return Ok(());
         }
 
-        // Replace the counts of the real node with the counts of the simulated node.
+        // The parameter `node` is a changed copy of the real node, for example with some pods
+        // removed. For each scheduling rule, count the matching pods on this copy instead of on the
+        // real node.
         for (rule, counts) in &mut self.rules {
             let counted_node = if rule.counts_nominees() { node_with_nominees } else { node };
             counts.set_node_count(
@@ -398,7 +419,8 @@ impl CachedNodeAssessments {
         self.check_inter_pod_rules(index, &minimums).map_err(|refusal| vec![refusal])
     }
 
-    /// Restores the real pod counts of the node at `index` after [`Self::check_simulated_node`].
+    /// Counts the pods on the real node at `index` again. Call this after
+    /// [`Self::check_simulated_node`], which stores the pod counts of a changed copy of the node.
     pub(crate) fn restore_pod_counts_of_node(&mut self, index: usize, cluster: &Cluster) {
         if !self.rules.is_empty() {
             self.reassess_node(index, cluster);
@@ -406,8 +428,10 @@ impl CachedNodeAssessments {
     }
 }
 
-/// Returns the inter-pod rules that apply to `pod`, each with empty counts. The required rules come
-/// first, in the order in which Kubernetes checks them.
+/// Returns the pod affinity rules and topology spread constraints that apply to `pod`. Each rule
+/// comes with its numbers of matching pods per topology domain, which are all still zero.
+///
+/// The required rules come first, in the order in which Kubernetes checks them.
 fn inter_pod_rules_for(
     pod: &PodInfo,
     default_peers: &TopologySpreadPodSelector,
@@ -444,7 +468,7 @@ fn inter_pod_rules_for(
         rules.push((InterPodRule::ExistingAntiAffinity(key.clone()), empty_counts(key)));
     }
 
-    // Add the preferred rules, which only give points.
+    // Add the preferred rules. They never forbid a node, and only affect the node's score.
     let soft_constraints = SpreadConstraint::compile_all(pod, false);
     let default_constraints = SpreadConstraint::default_constraints(default_peers);
     for constraint in soft_constraints.into_iter().chain(default_constraints) {

@@ -37,27 +37,32 @@ const POD_SCHEDULED: &str = "PodScheduled";
 /// The delay before the first retry of a request whose outcome is unknown. The delay doubles with
 /// each retry.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// The maximum number of retries of a request whose outcome is unknown. The retries take 20 seconds
-/// in total. By then, the watch has shown the outcome.
+/// How often an API request is retried if it is unknown whether the request took effect, for
+/// example after a timeout. The retries take 20 seconds in total. By then, the scheduler's watch of
+/// pods has shown whether the pod changed.
 const MAX_RETRIES: u32 = 11;
 
 /// The changes to a pod's status that tell users why no node fits the pod.
 pub(crate) struct RefusalReport {
     /// The explanation for the condition `PodScheduled` and for the Event.
     pub(crate) message: String,
-    /// Whether this is the pod's first report or a later report. The value is `None` if the same
-    /// message was already reported, so that the message need not be written again.
+    /// Whether the scheduler reports this pod as unschedulable for the first time, or has done so
+    /// before. `None` means that the pod's status already has the same message, so the message need
+    /// not be written again.
     pub(crate) kind: Option<ReportKind>,
     /// The change to the pod's `status.nominatedNodeName`.
     pub(crate) nomination: NominationChange,
 }
 
 impl RefusalReport {
-    /// Merges an `earlier` report that was never written into this newer report, so that one write
-    /// has the effect of both reports.
+    /// Merges two reports of why a pod is unschedulable. `earlier` is an older report that was
+    /// never written to the pod's status. Afterwards, writing `self` has the effect of both
+    /// reports.
     pub(crate) fn merge_earlier_report(&mut self, earlier: Self) {
-        // The earlier report may be the only one with a new message. If it was the pod's first
-        // report, the merged report must set the condition's transition time in its place.
+        // `kind` decides how the pod's condition `PodScheduled` is written. Take it from the
+        // earlier report in two cases:
+        // - Only the earlier report asks for the message to be written.
+        // - The earlier report was the pod's first, so `lastTransitionTime` must still be set.
         if self.kind.is_none() || earlier.kind == Some(ReportKind::First) {
             self.kind = earlier.kind;
         }
@@ -79,7 +84,7 @@ pub(crate) enum NominationChange {
     Clear,
 }
 
-/// Writes the scheduler's decisions to the API. A `Binder` is cheap to clone.
+/// Writes the scheduler's decisions to the API. The writer is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SchedulingDecisionWriter {
     client: Client,
@@ -153,8 +158,9 @@ impl SchedulingDecisionWriter {
             "metadata": {"resourceVersion": volume.metadata.resource_version},
             "spec": {"claimRef": claim.object_ref(&())},
         });
-        // This annotation allows the volume controller to undo the reservation. A reservation
-        // that a user has made must never be undone, so it does not get the annotation.
+        // The annotation `BOUND_BY_CONTROLLER` allows the volume controller to remove the volume's
+        // `claimRef` again. If the `claimRef` already names this claim, a user may have set it. A
+        // user's `claimRef` must never be removed, so do not add the annotation then.
         if !is_bound_to(volume, claim) {
             patch.put(&["metadata", "annotations", BOUND_BY_CONTROLLER], "yes");
         }
@@ -193,7 +199,8 @@ impl SchedulingDecisionWriter {
         let patch = refusal_status_patch(pod, &report, jiff::Timestamp::now());
         let succeeded = self.patch_pod_status(pod, patch).await;
 
-        // Only a new message gets an Event.
+        // Record an Event only if the explanation why the pod is unschedulable has not been
+        // reported yet.
         if report.kind.is_some() {
             self.record_failed_scheduling(pod, report.message);
         }
@@ -297,8 +304,9 @@ async fn retry_while_outcome_unknown<T, F: Future<Output = Result<T, kube::Error
         let result = send_request().await;
         let is_outcome_known = match &result {
             Ok(_) => true,
-            // The codes 429 and 500 reject this one attempt, for example because a webhook failed.
-            // They do not show whether an earlier attempt took effect.
+            // The HTTP codes 429 and 500 mean that the request failed this time, for example
+            // because a webhook failed. They do not show whether the request took effect when it
+            // was sent before. So the outcome is known only if this was the first try.
             Err(kube::Error::Api(status)) if matches!(status.code, 429 | 500) => attempt == 0,
             Err(kube::Error::Api(status)) => status.code < 500,
             Err(_) => false,
@@ -351,7 +359,8 @@ fn refusal_status_patch(
             "type": POD_SCHEDULED, "status": "False", "reason": "Unschedulable",
             "message": report.message, "observedGeneration": pod.generation, "lastProbeTime": null,
         });
-        // Only the first report changes the condition's status, so only it sets the time.
+        // The condition's status changes only when the pod is first reported as unschedulable. So
+        // set `lastTransitionTime` only then.
         if kind == ReportKind::First {
             condition.put(&["lastTransitionTime"], rfc3339(now));
         }

@@ -18,14 +18,16 @@ impl ClusterChangeKinds {
     pub(crate) const NONE: Self = Self(0);
     /// A pod was assigned to a node, or its labels changed.
     pub(crate) const POD_PLACED: Self = Self(1);
-    /// A pod was deleted, began to terminate, reduced its resource requests, or changed its labels.
+    /// A pod no longer counts as it did before: it was deleted, began to terminate, or reduced its
+    /// resource requests. A change of the pod's labels is included, because the pod is then gone
+    /// for selectors that match only the old labels.
     pub(crate) const POD_GONE: Self = Self(2);
     /// A node was added or removed, or a node changed in a way that affects which pods fit on it.
     pub(crate) const NODE: Self = Self(4);
     /// A PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI driver changed, or a
     /// ResourceClaim was created.
     pub(crate) const STORAGE: Self = Self(8);
-    /// The set that contains all kinds of changes.
+    /// Every kind of change in the cluster: changes to pods, to nodes and to storage.
     pub(crate) const ALL: Self = Self(15);
 
     /// Returns `true` if at least one kind of change is in both sets.
@@ -39,7 +41,7 @@ impl ClusterChangeKinds {
         if refused.problem.is_some() {
             return Self::ALL;
         }
-        // A change of the nodes can always help, because a new node may fit the pod.
+        // Always retry the pod after a change to the nodes, because a new node may fit the pod.
         let mut changes = Self::NODE;
         for refusal in refused.refusals.keys() {
             changes = changes | Self::changes_that_may_resolve_refusal(refusal);
@@ -47,7 +49,8 @@ impl ClusterChangeKinds {
         changes
     }
 
-    /// Returns the kinds of changes after which a node may no longer have this `refusal`.
+    /// `refusal` is one reason why a pod cannot run on a node. Returns the kinds of changes in the
+    /// cluster that may remove this reason.
     fn changes_that_may_resolve_refusal(refusal: &Refusal) -> Self {
         match refusal {
             _ if *refusal == TOO_MANY_VOLUMES => Self::STORAGE | Self::POD_GONE,
@@ -63,9 +66,9 @@ impl ClusterChangeKinds {
             | Refusal::Insufficient(_)
             | Refusal::PodAntiAffinity
             | Refusal::ExistingAntiAffinity => Self::POD_GONE,
-            // A deletion can satisfy pod affinity too. When the last matching pod is deleted, the
-            // waiting pod may become the first pod of its affinity group, which can run on any
-            // node.
+            // Even the deletion of a pod can satisfy the affinity of a waiting pod. If a pod's
+            // affinity selects the pod itself but no existing pod, the pod may run on any node. So
+            // deleting the last matching pod can make the waiting pod schedulable.
             Refusal::Spread | Refusal::PodAffinity => Self::POD_PLACED | Self::POD_GONE,
             Refusal::VolumeTaken => Self::STORAGE | Self::POD_GONE,
             Refusal::VolumeElsewhere | Refusal::NoVolume => Self::STORAGE,

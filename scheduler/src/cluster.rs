@@ -63,27 +63,32 @@ pub struct Cluster {
     budgets: Budgets,
 }
 
-/// A counter of the changes to the cached cluster, with the counter's value at each node's last
-/// change.
+/// Version numbers that show which nodes in the scheduler's cache have changed. Each change gets
+/// the next number, and each node keeps the number of its last change.
 #[derive(Debug, Clone, Default)]
 struct ClusterChangeVersions {
-    /// The version of the newest change. Each change increments this number.
+    /// The current version of the cached cluster. Each change to a node or to its pods increments
+    /// this number.
     latest: u64,
-    /// The version of each node's last change, in the same order as the cluster's list of nodes.
+    /// For each node, the value that the change counter `latest` had when the node last changed.
+    /// The order is the same as in the cluster's list of nodes.
     by_node: Vec<u64>,
-    /// The version of the last change that affects more than one node. Examples are a new node,
-    /// and a changed label of a node or a namespace.
+    /// The value of the change counter `latest` when the cluster's structure last changed. Such a
+    /// change affects more than one node. Examples are a new node, and a changed label of a node or
+    /// a namespace.
     structure: u64,
 }
 
 impl ClusterChangeVersions {
-    /// Records that the node at `index`, one of its pods or one of its nominees has changed.
+    /// Records that the node at `index` has changed. This includes changes to the pods that run on
+    /// the node or are nominated for it.
     fn mark_node_changed(&mut self, index: usize) {
         self.latest += 1;
         self.by_node[index] = self.latest;
     }
 
-    /// Records a change after which all nodes must be assessed again.
+    /// Records a change, such as a new node, after which the scheduler must filter and score all
+    /// nodes again.
     fn record_cluster_wide_change(&mut self) {
         self.latest += 1;
         self.structure = self.latest;
@@ -94,7 +99,7 @@ impl ClusterChangeVersions {
 #[derive(Debug, Clone)]
 struct NominatedPod {
     pod: Arc<PodInfo>,
-    /// The name of the node on which the room is reserved.
+    /// The name of the node on which resources are reserved for the pending pod.
     node: String,
 }
 
@@ -105,7 +110,8 @@ struct NominatedPod {
 struct TopologyKeys {
     /// The topology keys of required anti-affinity terms, which can forbid a node for a new pod.
     anti_affinity: BTreeSet<String>,
-    /// The topology keys of the terms that raise or lower a node's score for a new pod.
+    /// The topology keys of the pod affinity and anti-affinity terms that raise or lower a node's
+    /// score for a new pod.
     weighted: BTreeSet<String>,
 }
 
@@ -138,12 +144,14 @@ impl Cluster {
         self.versions.latest
     }
 
-    /// Returns the version of the last change after which all nodes must be assessed again.
+    /// Returns the cluster's version number at the last change that affected all nodes, such as
+    /// adding a node. Filter results and scores from before that change are invalid.
     pub(crate) fn cluster_wide_change_version(&self) -> u64 {
         self.versions.structure
     }
 
-    /// Returns all pods that have a node, whether they are bound or only assumed.
+    /// Returns all pods that have a node. This includes the pods for which the scheduler has chosen
+    /// a node, but whose binding the API does not show yet.
     pub fn pods(&self) -> impl Iterator<Item = &Arc<PodInfo>> + Clone {
         self.pods.values()
     }
@@ -191,8 +199,9 @@ impl Cluster {
     pub(crate) fn claim_requirements(&self, pod: &PodInfo) -> Result<Wants<'_>, ClaimError> {
         self.resource_claims.check_resource_claims_exist(pod)?;
 
-        // A claim with the access mode `ReadWriteOncePod` may be taken by a pod that has a node, or
-        // by a nominee that has at least the same priority.
+        // Only one pod may use a claim with the access mode `ReadWriteOncePod`. So collect the pods
+        // that could already have such a claim: all pods that have a node, and the pods that are
+        // nominated for a node and have at least the priority of `pod`.
         let nominees = self.nominees.values().map(|nominee| &nominee.pod);
         let preceding_nominees = nominees.filter(|nominee| nominee.priority >= pod.priority);
         let competing_pods = self.pods.values().chain(preceding_nominees);
@@ -264,14 +273,16 @@ impl Cluster {
         self.images.add_node(&properties);
         let mut node = NodeInfo { properties: Arc::new(properties), ..NodeInfo::default() };
 
-        // Give the node the nominees that arrived before the node itself.
+        // Pending pods may have been nominated for this node before the node was in the cache. Add
+        // them to the node now.
         for nominee in self.nominees.values() {
             if nominee.node == node.name() {
                 node.nominees.push(nominee.pod.clone());
             }
         }
 
-        // Give the node the pods that arrived before the node itself.
+        // The cache may have received pods that run on this node before it received the node. Add
+        // these pods to the node now.
         let is_on_node = |uid: &&String| {
             self.pods.get(*uid).is_some_and(|pod| pod.node.as_deref() == Some(node.name()))
         };
@@ -284,7 +295,8 @@ impl Cluster {
             }
         }
 
-        // The insertion shifts the indexes of other nodes, so all nodes must be assessed again.
+        // The insertion shifts the indexes of other nodes, so the cached filter results and scores
+        // of all nodes become invalid.
         self.nodes.insert(index, node);
         self.versions.record_cluster_wide_change();
         self.versions.by_node.insert(index, self.versions.latest);
@@ -304,7 +316,8 @@ impl Cluster {
         self.versions.record_cluster_wide_change();
     }
 
-    /// Records the topology keys of the pod's affinity and anti-affinity terms.
+    /// Adds the topology keys of the pod's affinity and anti-affinity terms to
+    /// `self.topology_keys`.
     fn add_topology_keys(&mut self, pod: &PodInfo) {
         let mut has_new_key = false;
         for term in pod.required_anti_affinity() {
@@ -314,13 +327,15 @@ impl Cluster {
             has_new_key |= self.topology_keys.weighted.insert(term.topology_key.clone());
         }
 
-        // Each topology key needs a rule, which the existing assessments do not have.
+        // The scheduler counts pods separately for each topology key. Its cached filter results and
+        // scores have no counts for a new key, so mark them all as invalid.
         if has_new_key {
             self.versions.record_cluster_wide_change();
         }
     }
 
-    /// Adds or replaces a bound or assumed pod. The pod uses the resources of its node from now on.
+    /// Adds or replaces a pod that has a node, even if the scheduler has not written the binding
+    /// yet. The pod uses the resources of its node from now on.
     pub fn upsert_pod(&mut self, pod: Arc<PodInfo>) {
         let is_unchanged = self.pods.get(&pod.uid) == Some(&pod);
         if is_unchanged {

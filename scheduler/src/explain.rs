@@ -27,8 +27,8 @@ use crate::place::{Placement, Placer};
 use crate::score::RULES;
 use crate::volumes::Volumes;
 
-/// The maximum number of recent decisions that are stored. Each decision uses at most about 500
-/// bytes.
+/// The scheduler remembers which node it chose for recent pods and why, so that it can explain this
+/// to users. This is the maximum number of stored decisions. Each uses at most about 500 bytes.
 const MAX_STORED_DECISIONS: usize = 1000;
 /// The maximum number of alternative fixes that [`Explanation::changes`] suggests.
 const MAX_ALTERNATIVE_FIXES: usize = 3;
@@ -38,13 +38,14 @@ const MAX_ALTERNATIVE_FIXES: usize = 3;
 pub(crate) struct RecentPodPlacements {
     /// Each pod's placement and the time of the decision, by the pod's UID.
     by_uid: HashMap<String, (Placement, Timestamp)>,
-    /// The UIDs of the pods in `by_uid`, with the oldest decision first.
+    /// The UIDs of the pods in `by_uid`, in the order in which the scheduler chose their nodes. The
+    /// earliest pod comes first.
     uids_by_age: VecDeque<String>,
 }
 
 impl RecentPodPlacements {
-    /// Stores the placement of the pod with this `uid`. If too many decisions are stored, the
-    /// oldest decision is removed.
+    /// Remembers which node the scheduler chose for the pod with this `uid`, and why. If too many
+    /// pods are remembered, forgets the pod that was placed first.
     pub(crate) fn add(&mut self, uid: &str, placement: Placement, now: Timestamp) {
         let is_new = self.by_uid.insert(uid.to_owned(), (placement, now)).is_none();
         if is_new {
@@ -210,7 +211,8 @@ pub(crate) fn explain_pod(
         cluster.volumes().find_claim_blocking_pod(&info, cluster.nodes(), Duration::ZERO);
 
     if let Some(node) = nominated_node {
-        // A nominated pod that does not fit yet waits for the terminating pods on its node.
+        // A preemption is making room for the pod on this node. If the pod does not fit yet, tell
+        // the user that it waits for the terminating pods on the node.
         let pods_on_node = cluster.node(&node).into_iter().flat_map(|node| &node.pods);
         let terminating_pods = pods_on_node
             .filter(|pod| pod.terminating)
@@ -237,8 +239,9 @@ pub(crate) fn explain_pod(
     if let Some(obstacle) = obstacle {
         explanation.message = match explanation.verdict {
             Verdict::Schedulable => obstacle.cause,
-            // The message may contain the obstacle's cause and its fix. Keep only the cause,
-            // because the fix is shown separately in `changes`.
+            // `obstacle` describes a volume claim that blocks the pod, with a cause and a fix. The
+            // message may contain both. Keep only the cause, because the fix is shown separately in
+            // `changes`.
             _ => explanation.message.replace(&obstacle.to_string(), &obstacle.cause),
         };
         explanation.verdict = Verdict::Unschedulable;
@@ -297,7 +300,8 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
     if nodes.is_empty() {
         return Explanation { message, changes: vec!["add a node".into()], ..template };
     }
-    // Collect all refusals of each node, and suggest a fix for each refusal.
+    // For each node, collect all reasons why the pod cannot run there, and suggest a fix for each
+    // reason.
     let assessment = placer.node_check_results_for_pod(pod, cluster);
     let minimums = assessment.min_pods_per_topology_domain();
     let volumes = cluster.volumes();
@@ -323,7 +327,8 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
 /// Returns the alternative ways to make the pod fit, beginning with the way that needs the fewest
 /// changes. Nodes that need the same changes form one alternative.
 fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
-    // The key begins with the number of changes, so that the map sorts the simplest fix first.
+    // Group the nodes by the changes that the user must make so that the pod fits there. The map's
+    // key begins with the number of these changes, so that the simplest fix comes first.
     let mut nodes_by_changes: BTreeMap<(usize, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in refused {
         let changes: Vec<&str> = node.reasons.iter().map(|reason| &*reason.change).collect();

@@ -229,7 +229,8 @@ pub(crate) fn lacks_room_after_removing_pod(
     let lacks_room = has_too_little(|resources| resources.cpu_milli)
         || has_too_little(|resources| resources.memory_bytes);
 
-    // A pod of Skiff's gateway or mesh may share the room of the pod that it replaces.
+    // A new pod of Skiff's gateway or mesh may need no free resources, because it can use the
+    // resources of the old pod that it replaces. So return `false` for such a pod.
     lacks_room && built_in_daemon(&pod.namespace, &pod.spec).is_none()
 }
 
@@ -287,11 +288,13 @@ fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     is_port_taken.then_some(Refusal::HostPort)
 }
 
-/// Returns a refusal for each resource of which `node` has too little for `pod`. A request of zero
-/// always fits, even on an overcommitted node.
+/// Returns a [`Refusal`] for each resource of which `node` has too little for `pod`.
 ///
-/// [`lacks_room_after_removing_pod`] must make the same exceptions as this function. Otherwise,
-/// preemption could skip the best node.
+/// There are two exceptions. A request of zero always fits, even on an overcommitted node. A pod of
+/// Skiff's gateway or mesh fits if it replaces a pod with equal resource requests.
+///
+/// Preemption uses the quicker check [`lacks_room_after_removing_pod`], which must also allow these
+/// two cases. Otherwise, preemption could skip the best node.
 fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     if can_reuse_resources_of_replaced_pod(pod, node) {
@@ -313,8 +316,9 @@ fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     refusals
 }
 
-/// Returns `true` if `pod` belongs to Skiff's gateway or mesh, and replaces a pod on `node` that
-/// has the same requests. The new pod then needs no room of its own (see [`built_in_daemon`]).
+/// Returns `true` if `pod` is a new pod of Skiff's gateway or mesh that replaces an old pod on
+/// `node`, and both pods request the same amounts of resources. The new pod then needs no free
+/// resources on the node (see [`built_in_daemon`]).
 fn can_reuse_resources_of_replaced_pod(pod: &PodInfo, node: &NodeInfo) -> bool {
     let Some(daemon) = built_in_daemon(&pod.namespace, &pod.spec) else { return false };
 
@@ -334,10 +338,14 @@ fn owned_resource_name(name: &str) -> Cow<'static, str> {
     }
 }
 
-/// Calls `visit` for each resource of which `requests` contains more than zero.
+/// Goes through the resources that a pod requests, such as CPU and memory, and calls the closure
+/// `visit` once for each. Resources with a request of zero are skipped.
 ///
-/// The arguments of `visit` are the resource's name, the requested amount, the node's allocatable
-/// amount, and the amount that the node's pods already use.
+/// `visit` receives four arguments:
+/// 1. the resource's name,
+/// 2. the requested amount,
+/// 3. the node's allocatable amount,
+/// 4. the amount that the node's pods already use.
 pub(crate) fn for_each_request(
     requests: &Resources,
     node: &NodeInfo,

@@ -1,18 +1,21 @@
-//! Image locality: gives points to nodes that already have a pod's container images.
+//! Image locality: raises the score of nodes that already have a pod's container images.
 //!
-//! The size of each image is multiplied by the share of all nodes that have the image. Without this
-//! factor, the first node that pulled a large image would get all pods that use the image.
+//! Larger images raise the score more. But an image counts less if only a few nodes have it. For
+//! example, if 1 of 10 nodes has an image, only a tenth of the image's size counts. Otherwise, the
+//! first node that pulled a large image would get all pods that use the image.
 
 use std::collections::HashMap;
 
 use crate::node_info::{NodeInfo, Properties};
 use crate::pod_info::PodInfo;
 
-/// A node gets no points if the weighted size of the pod's images on the node is at most this many
-/// bytes.
+/// A node scores higher if it already has a pod's images. The score is based on their total size,
+/// where each size is multiplied by the fraction of nodes that have the image. Up to this total,
+/// the score is zero.
 const MIN_SCORED_BYTES: i64 = 23 << 20;
-/// A node gets the maximum points if the weighted size of the pod's images on the node reaches this
-/// many bytes per container.
+/// The total image size, per container of the pod, at which a node gets the highest score for
+/// already having the pod's images. In this total, each image's size is multiplied by the fraction
+/// of nodes that have the image.
 const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 
 /// For each image name, the number of nodes that have the image.
@@ -20,7 +23,8 @@ const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 pub(crate) struct NodeCountsByImage(HashMap<String, usize>);
 
 impl NodeCountsByImage {
-    /// Counts the images of a node that was added or updated.
+    /// For each container image on `node`, adds one to the number of nodes that have the image.
+    /// Call this when a node is added or updated.
     pub(crate) fn add_node(&mut self, node: &Properties) {
         for name in node.images.keys() {
             *self.0.entry(name.clone()).or_default() += 1;
@@ -78,7 +82,8 @@ impl ImageShares {
         });
         let total_bytes = weighted_sizes.sum::<f64>() as i64;
 
-        // Scale the range between the two thresholds to the range from 0 to `max`.
+        // Convert the total size of the images into a score. The score rises linearly from 0 at
+        // `MIN_SCORED_BYTES` to `max` at `max_scored_bytes`.
         let container_count = self.0.len().max(1) as i64;
         let max_scored_bytes = MAX_SCORED_BYTES_PER_CONTAINER * container_count;
         let scored_bytes = total_bytes.clamp(MIN_SCORED_BYTES, max_scored_bytes);

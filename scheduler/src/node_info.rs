@@ -26,7 +26,8 @@ pub struct Properties {
     pub taints: Vec<Taint>,
     /// The node's `spec.unschedulable`, which `kubectl cordon` sets.
     pub unschedulable: bool,
-    /// The resources that the node offers to pods, from its `status.allocatable`.
+    /// The total amounts of CPU, memory and other resources that pods may use on this node. They
+    /// come from the Node's `status.allocatable`.
     pub allocatable: Resources,
     /// The maximum number of pods that may run on the node.
     pub max_pods: usize,
@@ -85,10 +86,11 @@ fn image_sizes(node: &Node) -> HashMap<String, i64> {
     sizes
 }
 
-/// A node with its pods and the sum of their requests.
+/// A node with its pods and the sum of their resource requests.
 ///
-/// A `NodeInfo` is cheap to clone. The scheduler uses clones to simulate a node, for example
-/// without the victims of a preemption, or with the node's nominees.
+/// A `NodeInfo` is cheap to clone. The scheduler changes clones to test whether a pod would fit.
+/// For example, it removes the pods that a preemption would evict, or adds the pending pods for
+/// which room is reserved on the node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
     /// The fields that were copied from the Node object.
@@ -134,7 +136,8 @@ impl NodeInfo {
         self.pods.push(pod);
     }
 
-    /// Removes the pod with this UID from the node. Returns `true` if the pod was on the node.
+    /// Removes the pod that has the given `uid` from this node's list of pods, and frees the pod's
+    /// resources. Returns `true` if the pod was in the list.
     pub fn remove(&mut self, uid: &str) -> bool {
         // Search from the end, because a simulated preemption often removes the pod that it has
         // just added.
@@ -172,15 +175,17 @@ impl NodeInfo {
         (node, removed)
     }
 
-    /// Returns a copy of the node in which the nominees with at least this `priority` count as pods
-    /// of the node. A new pod with this priority must not take their room.
+    /// Returns a copy of the node to which its nominated pods with at least this `priority` are
+    /// added. A nominated pod is a pending pod for which room is reserved on the node. A new pod
+    /// with this priority must not take that room.
     ///
-    /// Returns `None` if the node has no such nominee, so that the caller can use the node itself.
+    /// Returns `None` if the node has no such pod, so that the caller can use the node itself.
     pub fn with_nominees(&self, priority: i32) -> Option<Self> {
         let mut simulated_node: Option<Self> = None;
         for nominee in &self.nominees {
             if nominee.priority >= priority {
-                // Most nodes have no nominees, so the node is copied only when it has to change.
+                // Copy the node only when the first pod must be added, because most nodes have no
+                // pending pods that are nominated for them.
                 let node = simulated_node.get_or_insert_with(|| self.clone());
                 node.add(nominee.clone());
             }

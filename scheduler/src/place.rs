@@ -25,8 +25,10 @@ use crate::sampling::Candidates;
 use crate::score::{RULES, node_scores_per_scoring_rule, weighted_total};
 use crate::volumes::Wants;
 
-/// The maximum number of assessments that are cached for later pods. An assessment takes about 60
-/// bytes per node, and more if it has rules about other pods.
+/// The scheduler caches the results of checking and scoring the nodes for a pod, so that similar
+/// pods can reuse them. This is the maximum number of pods whose results are kept.
+///
+/// One pod's results take about 60 bytes per node, and more if rules about other pods apply.
 const MAX_CACHED_ASSESSMENTS: usize = 8;
 /// The maximum number of nodes in the ranking of a [`Placement`].
 const MAX_RANKED_NODES: usize = 5;
@@ -42,7 +44,8 @@ pub struct Unschedulable {
     /// A problem that rules out all nodes, such as a missing claim. If it is set, `refusals` is
     /// empty.
     pub problem: Option<String>,
-    /// The reason why preemption cannot make room for the pod either.
+    /// If no node fits a pod, the scheduler tries preemption: evicting pods of lower priority. This
+    /// is the reason why preemption cannot make room for the pod.
     pub preemption: Option<String>,
 }
 
@@ -120,7 +123,8 @@ pub struct Ranked {
 /// assessments, and reuses them for later pods with the same requirements, such as other replicas.
 #[derive(Debug, Default)]
 pub struct Placer {
-    /// The cached assessments. The most recently used assessment comes first.
+    /// The cached results of checking and scoring the nodes, with one entry for each group of
+    /// similar pods. The most recently used entry comes first.
     assessments: VecDeque<CachedNodeAssessments>,
     /// The indexes of the nodes on which the current pod fits. The list is a field only so that
     /// all decisions can reuse its allocation.
@@ -154,13 +158,14 @@ impl Placer {
         let assessment = find_or_create_node_check_results(&mut self.assessments, pod, cluster);
         let search = NodeSearch::new(assessment, claim_requirements, cluster);
 
-        // Candidates: take the nominated node, or else all nodes or a sample of the nodes.
+        // Choose the nodes to check: the pod's nominated node, or else all nodes or a sample of the
+        // nodes.
         let mut candidates = search.choose_nodes_to_check(nominated);
 
         // Filter: keep the candidates that meet every requirement of the pod.
         let refusals = search.find_nodes_that_fit_pod(&mut candidates, &mut self.fitting_nodes);
 
-        // Score: rank the remaining nodes by the preferences, and take the best node.
+        // Score the nodes on which the pod fits, and take the node with the highest score.
         let ranking = search.rank_by_score(&self.fitting_nodes);
         let Some(best) = ranking.first() else {
             return Err(unschedulable(refusals.into_counts(), None));
@@ -175,7 +180,8 @@ impl Placer {
         })
     }
 
-    /// Returns an up-to-date assessment of the nodes for `pod`.
+    /// Returns the up-to-date results of checking and scoring the nodes for `pod`. The cached
+    /// results of a similar pod are reused if possible.
     pub(crate) fn node_check_results_for_pod(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -185,22 +191,24 @@ impl Placer {
     }
 }
 
-/// Returns an up-to-date assessment of the nodes for `pod`. The assessment is taken from `cache` if
-/// possible, and is created otherwise.
+/// Returns the up-to-date results of checking and scoring the nodes for `pod`. If `cache` has no
+/// reusable results of a similar pod, a new entry is added to `cache`.
 fn find_or_create_node_check_results<'a>(
     cache: &'a mut VecDeque<CachedNodeAssessments>,
     pod: &Arc<PodInfo>,
     cluster: &Cluster,
 ) -> &'a mut CachedNodeAssessments {
-    // Reuse the assessment of an earlier pod with the same requirements, if there is one.
+    // Look for an earlier pod with the same requirements, whose results of checking the nodes can
+    // be reused.
     let index = cache.iter().position(|assessment| assessment.is_reusable_for(pod, cluster));
     let cached = index.and_then(|index| cache.remove(index));
     let mut assessment = cached.unwrap_or_else(|| CachedNodeAssessments::new(pod.clone(), cluster));
 
-    // Check again the nodes that have changed since the assessment was last used.
+    // Update the cached results for the nodes that have changed since these results were last used.
     assessment.reassess_changed_nodes(cluster);
 
-    // Put the assessment first. If the cache is full, drop the least recently used assessment.
+    // Put this pod's results at the front of the cache. If the cache is full, drop the least
+    // recently used entry.
     cache.push_front(assessment);
     cache.truncate(MAX_CACHED_ASSESSMENTS);
     &mut cache[0]
@@ -211,8 +219,8 @@ fn find_or_create_node_check_results<'a>(
 struct NodeSearch<'a> {
     /// The cached results of checking the nodes for the pod.
     assessment: &'a CachedNodeAssessments,
-    /// For each required topology spread constraint, the lowest number of matching pods in any
-    /// topology domain.
+    /// One number for each of the pod's topology spread constraints with `DoNotSchedule`. It is the
+    /// number of matching pods in the topology domain (such as a zone) that has the fewest of them.
     spread_minimums: Vec<i64>,
     /// The conditions that a node must meet so that the pod can use its claims there.
     claim_requirements: Wants<'a>,
@@ -229,7 +237,8 @@ impl<'a> NodeSearch<'a> {
         Self { assessment, spread_minimums, claim_requirements, cluster }
     }
 
-    /// Chooses the nodes that the search will check.
+    /// Chooses the nodes that the scheduler will check for the pod: the pod's nominated node, all
+    /// nodes, or a sample of the nodes.
     fn choose_nodes_to_check(&self, nominated_node: Option<&str>) -> Candidates {
         // A preemption has made room on the nominated node, so use that node if the pod fits.
         if let Some(name) = nominated_node
@@ -239,7 +248,8 @@ impl<'a> NodeSearch<'a> {
             return Candidates::single_node(index);
         }
 
-        // A sample could miss the nodes that the pod prefers.
+        // If the pod prefers some nodes, check all nodes. Checking only a part of the cluster could
+        // miss the preferred nodes.
         let node_count = self.cluster.nodes().len();
         if self.assessment.pod_prefers_some_nodes() {
             return Candidates::all(node_count);
@@ -254,8 +264,9 @@ impl<'a> NodeSearch<'a> {
         local_verdict.refusals.is_empty() && self.check_volumes_and_other_pods(index).is_ok()
     }
 
-    /// Checks the requirements that depend on more than the node at `index`: the pod's volumes,
-    /// topology spreading, and pod affinity and anti-affinity.
+    /// Checks whether the pod's volumes, its topology spread constraints, and pod affinity and
+    /// anti-affinity allow the pod on the node at `index`. These checks need data from outside the
+    /// node, such as the pods on other nodes.
     #[inline]
     fn check_volumes_and_other_pods(&self, index: usize) -> Result<(), Refusal> {
         if !self.claim_requirements.is_empty() {
@@ -265,10 +276,11 @@ impl<'a> NodeSearch<'a> {
         self.assessment.check_inter_pod_rules(index, &self.spread_minimums)
     }
 
-    /// Fills `fitting_nodes` with the indexes of the candidates on which the pod fits.
+    /// Checks the nodes in `candidates`, and fills `fitting_nodes` with the indexes of the nodes on
+    /// which the pod fits.
     ///
-    /// Returns the refusals of the other candidates. Their counts are complete only if no
-    /// candidate fits.
+    /// Returns the reasons why the pod does not fit on the other nodes, with the number of nodes
+    /// for each reason. These numbers are complete only if the pod fits on no node.
     fn find_nodes_that_fit_pod(
         &self,
         candidates: &mut Candidates,
@@ -278,7 +290,8 @@ impl<'a> NodeSearch<'a> {
         fitting_nodes.clear();
 
         while let Some(index) = candidates.next() {
-            // First apply the node-local rules, whose results the assessment caches.
+            // First apply the filters that look only at this node and its pods. Their results are
+            // cached.
             let local_verdict = self.assessment.node_verdict(index, self.cluster);
             if !local_verdict.refusals.is_empty() {
                 // Refusals are reported only if no node fits, so stop counting once a node fits.
@@ -296,8 +309,9 @@ impl<'a> NodeSearch<'a> {
                 continue;
             }
 
-            // The pod fits. A node with an untolerated `PreferNoSchedule` taint is a poor choice,
-            // so such a node does not bring the search closer to its end.
+            // The pod fits on this node. The search may stop once it has counted enough fitting
+            // nodes. Do not count a node with a `PreferNoSchedule` taint that the pod does not
+            // tolerate, because such a node is a poor choice.
             fitting_nodes.push(index);
             if !local_verdict.points.has_soft_taint() {
                 candidates.count_fitting_node();
@@ -342,21 +356,23 @@ impl<'a> NodeSearch<'a> {
 struct ScoredNode {
     /// The node's index in the cluster's list of nodes.
     index: usize,
-    /// The weighted sum of the node's `points`.
+    /// The node's total score, which is the weighted sum of the scores from all scoring rules.
     score: i64,
     /// The points that each scoring rule gave to the node.
     points: [i64; RULES.len()],
 }
 
-/// Counts how many nodes refuse a pod for each reason.
+/// Counts, for each reason, how many nodes cannot run a pod for that reason.
 ///
-/// Consecutive nodes often have the same refusal. Such a series is counted separately, which saves
-/// a lookup in the map for each node.
+/// Consecutive nodes often fail for the same reason. They are counted in a plain integer, which is
+/// added to the map when the reason changes. This saves a map lookup for each node.
 #[derive(Default)]
 struct FilterFailureCounter {
-    /// The number of nodes for each refusal, without the nodes of `current_series`.
+    /// For each reason why the pod cannot run on a node, the number of such nodes. The most recent
+    /// nodes, which are still counted in `current_series`, are not included.
     counts: BTreeMap<Refusal, usize>,
-    /// The most recent refusal, and the number of times in a row that it has occurred.
+    /// The reason why the pod cannot run on the most recently counted node, and the number of nodes
+    /// in a row that had this same reason.
     current_series: Option<(Refusal, usize)>,
 }
 
@@ -374,14 +390,16 @@ impl FilterFailureCounter {
         self.current_series = Some((refusal.clone(), 1));
     }
 
-    /// Adds the current series of equal refusals to the total counts.
+    /// `current_series` counts the most recent nodes that all failed for the same reason. Adds this
+    /// number to the total for that reason, and clears `current_series`.
     fn finish_series(&mut self) {
         if let Some((refusal, count)) = self.current_series.take() {
             *self.counts.entry(refusal).or_default() += count;
         }
     }
 
-    /// Returns the number of nodes for each refusal.
+    /// Returns each reason why the pod cannot run on a node, with the number of nodes to which the
+    /// reason applies.
     fn into_counts(mut self) -> BTreeMap<Refusal, usize> {
         self.finish_series();
         self.counts

@@ -20,7 +20,8 @@ use crate::resources::Resources;
 /// The type of the condition that marks a pod which is about to be deleted because of a disruption,
 /// such as a preemption.
 pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// The reason in the condition `DisruptionTarget` of a pod that the scheduler preempts.
+/// When the scheduler preempts a pod, it gives the pod the condition `DisruptionTarget`. This is
+/// the value of that condition's field `reason`.
 pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
 /// The kinds of owners whose pods the scheduler spreads over the nodes by default.
@@ -49,7 +50,8 @@ pub struct PodInfo {
     pub priority: i32,
     /// The total resources that the pod requests.
     pub requests: Resources,
-    /// The name of the node to which the pod is bound, or on which the pod is assumed.
+    /// The name of the pod's node. It is set as soon as the scheduler has chosen a node, even
+    /// before the binding is written to the API.
     pub node: Option<String>,
     /// Whether the pod has a deletion timestamp. A terminating pod still uses the resources of its
     /// node.
@@ -101,10 +103,11 @@ impl PodInfo {
         })
     }
 
-    /// Returns `true` if the scheduler would make the same decision for both pods in any cluster,
-    /// provided that their labels make no difference. This function does not compare the labels.
+    /// Returns `true` if both pods have the same scheduling requirements, such as resource
+    /// requests, affinity and priority. The pods' labels can also affect scheduling, but this
+    /// function does not compare them.
     ///
-    /// The result is always `false` for pods with claims.
+    /// The result is always `false` for pods with volume claims.
     pub(crate) fn has_same_requirements(&self, other: &Self) -> bool {
         self.namespace == other.namespace
             && self.owner == other.owner
@@ -138,8 +141,9 @@ impl PodInfo {
     /// Returns the CPU (in millicores) and the memory (in bytes) that the pod counts as using when
     /// nodes are scored. A container without a request counts with a default amount.
     pub(crate) fn requests_for_scoring(&self) -> (i64, i64) {
-        // If every container has both requests, no default applies. The pod's total can then be
-        // used, which saves parsing the amounts again for every node.
+        // For scoring, a missing CPU or memory request is replaced by a default amount. If no
+        // container lacks one of these requests, use the pod's stored total. This saves parsing the
+        // amounts again for every node.
         let init_containers = self.spec.init_containers.iter().flatten();
         let mut containers = self.spec.containers.iter().chain(init_containers);
         if containers.all(requests_cpu_and_memory) {
@@ -238,8 +242,11 @@ fn copy_only_requests(resources: &ResourceRequirements) -> ResourceRequirements 
 /// Lets the pods of one owner share a single copy of their spec, to save memory.
 #[derive(Debug, Default)]
 pub(crate) struct PodSpecDeduplicator {
-    /// The most recent spec of each group of pods. The key is the UID of the pods' owner, or the
-    /// namespace for pods without an owner.
+    /// The last pod spec that was seen in each group of pods. If the group's next pod has an equal
+    /// spec, it reuses this copy to save memory.
+    ///
+    /// The key identifies the group: it is the UID of the pods' owner, or the namespace for pods
+    /// without an owner.
     last_specs: HashMap<String, WeakPodSpecReference>,
     /// When `last_specs` has this many entries, the entries that no pod uses are removed.
     cleanup_threshold: usize,
@@ -254,15 +261,19 @@ struct WeakPodSpecReference {
 }
 
 impl PodSpecDeduplicator {
-    /// Makes `pod` share the spec of the previous pod of the same `group`, if both specs are equal.
-    /// Otherwise, remembers the pod's spec for the next pod of the group.
+    /// Saves memory by letting pods with equal specs share one copy. `group` is the UID of the
+    /// pod's owner, or the namespace for a pod without an owner.
+    ///
+    /// If the previous pod of this group has an equal spec, `pod` uses that copy. Otherwise, the
+    /// spec of `pod` is remembered for the group's next pod.
     pub(crate) fn deduplicate_pod_spec(&mut self, group: &str, pod: &mut PodInfo) {
         if let Some(last) = self.last_specs.get(group)
             && let Some(spec) = last.spec.upgrade()
             && spec == pod.spec
         {
             pod.spec = spec;
-            // Compare the affinity terms separately, because they also depend on the namespace.
+            // Share the compiled affinity terms too, but only if they are equal. Equal specs do not
+            // guarantee this, because the terms also depend on the pod's namespace.
             if let Some(terms) = last.terms.as_ref().and_then(Weak::upgrade)
                 && pod.terms.as_ref() == Some(&terms)
             {
@@ -279,10 +290,11 @@ impl PodSpecDeduplicator {
         self.last_specs.insert(group.to_owned(), WeakPodSpecReference { spec, terms });
     }
 
-    /// Removes the entries whose spec no pod uses any more.
+    /// Removes from the map `last_specs` each remembered pod spec that no pod uses any more.
     fn remove_unused_pod_specs(&mut self) {
         self.last_specs.retain(|_, last| last.spec.strong_count() > 0);
-        // A cleanup visits every entry, so let the map double in size before the next cleanup.
+        // Removing unused specs visits every entry of `last_specs`. So do it again only when this
+        // map has doubled in size.
         self.cleanup_threshold = (2 * self.last_specs.len()).max(64);
     }
 }

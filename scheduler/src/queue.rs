@@ -47,7 +47,8 @@ use skiff_clock::after;
 use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 
-/// The back-off after a pod's first failed binding or lost nomination.
+/// The delay before a pod is scheduled again after its first failure. A failure means that the
+/// pod's binding failed, or that the pod lost the room that a preemption had reserved for it.
 const FIRST_FAILURE_BACKOFF: Duration = Duration::from_millis(200);
 /// The back-off after the first attempt in which no node fits a pod.
 const FIRST_REFUSAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -75,8 +76,8 @@ pub(crate) struct Queue {
     active: BTreeMap<SortKey, String>,
     /// The UIDs of the pods that fit on no node and wait for a change in the cluster.
     unschedulable: BTreeMap<SortKey, String>,
-    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time at which
-    /// each pod becomes active.
+    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time at which the
+    /// scheduler may try each pod again.
     timers: BTreeSet<(Instant, String)>,
     /// The number of times that a pod has arrived in the queue. This counter makes each
     /// [`SortKey`] unique.
@@ -89,7 +90,8 @@ struct QueuedPod {
     pod: Arc<PodInfo>,
     sort_key: SortKey,
     state: QueuedPodState,
-    /// The number of the pod's failed bindings and lost nominations.
+    /// How often the pod's binding failed, or the pod lost the room that a preemption had reserved
+    /// for it.
     failures: u32,
     /// The number of attempts in which no node fitted the pod.
     refusals: u32,
@@ -105,15 +107,17 @@ struct QueuedPod {
 enum QueuedPodState {
     /// The pod is ready for its next scheduling attempt.
     Active,
-    /// The scheduler has taken the pod from the queue. This state lasts until the attempt fails or
-    /// the watch shows the binding. No index lists a pod in this state.
+    /// The scheduler is working on the pod. This state lasts until the scheduling attempt fails, or
+    /// until the watch shows that the pod is bound. Meanwhile, the pod is in none of the queue's
+    /// collections `active`, `unschedulable` and `timers`.
     InFlight,
     /// No node fits the pod, so the pod waits for a change in the cluster.
     Unschedulable {
-        /// The time at which the pod becomes active, even if nothing has changed.
+        /// The time at which the scheduler may try the pod again, even if nothing in the cluster
+        /// has changed.
         due: Instant,
-        /// The end of the pod's back-off. Even after a helpful change, the pod usually waits until
-        /// this time.
+        /// The end of the pod's back-off. The scheduler usually does not try the pod again before
+        /// this time, even after a change in the cluster that may make the pod fit.
         backoff_until: Instant,
         /// The changes in the cluster that may make the pod schedulable.
         hint: QueueingHint,
@@ -137,13 +141,15 @@ pub(crate) struct QueueingHint {
 pub(crate) enum ReportKind {
     /// The first report that the pod is unschedulable. It sets the condition's transition time.
     First,
-    /// A later report for the same pod. It changes only the condition's message.
+    /// The pod was already reported as unschedulable before. Only the message in its condition
+    /// `PodScheduled` changes.
     Again,
 }
 
 impl Queue {
-    /// Adds a new pod to the queue as an active pod, or replaces a pod that is already in the
-    /// queue. A pod that has changed becomes active, unless it is in back-off.
+    /// Adds a new pod to the queue, or replaces the queue's copy of a known pod. A new or changed
+    /// pod is ready to be scheduled at once, except that a pod in back-off still waits for its
+    /// delay.
     pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
         let Some(queued) = self.pods.get(&pod.uid) else {
             self.add_new_pod(pod);
@@ -153,7 +159,8 @@ impl Queue {
             return;
         }
 
-        // The change may have made the pod schedulable, but it does not shorten a back-off.
+        // The pod has been updated, and may now fit on a node. So make it ready to be scheduled,
+        // unless it is in back-off.
         let new_state = match queued.state {
             QueuedPodState::Backoff(due) => QueuedPodState::Backoff(due),
             _ => QueuedPodState::Active,
@@ -194,16 +201,18 @@ impl Queue {
         }
     }
 
-    /// Stores the newest version of a pod that is in flight, without changing the pod's state. If
-    /// the binding fails, the next attempt uses this version.
+    /// Stores the newest version of a pod that the scheduler is currently scheduling or binding.
+    /// The pod's state in the queue does not change. If the binding fails, the scheduler uses this
+    /// version for its next try.
     pub(crate) fn update_in_flight_pod(&mut self, pod: Arc<PodInfo>) {
         if let Some(queued) = self.pods.get_mut(&pod.uid) {
             queued.pod = pod;
         }
     }
 
-    /// Forgets the pod's last report because it could not be written. The next attempt then reports
-    /// the reason again.
+    /// Forgets that the pod was reported as unschedulable. Call this if writing the pod's status
+    /// failed. If the pod is still unschedulable at the next try, the scheduler then writes the
+    /// status again.
     pub(crate) fn forget_report(&mut self, uid: &str) {
         if let Some(queued) = self.pods.get_mut(uid) {
             queued.last_message = None;
@@ -213,7 +222,8 @@ impl Queue {
 
     /// Removes a pod that no longer needs a node, for example because the pod is bound or deleted.
     pub(crate) fn remove(&mut self, uid: &str) {
-        // No index lists a pod that is in flight, so this call removes the pod from all indexes.
+        // Setting the state `InFlight` removes the pod from the collections `active`,
+        // `unschedulable` and `timers`.
         self.set_state(uid, QueuedPodState::InFlight);
         self.pods.remove(uid);
     }
@@ -223,8 +233,8 @@ impl Queue {
         !self.active.is_empty()
     }
 
-    /// Takes the first active pod for a scheduling attempt. The pod remains in the queue, in the
-    /// state "in flight".
+    /// Returns the first pod that is ready to be scheduled. The queue still keeps the pod, and
+    /// marks it as being scheduled (`InFlight`).
     pub(crate) fn pop(&mut self) -> Option<Arc<PodInfo>> {
         let (_, uid) = self.active.pop_first()?;
         let queued = self.pods.get_mut(&uid)?;
@@ -244,8 +254,8 @@ impl Queue {
         self.set_state(uid, QueuedPodState::Unschedulable { due, backoff_until, hint });
     }
 
-    /// Finds the unschedulable pods that `changes` may help, and makes each of them active or puts
-    /// it into back-off.
+    /// Finds the unschedulable pods that may fit after these `changes` in the cluster. Each such
+    /// pod becomes ready to be scheduled again, either at once or after its back-off.
     ///
     /// `may_fit` returns `true` if a pod may now run on one of the changed nodes.
     pub(crate) fn requeue_after_changes(
@@ -281,15 +291,18 @@ impl Queue {
             return None;
         };
 
-        // The pod keeps waiting if this kind of change cannot resolve any of its refusals.
+        // The pod keeps waiting if this kind of change cannot remove any of the reasons why the pod
+        // is unschedulable.
         if !hint.changes.intersects(changes) {
             return None;
         }
 
-        // The pod also keeps waiting if the changed nodes still refuse it.
+        // If it is enough to check the changed nodes, and the pod fits on none of them, the pod
+        // remains unschedulable.
         if hint.is_node_local && !may_fit(&queued.pod) {
-            // A node that is new, or that has lost a taint, may now lack only free resources. So
-            // from now on, the deletion of another pod may help this pod too.
+            // After the change, a shortage of resources may be the only reason why the pod does not
+            // fit on a node. An example is a full node that has just lost a taint. So from now on,
+            // also retry the pod when another pod is deleted.
             let wider_hint =
                 QueueingHint { changes: hint.changes | ClusterChangeKinds::POD_GONE, ..hint };
             if wider_hint == hint {
@@ -298,8 +311,8 @@ impl Queue {
             return Some(QueuedPodState::Unschedulable { due, backoff_until, hint: wider_hint });
         }
 
-        // The pod gets another attempt. It skips its back-off if the check above has found a
-        // promising node, or if a node has changed, which is rare.
+        // The pod will be scheduled again. It skips its back-off in two cases: `may_fit` has found
+        // a node on which the pod may fit, or a Node object has changed, which is rare.
         let skips_backoff = hint.is_node_local || changes.intersects(ClusterChangeKinds::NODE);
         if skips_backoff || backoff_until <= now {
             Some(QueuedPodState::Active)
@@ -334,11 +347,13 @@ impl Queue {
         None
     }
 
-    /// Records that `message` is about to be reported for the pod, and returns whether this is the
-    /// pod's first report.
+    /// Remembers `message`, which explains why the pod is unschedulable. The result tells the
+    /// caller how to report the message:
     ///
-    /// Returns `None` if nothing needs to be reported, because the message equals the last message
-    /// or the pod is not in the queue.
+    /// - `Some(First)`: the pod is reported as unschedulable for the first time.
+    /// - `Some(Again)`: the pod was reported as unschedulable before.
+    /// - `None`: do not report it, because the message has not changed or the pod is not in the
+    ///   queue.
     pub(crate) fn record_unschedulable_message(
         &mut self,
         uid: &str,
@@ -378,14 +393,16 @@ impl Queue {
         self.pods.get(uid)?.last_message.as_deref()
     }
 
-    /// Makes the pod with this UID active at once, unless the pod is in flight.
+    /// Ends the wait of the pod with this UID, so that the pod is ready to be scheduled at once.
+    /// Does nothing if the scheduler is already working on the pod.
     pub(crate) fn make_pod_ready_for_scheduling(&mut self, uid: &str) {
         if self.pods.get(uid).is_some_and(|queued| queued.state != QueuedPodState::InFlight) {
             self.set_state(uid, QueuedPodState::Active);
         }
     }
 
-    /// Changes the state of a pod, and moves the pod to the indexes that belong to the new state.
+    /// Changes a pod's state in the queue, and updates the collections `active`, `unschedulable`
+    /// and `timers` to match the new state.
     fn set_state(&mut self, uid: &str, new_state: QueuedPodState) {
         let Some(queued) = self.pods.get_mut(uid) else { return };
 
@@ -404,12 +421,14 @@ impl Queue {
             QueuedPodState::InFlight => {}
         }
 
-        // Add the pod to the indexes of its new state.
+        // Store the new state, and add the pod to `active`, `unschedulable` or `timers`, as that
+        // state requires.
         queued.state = new_state;
         match new_state {
             QueuedPodState::Active => {
-                // A pod that was unschedulable counts as a new arrival, so that it cannot starve
-                // the other pods of the same priority.
+                // Put a pod that was unschedulable behind all other pods of the same priority.
+                // Otherwise, a pod that never fits would be tried first again and again, and would
+                // delay the other pods.
                 if queued.refusals > 0 {
                     self.arrivals += 1;
                     queued.sort_key.arrival = self.arrivals;

@@ -1,7 +1,8 @@
 //! Tracks which ResourceClaims and ResourceClaimTemplates exist. A pod remains pending until all
 //! claims and templates that it refers to exist.
 //!
-//! Left out: the scheduler does not allocate devices for the claims.
+//! Skiff's scheduler checks only that these objects exist. It does not allocate devices for the
+//! claims.
 
 use std::collections::HashSet;
 
@@ -39,14 +40,17 @@ impl ResourceClaims {
     }
 }
 
-/// The namespaces and names of all existing objects of one kind. The scheduler does not wait until
-/// these objects are listed, so an incomplete list delays only pods that have ResourceClaims.
+/// The namespaces and names of all existing objects of one kind: ResourceClaims or
+/// ResourceClaimTemplates.
+///
+/// The scheduler starts without waiting for the full list of these objects. So while the list is
+/// still loading, only the pods that refer to such objects are delayed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ExistingNames(HashSet<Key>);
 
 impl ExistingNames {
-    /// Applies a change from the watch. Returns `true` if the change adds an object that was not
-    /// known before.
+    /// Updates this set of object names from one watch event. Returns `true` if the event adds an
+    /// object that was not in the set.
     pub(crate) fn apply(&mut self, change: Change<impl Resource>) -> bool {
         match change {
             Change::Put(object) => return self.0.insert(Key::of(object.meta())),

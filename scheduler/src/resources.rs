@@ -79,8 +79,12 @@ impl Resources {
         })
     }
 
-    /// Combines the requests of all containers of a pod, as the module's header describes.
-    /// `requests_of` returns the requests of one container.
+    /// Calculates the total resource requests of a pod. `requests_of` returns the requests of one
+    /// container.
+    ///
+    /// The total is the sum over the pod's containers and sidecars, or the peak while the init
+    /// containers run, if that is higher. Pod-level requests replace this amount. Finally, the
+    /// pod's overhead is added.
     fn total_for_pod(spec: &PodSpec, requests_of: impl Fn(&Container) -> Self) -> Self {
         let mut total = Self::default();
         for container in &spec.containers {
@@ -193,7 +197,8 @@ impl<'a> AllocatedResources<'a> {
             container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
         let desired = spec_requests.map(Resources::from_list).unwrap_or_default();
 
-        // If the status reports no requests yet, only the spec counts.
+        // If the container's status does not show resource requests yet, return the requests from
+        // the container's spec.
         let Some(status) = self.container_status(&container.name) else { return desired };
         let status_requests =
             status.resources.as_ref().and_then(|resources| resources.requests.as_ref());

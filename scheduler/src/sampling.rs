@@ -11,14 +11,14 @@
 /// number in a cluster of 5,000 nodes.
 pub(crate) const ENOUGH_FITTING_NODES: usize = 500;
 
-/// An iterator over the indexes of the nodes that a search checks. It returns each index at most
-/// once.
+/// An iterator over the indexes of the nodes that the scheduler checks when it looks for a node for
+/// one pod. It returns each index at most once.
 pub(crate) struct Candidates {
     /// The length of the list of nodes. After the last index, the search continues at index 0.
     node_count: usize,
     /// The index of the node that the iterator returns next.
     next_index: usize,
-    /// The distance from one returned index to the next index.
+    /// How many positions the iterator advances in the list of nodes after each node.
     step: usize,
     /// The number of candidate nodes that the iterator has not returned yet.
     unvisited_nodes: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
-    /// Selects all nodes of a cluster with `node_count` nodes, in the order of their indexes.
+    /// Creates an iterator that visits every node of the cluster, from index 0 to `node_count - 1`.
     pub(crate) fn all(node_count: usize) -> Self {
         Self {
             node_count,
@@ -88,13 +88,16 @@ impl Iterator for Candidates {
     }
 }
 
-/// Returns a step size with which a search visits each of `node_count` nodes exactly once, and
-/// reaches all parts of the list of nodes early.
+/// The scheduler walks through the list of nodes in steps of equal size, and wraps around at the
+/// end. Returns a step size with which it visits each of the `node_count` nodes exactly once. The
+/// step is long, so that even the first few visited nodes come from different parts of the list.
 fn step_size_for_node_sampling(node_count: usize) -> usize {
-    // A step of 0.618 times the length (the golden ratio) spreads the visited nodes most evenly.
+    // The visited nodes are spread most evenly over the list of nodes if each step skips 61.8% of
+    // the list (the golden ratio).
     let ideal_step = node_count * 618 / 1000;
 
-    // The search reaches every node only if the step and the length have no common divisor.
+    // Stepping through the list of nodes reaches every node only if the step size and `node_count`
+    // have no common divisor greater than 1.
     let is_coprime = |step: &usize| greatest_common_divisor(node_count, *step) == 1;
     (ideal_step..node_count).find(is_coprime).unwrap_or(1)
 }

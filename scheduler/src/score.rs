@@ -35,15 +35,18 @@ pub const RULES: [(&str, i64); 7] = [
     ("PodTopologySpread", 2),
 ];
 
-/// The values for scoring a node that do not depend on any other node.
+/// Numbers that show how well one node suits a pod. Each number can be calculated without comparing
+/// the node with other nodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SingleNodeScores {
-    /// The points for the share of the node's CPU and memory that remains free with the pod.
+    /// The node's score for free resources. It is higher if a larger fraction of the node's CPU and
+    /// memory remains free after the pod is added.
     free_resources: i32,
-    /// The points for using equal shares of the node's CPU and memory. Balance matters because a
-    /// node with free CPU but no free memory cannot take more pods.
+    /// The node's score for balanced resource use. It is highest if the same fraction of the node's
+    /// CPU and of its memory is in use. This matters because a node with free CPU but no free
+    /// memory cannot take more pods.
     balance: i32,
-    /// The points for already having the pod's container images on the node.
+    /// The score that the node gets for already having the pod's container images.
     image_locality: i32,
     /// The number of the node's `PreferNoSchedule` taints that the pod does not tolerate.
     soft_taints: i32,
@@ -70,30 +73,34 @@ impl SingleNodeScores {
     }
 }
 
-/// The measured values of one fitting node, before they are compared with the values of the other
-/// nodes and converted into points.
+/// Numbers that show how well a node suits a pod that fits on it. The scheduler later compares them
+/// with the numbers of the other nodes, to calculate the node's final score.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RawScores {
-    /// The values that depend only on this node and its pods.
+    /// The inputs to the node's score that depend only on this node and its pods, such as its free
+    /// resources.
     pub(crate) local: SingleNodeScores,
-    /// The total weight of the pod affinity terms between the new pod and the pods in the node's
-    /// topology domains. Anti-affinity counts as negative, so the total may be negative.
+    /// How strongly pod affinity favours this node. It is the sum of the weights of the affinity
+    /// terms that match between the new pod and nearby pods, such as pods in the same zone.
+    /// Anti-affinity terms are subtracted, so the sum may be negative.
     pub(crate) affinity: i64,
-    /// A cost that grows with the number of nearby pods from which the new pod should be spread. If
-    /// the value is `None`, the node gets no points for spreading.
+    /// The node's penalty from topology spread constraints. It grows with the number of matching
+    /// pods on or near the node. `None` means that the node's score for topology spreading is zero.
     pub(crate) crowding: Option<i64>,
 }
 
-/// Converts the measured values of all fitting `nodes` into points. For each node, the iterator
-/// returns the points of all [`RULES`], in the order of the rules.
+/// Calculates the scores of all `nodes` on which a pod fits. For each node, the iterator returns
+/// one score for each of the [`RULES`], in the same order.
 ///
-/// Each rule has its own scale. Only pod affinity stretches even a small difference to the whole
-/// range of points. If spreading did the same, a single replica on a node would cancel the pod's
-/// strongest preference.
+/// Each rule scales its scores differently. With pod affinity, the worst node gets 0 and the best
+/// node gets the maximum, even if they differ only a little. Topology spreading is not scaled in
+/// this way. Otherwise, a single replica on a node would cancel the pod's strongest preference for
+/// that node.
 pub(crate) fn node_scores_per_scoring_rule(
     nodes: &[RawScores],
 ) -> impl Iterator<Item = [i64; RULES.len()]> {
-    // Four rules compare the nodes with each other, so first find the range of each value.
+    // The scores for taints, node affinity, pod affinity and topology spreading are relative to the
+    // other nodes. So first find the lowest and the highest value of each among all nodes.
     let soft_taints =
         ValueRange::from_node_values(nodes, |node| Some(node.local.soft_taints.into()));
     let node_affinity =
@@ -110,12 +117,15 @@ pub(crate) fn node_scores_per_scoring_rule(
         let node_affinity_points =
             fraction_to_score(node.local.node_affinity.into(), node_affinity.max).unwrap_or(0);
 
-        // The node with the lowest pod affinity gets no points, and the highest gets all points.
+        // Scale the node's sum of pod affinity weights to a score. The node with the lowest sum
+        // gets 0, and the node with the highest sum gets `MAX`.
         let above_lowest = node.affinity - pod_affinity.min;
         let pod_affinity_points =
             fraction_to_score(above_lowest, pod_affinity.max - pod_affinity.min).unwrap_or(0);
 
-        // The least crowded node gets all points, and the other nodes lose points for their cost.
+        // `crowding` is a penalty for matching pods on or near the node, from which the new pod
+        // should be spread. The node with the lowest penalty gets the score `MAX`, and a higher
+        // penalty gives a lower score.
         let spread_points = match node.crowding {
             Some(cost) => {
                 let inverted_cost = spread_cost.max + spread_cost.min - cost;
@@ -203,8 +213,9 @@ fn score_free_fraction_of_resource(allocatable: i64, used: i64, requested: i64) 
 
 /// Gives points if the used shares of the node's CPU and memory are similar after `pod` is added.
 fn score_cpu_and_memory_balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    // A pod without requests does not change the balance of any node. If this rule gave points
-    // for such pods, all of them would be placed on the same node.
+    // Give every node the score 0 for a pod without CPU and memory requests. Such a pod does not
+    // change how evenly a node's CPU and memory are used. So the same node would always win, and
+    // would get all such pods.
     let requested = &pod.requests;
     if requested.cpu_milli == 0 && requested.memory_bytes == 0 {
         return 0;
@@ -220,7 +231,8 @@ fn score_cpu_and_memory_balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
         requested.memory_bytes,
     );
 
-    // The standard deviation of two values is half of their difference.
+    // Measure the imbalance as the standard deviation of the used fractions of CPU and of memory.
+    // For two values, this is half of their difference.
     let deviation = match (cpu_share, memory_share) {
         (Some(cpu_share), Some(memory_share)) => (cpu_share - memory_share).abs() / 2.0,
         _ => 0.0,
@@ -228,8 +240,9 @@ fn score_cpu_and_memory_balance(pod: &PodInfo, node: &NodeInfo) -> i64 {
     ((1.0 - deviation) * MAX as f64) as i64
 }
 
-/// Returns the share of one resource (at most 1) that is in use after the `requested` amount is
-/// added to the `used` amount. Returns `None` if the node has none of this resource.
+/// Returns the fraction of a node's CPU or memory that is in use after a pod is added:
+/// `(used + requested) / allocatable`, but at most 1. Returns `None` if the node has none of this
+/// resource.
 fn used_fraction_of_resource(allocatable: i64, used: i64, requested: i64) -> Option<f64> {
     if allocatable <= 0 {
         return None;

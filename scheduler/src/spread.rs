@@ -21,8 +21,8 @@ use crate::topology::{IGNORED_NODE, PodCountsByTopologyDomain};
 const DEFAULT_CONSTRAINTS: [(&str, i64); 2] =
     [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
 
-/// Specifies which other pods a spread constraint counts. The new pod is placed away from these
-/// peers.
+/// Selects the existing pods that a topology spread constraint counts, such as the other replicas
+/// of an application. The scheduler tries to place the new pod away from these pods.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum TopologySpreadPodSelector {
     /// The constraint counts no pods.
@@ -34,7 +34,8 @@ pub(crate) enum TopologySpreadPodSelector {
 }
 
 impl TopologySpreadPodSelector {
-    /// Returns the pods that the default spread constraints count when `pod` is scheduled.
+    /// A pod without topology spread constraints gets default constraints. Returns the selector for
+    /// the other pods from which these defaults keep `pod` apart.
     pub(crate) fn for_default_constraints(pod: &PodInfo, cluster: &Cluster) -> Self {
         // The default constraints apply only to a pod that has no constraints in its spec.
         let constraints = pod.spec.topology_spread_constraints.as_deref().unwrap_or_default();
@@ -48,8 +49,8 @@ impl TopologySpreadPodSelector {
         Self::from_selector(Some(LabelSelector::from_labels(&service_labels)))
     }
 
-    /// Returns the peers that `selector` selects. An empty selector usually selects all pods, but
-    /// in a spread constraint it selects no pod.
+    /// Converts the label selector of a topology spread constraint. An empty selector usually
+    /// selects all pods, but in a spread constraint it selects no pod.
     fn from_selector(selector: Option<LabelSelector>) -> Self {
         match selector {
             Some(selector) if !selector.is_empty() => Self::Selected(selector),
@@ -64,19 +65,20 @@ pub(crate) struct SpreadConstraint {
     /// The node label that defines the topology domains. Nodes with the same value of this label
     /// are in the same domain.
     pub(crate) topology_key: String,
-    /// The largest allowed difference between the number of peers in a domain and the lowest number
-    /// in any domain.
+    /// The constraint's `maxSkew`. A topology domain, such as a zone, may have at most this many
+    /// more matching pods than the domain with the fewest matching pods.
     pub(crate) max_skew: i64,
     /// The minimum number of domains (`minDomains`). If fewer domains exist, the missing domains
     /// count as empty.
     pub(crate) min_domains: usize,
-    /// The number that placing the pod adds to its domain's count: 1 if the selector matches the
-    /// pod itself, and 0 otherwise.
+    /// This is 1 if the constraint's selector matches the new pod itself, and 0 otherwise. Placing
+    /// the pod increases the number of matching pods in its topology domain by this amount.
     pub(crate) self_match_count: i64,
     peers: TopologySpreadPodSelector,
-    /// The labels that a node must have to be counted. For a hard constraint, these are the
-    /// topology keys of all hard constraints of the pod, and likewise for a soft constraint. For a
-    /// default constraint, the list is empty.
+    /// The spread constraint ignores a node and its pods unless the node has all of these labels.
+    ///
+    /// They are the topology keys of all of the pod's constraints that have the same
+    /// `whenUnsatisfiable` as this one. For a default constraint, the list is empty.
     required_node_labels: Arc<[String]>,
     /// Whether nodes that do not match the pod's node affinity or node selector are ignored
     /// (`nodeAffinityPolicy: Honor`).
@@ -116,8 +118,11 @@ impl SpreadConstraint {
         constraints.into_iter().map(compile_constraint).collect()
     }
 
-    /// Returns the soft constraints for a pod whose spec has no spread constraints. Returns no
-    /// constraints if there are no `peers` to spread the pod from.
+    /// Returns the default topology spread constraints for a pod whose spec has none. They only
+    /// affect the scores of nodes.
+    ///
+    /// `peers` selects the other pods from which the pod is kept apart. If `peers` is the variant
+    /// `None`, no constraints are returned.
     pub(crate) fn default_constraints(
         peers: &TopologySpreadPodSelector,
     ) -> impl Iterator<Item = Self> {
@@ -139,8 +144,8 @@ impl SpreadConstraint {
         self.required_node_labels.is_empty()
     }
 
-    /// Returns the number of peers of `pod` that run on `node`, or [`IGNORED_NODE`] if the
-    /// constraint ignores the node.
+    /// Counts the pods on `node` that match this spread constraint of `pod`. Returns
+    /// [`IGNORED_NODE`] if the constraint ignores the node.
     pub(crate) fn count_selected_pods_on_node(&self, pod: &PodInfo, node: &NodeInfo) -> i32 {
         if self.is_node_excluded_from_spreading(pod, node) {
             return IGNORED_NODE;
@@ -183,14 +188,16 @@ impl SpreadConstraint {
     }
 }
 
-/// Returns a cost for each of the `fitting_nodes`, which grows with the number of peers in the
-/// node's topology domains.
+/// Calculates a penalty for each of the `fitting_nodes`, from the topology spread constraints that
+/// only affect scores. The penalty grows with the number of matching pods in the node's topology
+/// domains, such as its zone.
 ///
-/// A node's cost is `None` if there are no soft constraints, or if the node lacks the topology
+/// A node's penalty is `None` if there are no such constraints, or if the node lacks the topology
 /// label of a constraint from the pod's spec.
 ///
-/// Each peer costs more if there are many domains to choose from. A large `maxSkew` adds the same
-/// amount to the cost of every node, so that the differences between the nodes matter less.
+/// Each matching pod adds more to the penalty if there are many domains to choose from. A large
+/// `maxSkew` adds the same amount to the penalty of every node, so that the differences between the
+/// nodes matter less.
 pub(crate) fn topology_spread_penalties(
     soft_constraints: &[(&SpreadConstraint, &PodCountsByTopologyDomain)],
     fitting_nodes: &[usize],

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use crate::cluster::NodeInfo;
 
-/// A special pod count, which means that a rule ignores the node as if the node did not exist.
+/// A marker that is stored in place of a node's number of matching pods. It means that the
+/// scheduling rule ignores the node, as if the node did not exist.
 pub(crate) const IGNORED_NODE: i32 = i32::MIN;
 
 /// The topology domains for one topology key. Each domain consists of the nodes that have the same
@@ -36,20 +37,24 @@ impl Topology {
     }
 }
 
-/// The number of pods that one inter-pod rule counts, on each node and in each topology domain.
-/// Some rules store sums of weights instead of numbers of pods.
+/// The numbers of pods that match one pod affinity rule or topology spread constraint. There is one
+/// number for each node, and one for each topology domain, such as a zone.
+///
+/// Some affinity rules store sums of weights instead of numbers of pods.
 #[derive(Debug, Clone)]
 pub(crate) struct PodCountsByTopologyDomain {
     topology: Arc<Topology>,
     by_node: Vec<i32>,
     by_domain: Vec<i32>,
-    /// For each domain, the number of its nodes that the rule does not ignore.
+    /// For each topology domain (such as a zone), the number of its nodes that are not marked as
+    /// [`IGNORED_NODE`].
     counted_nodes: Vec<u32>,
     total: i64,
 }
 
 impl PodCountsByTopologyDomain {
-    /// Creates counts in which all nodes are ignored until their pod counts are set.
+    /// Creates empty pod counts for the nodes and domains of `topology`. Each node is ignored until
+    /// [`Self::set_node_count`] sets its number of pods.
     pub(crate) fn new(topology: Arc<Topology>) -> Self {
         let domain_count = topology.domain_count;
         Self {
@@ -61,8 +66,9 @@ impl PodCountsByTopologyDomain {
         }
     }
 
-    /// Sets the pod count of the node with the index `node`, and updates the sums. The count
-    /// [`IGNORED_NODE`] makes the rule ignore the node.
+    /// Sets the number of matching pods on the node with the index `node`. Also updates the totals
+    /// for the node's topology domain and for the whole cluster. Pass [`IGNORED_NODE`] to leave the
+    /// node out of these totals.
     pub(crate) fn set_node_count(&mut self, node: usize, new_count: i32) {
         let old_count = std::mem::replace(&mut self.by_node[node], new_count);
         let Some(domain) = self.topology.domain_of_node[node] else { return };
@@ -89,10 +95,11 @@ impl PodCountsByTopologyDomain {
         Some(i64::from(self.by_domain[domain as usize]))
     }
 
-    /// Returns the number of different domains that contain the `nodes` with these indexes. All
-    /// nodes without the topology label count together as one more domain.
+    /// Counts the different topology domains (such as zones) that the given nodes are in. `nodes`
+    /// yields node indexes. All nodes without the topology label count together as one more domain.
     pub(crate) fn count_distinct_domains(&self, nodes: impl Iterator<Item = usize>) -> usize {
-        // The first slot is for the nodes without the label. The slots of the domains follow it.
+        // Keep one flag for each topology domain, starting at index 1. Index 0 is for the nodes
+        // that are in no domain, because they lack the label that `topologyKey` names.
         let mut is_seen = vec![false; self.topology.domain_count + 1];
         let mut distinct_domains: usize = 0;
         for node in nodes {
@@ -108,7 +115,7 @@ impl PodCountsByTopologyDomain {
         distinct_domains
     }
 
-    /// Returns the number of matching pods in all domains together.
+    /// Returns the total number of matching pods in all topology domains (such as zones).
     pub(crate) fn total(&self) -> i64 {
         self.total
     }

@@ -49,7 +49,8 @@ pub struct Preemption {
 /// pod's `nominated` node. In that case, the pod must not start a second preemption.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
-    // Waiting is useless if the node refuses the pod for a reason that no eviction can remove.
+    // Do not wait for the evicted pods to terminate if the pod cannot run on the node anyway, for a
+    // reason that no eviction can remove.
     if is_node_unsuitable_despite_preemption(pod, node) {
         return false;
     }
@@ -146,7 +147,8 @@ pub fn plan_preemption(
         return Err(no_nodes_available_message(nodes.len(), &reasons));
     }
 
-    // Search each promising node for victims, and keep the candidate with the lowest cost.
+    // On each node where evictions could help, find the pods that would have to be evicted. Keep
+    // the node whose evictions do the least harm.
     let mut reasons: HashMap<String, usize> = HashMap::new();
     reasons.insert(NOT_HELPFUL.to_owned(), unhelpful_count);
     let mut best: Option<CandidateNode> = None;
@@ -232,8 +234,9 @@ impl CandidateNode {
     fn cost_of_evicting_victims(&self) -> PreemptionCost {
         let highest_priority = self.victims.first().map(|pod| pod.priority);
 
-        // Priorities can be negative. They are shifted into the non-negative range, so that an
-        // additional victim never lowers the sum.
+        // Add up the priorities of the pods that would be evicted. Priorities can be negative, so
+        // first shift each into the non-negative range. Otherwise, evicting one more pod could
+        // lower the sum.
         let shifted_priority =
             |pod: &Arc<PodInfo>| i64::from(pod.priority) + i64::from(i32::MAX) + 1;
         let priority_sum = self.victims.iter().map(shifted_priority).sum();
@@ -268,7 +271,8 @@ fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionC
         return cost_of_evicting(Vec::new());
     }
 
-    // The cheapest preemption would evict only the least important pod.
+    // In the best case, preemption evicts only one pod: the least important pod on the node. Find
+    // that pod.
     let Some(cheapest) = least_important_pod(&|_| true) else {
         return cost_of_evicting(Vec::new());
     };
@@ -276,8 +280,8 @@ fn cost_lower_bound(pod: &PodInfo, index: usize, node: &NodeInfo) -> PreemptionC
         return cost_of_evicting(vec![cheapest.clone()]);
     }
 
-    // That pod frees too little room. So the victims are either one pod that is large enough, or
-    // at least two pods.
+    // Evicting only the least important pod frees too little CPU or memory. So preemption must
+    // evict either one larger pod, or at least two pods.
     let large_enough =
         least_important_pod(&|other| !lacks_room_after_removing_pod(pod, node, other));
     let second_cheapest = least_important_pod(&|other| !std::ptr::eq(other, &**cheapest));
@@ -322,8 +326,9 @@ fn find_victims_on_node(
         return Err(refusals.iter().map(ToString::to_string).collect());
     }
 
-    // Decide in which order to spare the removed pods. Terminating pods need not be spared. Pods
-    // whose eviction would violate a disruption budget come first.
+    // The simulation has removed all pods of lower priority, but some of them may be able to stay.
+    // Decide in which order to try adding them to the node again. Skip terminating pods, which
+    // leave anyway. Pods whose eviction would violate a PodDisruptionBudget come first.
     let mut live_pods: Vec<_> =
         removed_pods.into_iter().filter(|other| !other.terminating).collect();
     live_pods.sort_by_key(importance_sort_key);
@@ -331,7 +336,8 @@ fn find_victims_on_node(
     let (protected, unprotected): (Vec<_>, Vec<_>) =
         live_pods.into_iter().zip(violations).partition(|(_, violates_budget)| *violates_budget);
 
-    // Put the pods back one by one. A pod becomes a victim if the new pod no longer fits beside it.
+    // Add the removed pods to the simulated node again, one by one. If the new pod no longer fits
+    // after a pod is added, that pod must be evicted.
     let mut budget_violations = 0;
     let mut victims = Vec::new();
     for (other, violates_budget) in protected.into_iter().chain(unprotected) {

@@ -30,23 +30,28 @@ use crate::volumes::obstacle::{PROVISION_TIMEOUT, START_TIMEOUT, VolumeClaimProb
 pub(super) struct WaitingForClaims {
     /// The waiting pods, by UID.
     pub(super) pods: HashMap<String, WaitingPod>,
-    /// The next time at which one of the pods may have waited too long for a provisioner.
+    /// The time at which the scheduler next checks whether a pod's wait for a new volume has timed
+    /// out.
     pub(super) next_check: Option<Instant>,
 }
 
-/// An assumed pod that waits for its claims to be bound.
+/// A pod for which the scheduler has chosen a node, and which now waits for its
+/// PersistentVolumeClaims to be bound.
 #[derive(Clone)]
 pub(super) struct WaitingPod {
     pod: Arc<PodInfo>,
-    /// The name of the node on which the pod is assumed.
+    /// The name of the node that the scheduler has chosen for the pod.
     node: String,
     /// The time at which the pod began to wait.
     since: Instant,
 }
 
 impl Scheduler {
-    /// Chooses a volume or a node for each unbound claim of `pod`, and reserves these choices in
-    /// the cache. Returns the choices, or `None` if the pod need not wait for any claim.
+    /// Decides how each unbound PersistentVolumeClaim of `pod` gets its volume: it takes an
+    /// existing volume, or a new volume is provisioned for the pod's node. Records these decisions
+    /// in the cache, and returns them.
+    ///
+    /// Returns `None` if the pod need not wait for any claim.
     pub(super) fn reserve_volumes_for_pod(
         &mut self,
         pod: &PodInfo,
@@ -63,8 +68,9 @@ impl Scheduler {
         must_wait.then_some(choices)
     }
 
-    /// Lets the assumed `pod` wait for its claims, and writes the `choices` for these claims in the
-    /// background.
+    /// Makes `pod` wait until its PersistentVolumeClaims are bound. `choices` says for each claim
+    /// which volume it takes, or for which node a volume is provisioned. A background task writes
+    /// this to the API.
     pub(super) fn start_binding_claims(
         &mut self,
         pod: Arc<PodInfo>,
@@ -76,7 +82,8 @@ impl Scheduler {
         self.waiting_for_claims.pods.insert(pod.uid.clone(), waiting_pod);
         self.schedule_provisioner_check(since);
 
-        // There may be no new choice to write, for example if another pod has the same claims.
+        // There may be nothing to write to the claims or volumes, for example if the scheduler has
+        // already done so for another pod with the same claims.
         if choices.is_empty() {
             return;
         }
@@ -102,7 +109,8 @@ impl Scheduler {
     /// A pod is scheduled again if its claims cannot be bound on its node, or if its node has been
     /// cordoned or tainted in the meantime.
     pub(super) fn check_pods_waiting_for_claims(&mut self) {
-        // Each pod that still waits sets the time of the next check again.
+        // Clear the timer for the pods that wait for volumes. The loop below sets the timer again
+        // if a pod is still waiting.
         self.waiting_for_claims.next_check = None;
 
         let waiting_pods: Vec<_> = self.waiting_for_claims.pods.values().cloned().collect();
@@ -125,7 +133,8 @@ impl Scheduler {
             return;
         }
 
-        // Waiting makes sense only while the node suits the pod, and a claim is still being bound.
+        // The pod keeps waiting for its volumes only if its node still suits it, and one of its
+        // claims is still being bound.
         let should_keep_waiting =
             suitable_node.is_some() && self.cluster.volumes().has_claim_being_bound(&pod);
 
@@ -139,7 +148,8 @@ impl Scheduler {
             );
         }
 
-        // If waiting cannot succeed, free the pod's room, and schedule the pod again later.
+        // If the pod should no longer wait for its volumes, free the resources that are reserved
+        // for it on the node, and schedule it again after a back-off.
         if !should_keep_waiting {
             self.waiting_for_claims.pods.remove(&pod.uid);
             self.free_room_of_pod(&pod.uid);
@@ -162,7 +172,8 @@ impl Scheduler {
         let next_deadline = deadlines.into_iter().find(|deadline| *deadline > Instant::now());
         let Some(deadline) = next_deadline else { return };
 
-        // All waiting pods share one timer, which is set to the earliest deadline.
+        // All pods that wait for their volumes share one timer. Set it to the earliest of their
+        // deadlines.
         if self.waiting_for_claims.next_check.is_none_or(|next_check| deadline < next_check) {
             self.waiting_for_claims.next_check = Some(deadline);
         }

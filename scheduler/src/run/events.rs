@@ -74,8 +74,9 @@ fn upserted_object<K>(change: &Change<K>) -> Option<&K> {
 }
 
 impl MainLoopMessage {
-    /// Returns the object that is quarantined if this update causes a panic. Returns `None` for an
-    /// update that is never skipped, such as a deletion.
+    /// Identifies the API object that this message is about. If handling the message causes a
+    /// panic, the scheduler ignores that object for a while. Returns `None` for a message that must
+    /// never be ignored, such as a deletion.
     fn object_to_ignore_after_panic(&self) -> Option<PanicSuspectObject> {
         match self {
             Self::Pod(change) => PanicSuspectObject::from_api_pod(upserted_object(change)?),
@@ -99,8 +100,9 @@ impl Scheduler {
         update: MainLoopMessage,
         quarantine: &ObjectsIgnoredAfterPanic,
     ) -> Result<(), CacheRebuildReason> {
-        // A new list of pods may miss the bindings that are still being written. The cache would
-        // then show the room of these pods as free.
+        // Rebuild the cache if the watch starts to list all pods again while the scheduler is still
+        // binding pods to nodes. The new list may show these pods without a node, and their
+        // resources would then wrongly count as free.
         let starts_new_pod_list =
             matches!(&update, MainLoopMessage::Pod(change) if matches!(**change, Change::Listing));
         if starts_new_pod_list && self.has_assumed_pods() {
@@ -115,12 +117,14 @@ impl Scheduler {
             return Ok(());
         }
 
-        // If the update causes a panic, the cache is rebuilt without the update's object.
+        // Apply the update, and catch any panic. After a panic, the cache is rebuilt without the
+        // API object (such as a Pod or Node) that the update was about.
         let result = catch(Work::Scheduling, || subject.name.clone(), || self.apply_update(update));
         result.map_err(|_| CacheRebuildReason::PanicOnObject(subject))
     }
 
-    /// Returns `true` if any pod is assumed. Only assumed pods are in both the cache and the queue.
+    /// Returns `true` if the scheduler has chosen a node for any pod whose binding the watch has
+    /// not shown yet. Only such pods are in both the cache and the queue.
     fn has_assumed_pods(&self) -> bool {
         self.cluster.pods().any(|pod| self.queue.contains(&pod.uid))
     }
@@ -211,8 +215,9 @@ impl Scheduler {
             return;
         }
 
-        // A pod that has a node only in the cache is assumed. It waits for its claims or for its
-        // binding, so it must not be scheduled a second time.
+        // The API shows no node for this pod. If the cache nevertheless has the pod on a node, the
+        // scheduler has already chosen that node. The pod then only waits for its claims or its
+        // binding, and must not be scheduled again.
         let is_assumed = self.cluster.pods_by_uid(&info.uid).is_some();
         if is_assumed {
             self.queue.update_in_flight_pod(Arc::new(info));
@@ -228,14 +233,14 @@ impl Scheduler {
             // If the pod is the victim of a preemption, its eviction is now confirmed.
             self.evicting.remove(&pod.uid);
         } else if self.evicting.contains_key(&pod.uid) {
-            // The pod is a victim whose deletion is still being written. Keep it marked as a
-            // victim, so that no other preemption chooses the same pod.
+            // The scheduler is evicting this pod, but the watch does not show the deletion yet.
+            // Keep the pod marked as terminating, so that no other preemption chooses the same pod.
             pod.terminating = true;
             pod.preempted = true;
         }
 
-        // The pod needs no node any more. Another client may have bound it while it was still
-        // waiting for its claims, or while it was nominated for a node.
+        // The pod is bound to a node now, so stop all scheduling work for it. Another client may
+        // have bound the pod while it was still waiting for its claims, or for a preemption.
         self.queue.remove(&pod.uid);
         self.waiting_for_claims.pods.remove(&pod.uid);
         if self.cluster.nominated_node(&pod.uid).is_some() {
@@ -373,7 +378,8 @@ impl Scheduler {
 
     /// Starts an optional watch if `update` shows that the cluster needs this watch.
     fn start_optional_watches(&mut self, update: &MainLoopMessage) {
-        // The kinds of CSI matter only if a StorageClass or a volume uses a CSI driver.
+        // Watch the objects that describe CSI storage drivers only if a StorageClass or a volume
+        // uses such a driver.
         let uses_csi_driver = match update {
             MainLoopMessage::Class(change) => {
                 upserted_object(change).is_some_and(|class| !is_built_in(&class.provisioner))
@@ -420,9 +426,11 @@ impl Scheduler {
         explain_pod(pod, last_message, &self.decisions, &mut self.placer, &mut self.cluster)
     }
 
-    /// Frees the room of an assumed pod whose binding failed, and schedules the pod again later.
+    /// Handles a pod that could not be bound to its chosen node. Frees the resources that were
+    /// reserved for the pod, and schedules the pod again after a back-off.
     fn handle_failed_binding(&mut self, pod: Arc<PodInfo>) {
-        // If the pod has left the queue, the watch has already shown its binding or its deletion.
+        // Do nothing if the pod has left the scheduling queue. The watch has then already shown
+        // that the pod is bound or deleted.
         if !self.queue.contains(&pod.uid) {
             return;
         }
@@ -431,8 +439,9 @@ impl Scheduler {
         self.queue.back_off(pod, Instant::now());
     }
 
-    /// Undoes the choices for the pod's `claims`, because the choices could not be written. If the
-    /// pod still waits for these claims, the pod is scheduled again later.
+    /// Handles a failure to write to the API which volume or node was chosen for each of the pod's
+    /// `claims`. Removes these reservations from the cache. If the pod still waits for these
+    /// claims, it is scheduled again later.
     fn handle_failed_volume_choice(&mut self, pod: Arc<PodInfo>, claims: Vec<ClaimKey>) {
         self.cluster.volumes_mut().forget_assumed(claims);
         self.changes.record(ClusterChangeKinds::STORAGE);
@@ -444,9 +453,11 @@ impl Scheduler {
         }
     }
 
-    /// Undoes the assumed eviction of `victim`, and schedules the preempting `pod` again later.
+    /// Handles a failure to evict the pod `victim`. Marks the victim as running in the cache again.
+    /// Later, schedules `pod` again, which is the pod for which the eviction was to make room.
     fn handle_failed_eviction(&mut self, pod: Arc<PodInfo>, victim: Arc<PodInfo>) {
-        // Count the victim as a running pod again, unless the watch has shown its deletion.
+        // When the eviction began, the cache marked the evicted pod as terminating. Restore the
+        // original pod, unless the watch has shown its deletion.
         let is_victim_running = self.evicting.remove(&victim.uid).is_some();
         if is_victim_running {
             self.cluster.upsert_pod(victim);
@@ -481,7 +492,8 @@ fn has_scheduling_gates(pod: &Pod) -> bool {
 fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> ClusterChangeKinds {
     let Some(old) = old else { return ClusterChangeKinds::POD_PLACED };
 
-    // With other labels or on another node, the pod counts like a removed pod and a new pod.
+    // If the pod's labels or its node have changed, other pods are affected as if the old pod had
+    // been removed and a new pod had been placed.
     if old.labels != new.labels || old.node != new.node {
         return ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::POD_GONE;
     }

@@ -91,11 +91,11 @@ const UPDATE_CHANNEL_CAPACITY: usize = 1024;
 /// The maximum number of Events that wait to be written while many pods are bound at once. Further
 /// Events are dropped.
 const MAX_UNWRITTEN_EVENTS: usize = 16_384;
-/// The time that the scheduler spends on decisions before it lets the other tasks of the process
-/// run.
+/// How long the scheduler chooses nodes for pods before it yields to the other async tasks of the
+/// process.
 ///
-/// When many pods arrive in a cluster of 5,000 nodes, the other tasks then run for about 25 ms.
-/// With a shorter time slice, pods would arrive faster than they are placed.
+/// Yielding takes time: when many pods arrive in a cluster of 5,000 nodes, each yield lasts about
+/// 25 ms. If the scheduler yielded more often, pods would arrive faster than it can place them.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 /// The time that the scheduler spends on decisions before it reads updates from the watches again.
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(50);
@@ -120,9 +120,11 @@ enum MainLoopMessage {
     ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
     /// A user asks why a pod has its node, or why it has no node.
     Question(Question),
-    /// The volumes or nodes that were chosen for these claims of the pod could not be written.
+    /// The scheduler chose a volume or a node for each of these PersistentVolumeClaims of the pod,
+    /// but could not write its choices to the API.
     VolumeChoiceFailed(Arc<PodInfo>, Vec<ClaimKey>),
-    /// The reason why this pod has no node could not be written to the pod's status.
+    /// The scheduler failed to update this pod's status with the reason why the pod is
+    /// unschedulable.
     ReportFailed(Arc<PodInfo>),
     /// The binding of this pod failed, so the pod needs another scheduling attempt.
     BindingFailed(Arc<PodInfo>),
@@ -137,12 +139,15 @@ enum CacheRebuildReason {
     /// The scheduler panicked while it worked on this object. The new cache must leave the object
     /// out.
     PanicOnObject(PanicSuspectObject),
-    /// The quarantine of an object is over, so the new cache must include the object again.
+    /// The scheduler has ignored an object for a while, because the object caused a panic. That
+    /// time is over, so the scheduler must reload its cache of the cluster, including this object.
     QuarantineOver,
-    /// The watch lists all pods again, and the new list may miss bindings that are still being
-    /// written. The cache is rebuilt after these writes have finished.
+    /// The pod watch has begun to list all pods again while the scheduler was still binding some
+    /// pods to nodes. The new list may show these pods without their nodes. So the scheduler
+    /// rebuilds its cache after these bindings have been written.
     RelistDuringBindings,
-    /// A panic happened that no single object has caused. The cache is rebuilt after a back-off.
+    /// The scheduler panicked, and the panic cannot be traced to one API object. The scheduler
+    /// waits for a back-off, and then rebuilds its cache of the cluster.
     OtherPanic,
 }
 
@@ -157,8 +162,8 @@ struct SyncedKinds {
     volumes: bool,
     classes: bool,
     budgets: bool,
-    /// Whether the scheduler watches the kinds of CSI, but has not received their complete lists
-    /// yet.
+    /// `true` while the scheduler waits for the complete lists of the objects that describe CSI
+    /// storage drivers. It is `false` if the scheduler does not watch these objects.
     lacks_csi: bool,
 }
 
@@ -173,9 +178,11 @@ impl SyncedKinds {
 /// The changes in the cluster since the unschedulable pods were last checked.
 #[derive(Default)]
 struct RecentChanges {
-    /// The kinds of changes that have happened since the last check.
+    /// The kinds of changes in the cluster since the scheduler last checked which unschedulable
+    /// pods to retry.
     kinds: ClusterChangeKinds,
-    /// The cluster's version at the last check. Nodes with a higher version have changed since.
+    /// The value of the cache's change counter when the scheduler last checked which unschedulable
+    /// pods to retry. It is used to find the nodes that have changed since then.
     checked_version: u64,
 }
 
@@ -199,21 +206,25 @@ struct Scheduler {
 
     /// The changes in the cluster that may have made unschedulable pods schedulable.
     changes: RecentChanges,
-    /// The time spent on decisions since other tasks were last allowed to run. It is not reset
-    /// after a round, because the next round may follow at once.
+    /// The time that the scheduler has spent choosing nodes for pods since it last yielded to other
+    /// async tasks. It is not reset after a batch of pods, because the next batch may follow at
+    /// once.
     time_slice_used: Duration,
 
     /// The victims of preemptions whose deletion the watch has not shown yet, by UID.
     evicting: HashMap<String, Arc<PodInfo>>,
-    /// The UIDs of the nominees that lost their reserved room to a pod with a higher priority.
-    /// The next attempt for such a pod corrects the nominated node in the pod's status.
+    /// The UIDs of the pending pods that had resources reserved on a node, but lost them to a pod
+    /// with a higher priority. When such a pod is scheduled again, its `status.nominatedNodeName`
+    /// is corrected.
     displaced_nominees: HashSet<String>,
 
-    /// The assumed pods that cannot be bound until their claims are bound.
+    /// The pods for which a node is chosen, but which cannot be bound to it until their
+    /// PersistentVolumeClaims are bound.
     waiting_for_claims: WaitingForClaims,
     /// Starts the watches that only some clusters need.
     optional_watches: OptionalWatches,
-    /// The pods that wait for a node, including the assumed pods.
+    /// The pods that wait for a node. A pod stays in this queue after its node is chosen, until the
+    /// watch shows the binding.
     queue: Queue,
     /// Shows which kinds of objects the cache contains completely.
     synced: SyncedKinds,
@@ -276,7 +287,7 @@ impl Scheduler {
     ) -> CacheRebuildReason {
         let mut updates = Vec::new();
         loop {
-            // Schedule the active pods for one round.
+            // Schedule a batch of the pods that are ready to be scheduled.
             let next_round = match self.run_scheduling_round().await {
                 Ok(next_round) => next_round,
                 Err(reason) => return reason,
@@ -288,25 +299,29 @@ impl Scheduler {
                 return CacheRebuildReason::OtherPanic;
             }
 
-            // Wait for updates or for a timer. If all lists are complete and some pods are still
-            // active, `next_round` is in the past, so the loop does not sleep.
+            // Wait for a message or for a timer. If the cache is fully loaded and more pods are
+            // ready to be scheduled, the time `next_round` is already in the past, so the loop does
+            // not sleep.
             let is_idle = self.synced.is_cache_complete() && !self.queue.has_active_pods();
             let next_claim_check = self.waiting_for_claims.next_check;
             tokio::select! {
-                // Poll the branches in order, so that rare events are not starved, and so that
-                // updates are applied before the next round.
+                // `biased` makes `select!` check its arms from top to bottom. So frequent events
+                // cannot starve the rare events at the top, and watch events are applied before
+                // more pods are scheduled.
                 biased;
 
                 // The task that writes Events finishes only if it panics.
                 _ = &mut self.event_writer => return CacheRebuildReason::OtherPanic,
 
-                // Retry a quarantined object only after all other pods have had their attempt.
+                // An object that caused a panic is ignored for a while. Try it again when that time
+                // is over, but only if no other pod is ready to be scheduled.
                 () = skiff_clock::sleep_until(quarantine.next_object_retry_time()), if is_idle => {
                     return CacheRebuildReason::QuarantineOver;
                 }
 
-                // A pod may have waited too long for its claims. Recording a storage change
-                // makes the next round check the waiting pods.
+                // A pod may have reached its timeout while waiting for a volume. The scheduler
+                // checks such waiting pods only after a change to storage or nodes, so record a
+                // storage change to trigger the check.
                 () = skiff_clock::sleep_until(next_claim_check.map(Into::into)) => {
                     self.waiting_for_claims.next_check = None;
                     self.changes.record(ClusterChangeKinds::STORAGE);
@@ -333,13 +348,13 @@ impl Scheduler {
         }
     }
 
-    /// Runs one round of scheduling. The round schedules the active pods, and the unschedulable
-    /// pods that recent changes may help.
+    /// Schedules one batch of pods: the pods that are ready to be scheduled, and the unschedulable
+    /// pods that may fit after recent changes in the cluster.
     ///
-    /// Returns the time at which the next round is due, or `None` if no pod is waiting for a timer
-    /// or an attempt.
+    /// Returns the time at which the next batch is due, or `None` if no pod is ready or waiting for
+    /// a timer.
     async fn run_scheduling_round(&mut self) -> Result<Option<Instant>, CacheRebuildReason> {
-        // Activate the pods whose timers have expired.
+        // Make the pods whose retry delay is over ready to be scheduled again.
         let now = Instant::now();
         let next_timer = self.queue.activate_due_pods(now);
 
@@ -348,12 +363,14 @@ impl Scheduler {
             return Ok(next_timer);
         }
 
-        // Bind the assumed pods whose claims have been bound in the meantime.
+        // Some pods already have a chosen node, but wait for their PersistentVolumeClaims. Bind
+        // these pods if their claims are bound now.
         if self.changes.kinds.intersects(ClusterChangeKinds::STORAGE | ClusterChangeKinds::NODE) {
             self.check_pods_waiting_for_claims();
         }
 
-        // Requeue the pods that the updates may help, and schedule the active pods.
+        // Requeue the unschedulable pods that may fit after the recent changes in the cluster. Then
+        // schedule the pods that are ready.
         self.requeue_unschedulable_pods(now);
         self.schedule_active_pods().await?;
 
@@ -372,14 +389,16 @@ impl Scheduler {
             return;
         }
 
-        // Find the nodes that have changed since the last check, and start a new record of changes.
+        // Find the nodes that have changed since the last check. Then reset `self.changes`, so that
+        // the next check sees only newer changes.
         let cluster = &self.cluster;
         let changed_nodes: Vec<usize> =
             cluster.nodes_changed_since(self.changes.checked_version).collect();
         self.changes =
             RecentChanges { kinds: ClusterChangeKinds::NONE, checked_version: cluster.version() };
 
-        // If many nodes have changed, a new attempt is cheaper than a check of each changed node.
+        // Before retrying an unschedulable pod, check whether it may fit on a changed node. Skip
+        // this check if many nodes have changed, because scheduling the pod again is then cheaper.
         let skip_check = changed_nodes.len() > MAX_CHECKED_NODES;
         let may_fit = |pod: &PodInfo| {
             skip_check || should_retry_pod_after_node_changes(pod, &changed_nodes, cluster)
@@ -387,8 +406,8 @@ impl Scheduler {
         self.queue.requeue_after_changes(changes, now, may_fit);
     }
 
-    /// Schedules one active pod after another, until no pod is active or the round's time is used
-    /// up.
+    /// Takes pods from the queue and schedules them one by one, until no pod is ready or
+    /// [`MAX_ROUND_DURATION`] has passed.
     async fn schedule_active_pods(&mut self) -> Result<(), CacheRebuildReason> {
         let round_start = Instant::now();
         let mut refused_replicas = UnschedulableReplicaCache::default();
@@ -398,7 +417,8 @@ impl Scheduler {
             let attempt_start = Instant::now();
             let old_nominated_node = self.cluster.nominated_node(&pod.uid).map(str::to_owned);
 
-            // Make one attempt. If it panics, the cache is rebuilt without this pod.
+            // Try to schedule the pod, and catch any panic. After a panic, the scheduler rebuilds
+            // its cache of the cluster without this pod.
             let describe_attempt = || PanicSuspectObject::for_placement(&pod).name;
             let attempt = || self.schedule_one(pod.clone(), &mut refused_replicas);
             let Ok(result) = catch(Work::Scheduling, describe_attempt, attempt) else {
@@ -432,10 +452,12 @@ impl Scheduler {
         pod: Arc<PodInfo>,
         refused_replicas: &mut UnschedulableReplicaCache,
     ) -> &'static str {
-        // If room is reserved for the pod, free that room, so that the pod itself can use it.
+        // An earlier preemption may have reserved resources for this pod on a node. Remove that
+        // reservation, so that the pod does not compete with itself for these resources.
         let nominated_node = self.cluster.withdraw(&pod.uid);
 
-        // If an equal replica was just refused, refuse this pod too, without another search.
+        // If an identical replica has just been found to fit on no node, mark this pod as
+        // unschedulable too, without checking the nodes again.
         if nominated_node.is_none()
             && let Some(replica) = refused_replicas.find_equivalent_unschedulable_pod(&pod)
         {
@@ -457,16 +479,17 @@ impl Scheduler {
                 return "unschedulable";
             }
         };
-        // Placing the pod changes the cluster, so the earlier refusals may no longer be valid.
+        // Forget which pods were found to be unschedulable. Placing this pod changes the cluster,
+        // so those results may no longer be valid.
         refused_replicas.clear();
 
-        // Assume: count the pod on its node at once, so that the next decision need not wait until
-        // the binding is written.
+        // Add the pod to its node in the cache at once (Kubernetes calls this "assuming" the pod).
+        // The next pod can then be scheduled without waiting until this pod's binding is written.
         let node = placement.node.clone();
         let volume_choices = self.reserve_node_for_pod(&pod, placement);
 
-        // Bind: write the binding in the background. If the pod has claims that wait for their
-        // first pod, these claims must be bound before the pod.
+        // Bind the pod to its node in a background task. If the pod has unbound claims with the
+        // mode `WaitForFirstConsumer`, bind these claims to volumes first.
         match volume_choices {
             None => self.start_binding(pod, node),
             Some(choices) => self.start_binding_claims(pod, node, choices),
@@ -474,8 +497,8 @@ impl Scheduler {
         "scheduled"
     }
 
-    /// Frees all room that the pod with this UID has in the cache, whether the pod is bound,
-    /// assumed or nominated.
+    /// Frees the node resources that the scheduler's cache counts for the pod with this UID. The
+    /// pod may run on the node, or the resources may only be reserved for it.
     fn free_room_of_pod(&mut self, uid: &str) {
         self.displaced_nominees.remove(uid);
         let was_nominated = self.cluster.withdraw(uid).is_some();
@@ -506,8 +529,8 @@ impl Scheduler {
         volume_choices
     }
 
-    /// Starts a background task that writes the binding of an assumed pod. If the binding fails,
-    /// the task tells the main loop.
+    /// Starts a background task that binds `pod` to the chosen `node` through the API. If the
+    /// binding fails, the task tells the main loop.
     fn start_binding(&mut self, pod: Arc<PodInfo>, node: String) {
         let updates_tx = self.updates_tx.clone();
         self.writes.start_write(WriteLane::Normal, pod, |binder, pod| async move {
@@ -558,8 +581,9 @@ impl Scheduler {
         self.report_unschedulable_if_changed(pod, reasons.message_with_note(&note), nomination);
     }
 
-    /// Writes `message` and the change of `nomination` to the pod's status in the background.
-    /// Nothing is written if the message was already reported and the nomination does not change.
+    /// Updates the status of an unschedulable pod in the background. `message` says why the pod has
+    /// no node, and `nomination` is the change to `status.nominatedNodeName`. Nothing is written if
+    /// neither has changed.
     fn report_unschedulable_if_changed(
         &mut self,
         pod: &Arc<PodInfo>,

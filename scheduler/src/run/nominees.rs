@@ -33,7 +33,8 @@ pub(super) enum PreemptionOutcome {
     Nominated,
     /// No eviction can make room for the pod, so the pod was reported as unschedulable.
     Impossible {
-        /// The reasons why no node fits the pod, and why preemption does not help.
+        /// The reasons why the pod fits on no node, and why evicting pods of lower priority would
+        /// not change that.
         reasons: Unschedulable,
         /// The changes in the cluster that may make the pod schedulable.
         hint: QueueingHint,
@@ -49,7 +50,8 @@ impl Scheduler {
         nominated_node: Option<String>,
         mut reasons: Unschedulable,
     ) -> PreemptionOutcome {
-        // Keep the pod's nomination while terminating pods are making room on the nominated node.
+        // An earlier preemption may have reserved a node for this pod. Keep that reservation while
+        // terminating pods are still freeing resources on the node.
         if let Some(node) = &nominated_node
             && self.is_room_being_freed(pod, node)
         {
@@ -92,8 +94,10 @@ impl Scheduler {
 
         let needs_room = hint.changes.intersects(ClusterChangeKinds::POD_GONE);
         if needs_room && cluster.has_pod_below_priority(pod.priority) {
-            // If some node has enough victims, the preemption failed because of a rule about other
-            // nodes or about volumes. The refusals do not show that rule, so any change may help.
+            // Check whether evicting pods of lower priority would free enough resources on some
+            // node. If so, the preemption failed because of a rule about volumes or about pods on
+            // other nodes. `reasons` does not say which rule, so retry the pod after every kind of
+            // change in the cluster.
             let all_nodes: Vec<usize> = (0..cluster.nodes().len()).collect();
             if should_retry_pod_after_node_changes(pod, &all_nodes, cluster) {
                 return QueueingHint { changes: ClusterChangeKinds::ALL, is_node_local: false };
@@ -102,11 +106,14 @@ impl Scheduler {
         hint
     }
 
-    /// Handles a pod for which no room is reserved any more, and returns the change that the pod's
-    /// `status.nominatedNodeName` needs.
+    /// Decides whether to clear `status.nominatedNodeName` of a pod for which no node is reserved
+    /// any more.
     ///
-    /// The field must be cleared if the pod had a `nominated_node` before this attempt, or if a pod
-    /// with a higher priority has displaced the pod.
+    /// The field must be cleared in two cases:
+    ///
+    /// - The pod had a `nominated_node` before the scheduler tried it this time.
+    /// - A pod with a higher priority has taken over the pod's reservation. This method also
+    ///   removes the record of that takeover.
     pub(super) fn end_nomination(
         &mut self,
         pod: &PodInfo,
@@ -120,8 +127,9 @@ impl Scheduler {
         }
     }
 
-    /// Checks whether the last attempt has ended the nomination of `pod` for `old_node`. If so,
-    /// lets other pods use the room that was reserved on that node.
+    /// Call this after trying to schedule a `pod` for which a preemption had reserved resources on
+    /// `old_node`. If that reservation has ended, other pods are retried, because they can now use
+    /// these resources.
     pub(super) fn handle_ended_node_reservation(
         &mut self,
         pod: Arc<PodInfo>,
@@ -133,8 +141,8 @@ impl Scheduler {
         }
         self.changes.record(ClusterChangeKinds::POD_GONE);
 
-        // Nominees could push each other from node to node without end. So a nominee that has lost
-        // its node and was not placed must wait for a back-off.
+        // A pod that has lost its reserved node and was not placed must wait for a back-off.
+        // Otherwise, preempting pods could push each other from node to node without end.
         let was_placed = self.cluster.pods_by_uid(&pod.uid).is_some();
         if !was_placed {
             self.queue.back_off(pod, now);
@@ -146,7 +154,8 @@ impl Scheduler {
     fn apply_preemption(&mut self, pod: &Arc<PodInfo>, plan: Preemption, reasons: &Unschedulable) {
         let Preemption { node, victims } = plan;
 
-        // The node's nominees with a lower priority lose their room, and are scheduled again.
+        // Other pending pods may have resources reserved on this node. Those with a lower priority
+        // lose their reservation, and are scheduled again.
         let nominees = match self.cluster.node(&node) {
             Some(node) => node.nominees.clone(),
             None => Vec::new(),
@@ -169,7 +178,8 @@ impl Scheduler {
             self.evicting.insert(victim.uid.clone(), victim.clone());
         }
 
-        // Reserve the room of the victims for the preempting pod.
+        // Reserve the node for the preempting pod, so that it gets the resources that the evicted
+        // pods will free.
         self.displaced_nominees.remove(&pod.uid);
         self.cluster.nominate(pod.clone(), &node);
 

@@ -22,15 +22,17 @@ use crate::pod_info::{PodInfo, controlling_owner};
 /// the work panics.
 #[derive(Debug)]
 pub(super) struct PanicSuspectObject {
-    /// The key under which the object is quarantined, which is usually the object's UID. Pending
-    /// replicas use the UID of their owner, because all of them would cause the same panic.
+    /// The key by which the scheduler ignores the object after a panic. It is usually the object's
+    /// UID. For a pending pod with an owner, such as a ReplicaSet, it is the owner's UID, because
+    /// all pending pods of that owner would cause the same panic.
     key: String,
     /// A description of the object for the log, with its kind, namespace and name.
     pub(super) name: String,
 }
 
 impl PanicSuspectObject {
-    /// Identifies the attempt to choose a node for a pending `pod`.
+    /// Identifies a pending `pod` for which the scheduler is choosing a node. If that work panics,
+    /// the scheduler ignores the pod for a while.
     pub(super) fn for_placement(pod: &PodInfo) -> Self {
         let key = pod.owner.as_ref().unwrap_or(&pod.uid).clone();
         Self { key, name: format!("placement of Pod {}/{}", pod.namespace, pod.name) }
@@ -43,8 +45,9 @@ impl PanicSuspectObject {
         Some(Self { key: object.uid()?, name })
     }
 
-    /// Identifies a pod from a watch event or a question. A pending pod is quarantined together
-    /// with the other pending pods of its owner.
+    /// Identifies `pod`, so that the scheduler can ignore it for a while if handling it causes a
+    /// panic. A pending pod is ignored together with the other pending pods of its owner, such as a
+    /// ReplicaSet.
     pub(super) fn from_api_pod(pod: &Pod) -> Option<Self> {
         let mut subject = Self::for_object(pod)?;
 
@@ -59,16 +62,20 @@ impl PanicSuspectObject {
 /// The objects that have recently caused a panic in the scheduler.
 #[derive(Default)]
 pub(super) struct ObjectsIgnoredAfterPanic {
-    /// The panic history of each object, by the key of its [`PanicSuspectObject`].
+    /// For each object that has caused a panic, until when the scheduler ignores it. The map's key
+    /// is the UID of the object or of its owner.
     entries: HashMap<String, IgnoredObjectState>,
 }
 
-/// The quarantine state of one object that has caused a panic.
+/// The scheduler ignores an object for a while after the object has caused a panic. This struct
+/// tracks that period for one object.
 #[derive(Default)]
 struct IgnoredObjectState {
-    /// Computes the length of the object's next quarantine, which grows with each panic.
+    /// Computes how long the scheduler ignores the object after its next panic. The time grows with
+    /// each panic.
     backoff: Backoff,
-    /// The time at which the object's quarantine is over, or `None` if the object was released.
+    /// The time until which the scheduler ignores the object, or `None` if the object is no longer
+    /// ignored.
     release_time: Option<Instant>,
 }
 
@@ -81,24 +88,27 @@ impl ObjectsIgnoredAfterPanic {
         entry.release_time = Some(skiff_clock::after(now, duration));
     }
 
-    /// Returns `true` if the object is in quarantine, so that the scheduler must ignore it.
+    /// Returns `true` if the scheduler must currently ignore this object, because the object has
+    /// recently caused a panic.
     pub(super) fn is_object_ignored(&self, subject: &PanicSuspectObject) -> bool {
         self.entries.get(&subject.key).is_some_and(|entry| entry.release_time.is_some())
     }
 
-    /// Returns the earliest time at which the quarantine of an object is over, or `None` if no
-    /// object is in quarantine.
+    /// Objects that have caused a panic are ignored for a while. Returns the earliest time at which
+    /// one of them may be tried again, or `None` if no object is ignored.
     pub(super) fn next_object_retry_time(&self) -> Option<Instant> {
         self.entries.values().filter_map(|entry| entry.release_time).min()
     }
 
-    /// Releases the objects whose quarantine is over.
+    /// Objects that have caused a panic are ignored for a while. Stops ignoring the objects for
+    /// which this time is over.
     pub(super) fn stop_ignoring_objects_after_backoff(&mut self) {
         self.entries.retain(|_, entry| {
             if entry.release_time.is_some_and(|time| time <= Instant::now()) {
                 entry.release_time = None;
             }
-            // Keep the entry of a recent panic, so that the next quarantine will be longer.
+            // Remember an object whose panic was recent, so that it is ignored for longer if it
+            // causes another panic.
             entry.backoff.is_recent()
         });
     }

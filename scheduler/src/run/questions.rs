@@ -8,12 +8,13 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::scheduling::Explanation;
 use tokio::sync::{mpsc, oneshot};
 
-/// The capacity of the channel that carries questions. When the channel is full, callers wait.
+/// The capacity of the channel through which users ask the scheduler why a pod has or lacks a node.
+/// When the channel is full, callers wait.
 const QUESTION_CHANNEL_CAPACITY: usize = 16;
 
 /// A request to explain why a pod has its node, or why it has no node.
 pub(super) struct Question {
-    /// The pod that the user asks about.
+    /// The pod whose scheduling the user wants to have explained.
     pub(super) pod: Box<Pod>,
     /// The channel through which the main loop sends its explanation back.
     pub(super) answer_tx: oneshot::Sender<Explanation>,
@@ -23,11 +24,13 @@ pub(super) struct Question {
 #[derive(Clone)]
 pub struct Explainer(mpsc::Sender<Question>);
 
-/// The scheduler's end of the channel through which [`Explainer`]s send their questions.
+/// The scheduler's end of the channel through which [`Explainer`]s ask why a pod has its node, or
+/// why it has no node.
 pub struct Questions(mpsc::Receiver<Question>);
 
 impl Explainer {
-    /// Creates an `Explainer`, and the receiver of its questions, which the scheduler needs.
+    /// Creates a channel for asking why a pod has or lacks a node. Returns the sending end as an
+    /// `Explainer`, and the receiving end, which must be given to the scheduler.
     pub fn new() -> (Self, Questions) {
         let (questions_tx, questions_rx) = mpsc::channel(QUESTION_CHANNEL_CAPACITY);
         (Self(questions_tx), Questions(questions_rx))
@@ -44,7 +47,8 @@ impl Explainer {
 }
 
 impl Questions {
-    /// Waits for the next question. Returns `None` if all [`Explainer`]s have been dropped.
+    /// Waits until a user asks to have the scheduling of a pod explained. Returns `None` if all
+    /// [`Explainer`]s have been dropped.
     pub(super) async fn recv(&mut self) -> Option<Question> {
         self.0.recv().await
     }

@@ -12,11 +12,11 @@ use crate::place::Unschedulable;
 use crate::pod_info::PodInfo;
 use crate::queue::QueueingHint;
 
-/// The most recently refused pod of each group of replicas.
+/// For each group of replicas, the last pod that was found to fit on no node.
 #[derive(Default)]
 pub(super) struct UnschedulableReplicaCache {
-    /// The refused pods, by the memory address of their spec. Replicas share one copy of their
-    /// spec, so they have the same address.
+    /// The pods that fit on no node, by the memory address of their spec. Replicas share one copy
+    /// of their spec, so they have the same address.
     by_spec_address: HashMap<usize, UnschedulableReplica>,
 }
 
@@ -30,7 +30,8 @@ pub(super) struct UnschedulableReplica {
 }
 
 impl UnschedulableReplicaCache {
-    /// Returns a refused pod that has the same labels and requirements as `pod`, if there is one.
+    /// Among the pods that are known to fit on no node, finds one with the same labels and
+    /// scheduling requirements as `pod`.
     pub(super) fn find_equivalent_unschedulable_pod(
         &self,
         pod: &PodInfo,
@@ -46,7 +47,8 @@ impl UnschedulableReplicaCache {
         self.by_spec_address.insert(address, UnschedulableReplica { pod, reasons, hint });
     }
 
-    /// Forgets all refused pods. Call this method when the cluster has changed.
+    /// Forgets which pods were found to fit on no node. Call this method when the cluster has
+    /// changed.
     pub(super) fn clear(&mut self) {
         self.by_spec_address.clear();
     }

@@ -31,7 +31,8 @@ pub async fn run(
     let mut backoff = Backoff::default();
     let schedule_forever = async {
         loop {
-            // Each iteration starts with an empty cache. Only the quarantine is carried over.
+            // Each iteration runs the scheduler with an empty cache. It keeps only `quarantine`,
+            // which lists the objects to ignore because they caused a panic.
             let reason =
                 schedule_until_cache_rebuild(client.clone(), &mut questions, &quarantine).await;
             match reason {
@@ -63,7 +64,8 @@ async fn schedule_until_cache_rebuild(
     let mut scheduler = Scheduler::new(client.clone(), updates_tx.clone());
     scheduler.optional_watches.spawn(&mut watches, client, updates_tx.clone());
 
-    // Run the main loop until it requests a rebuild, or until it or one of the watches panics.
+    // Run the main loop until it requests a rebuild of the scheduler's cache, or until the loop or
+    // one of the watches panics.
     let main_loop = scheduler.run_main_loop(updates_rx, quarantine);
     let reason = tokio::select! {
         result = guard(Work::Scheduling, || "the main loop".into(), main_loop) => {
@@ -115,7 +117,8 @@ fn spawn_required_watches(
     watches.spawn(watch_kind(client.clone(), all(), MainLoopMessage::Service, updates_tx.clone()));
 }
 
-/// Passes the questions of users to the main loop. Returns only if the main loop has stopped.
+/// Users can ask why a pod has or lacks a node. This function passes these requests to the
+/// scheduler's main loop. It returns only if the main loop has stopped.
 async fn forward_pod_explanation_requests(
     questions: &mut Questions,
     updates_tx: &mpsc::Sender<MainLoopMessage>,
@@ -125,7 +128,8 @@ async fn forward_pod_explanation_requests(
             return;
         }
     }
-    // No more questions can arrive. Wait forever, because returning would restart the scheduler.
+    // All senders are dropped, so no user can request an explanation of a pod's scheduling any
+    // more. Wait forever, because returning would restart the scheduler.
     std::future::pending().await
 }
 
@@ -134,7 +138,8 @@ async fn forward_pod_explanation_requests(
 /// Each token serves as a signal that is given once: cancelling the token *starts* its watch.
 #[derive(Default)]
 pub(super) struct OptionalWatches {
-    /// The signal that starts the watches of the kinds of CSI.
+    /// The signal that starts the watches of CSIDriver, CSINode, CSIStorageCapacity and
+    /// VolumeAttachment objects.
     csi_needed: CancellationToken,
     /// The signal that starts the watch of the Events about claims.
     claim_events_needed: CancellationToken,
@@ -151,7 +156,8 @@ impl OptionalWatches {
         self.claim_events_needed.cancel();
     }
 
-    /// Spawns the tasks of the optional watches. Each task does nothing until it gets its signal.
+    /// Spawns the tasks for the watches that only some clusters need. Each task stays idle until
+    /// [`Self::start_csi_watches`] or [`Self::start_claim_event_watch`] starts its watch.
     fn spawn(
         &self,
         watches: &mut JoinSet<()>,
@@ -181,7 +187,8 @@ fn start_when_needed(
     })
 }
 
-/// Watches the four kinds of CSI, and sends their events to the main loop.
+/// Watches the CSIDriver, CSINode, CSIStorageCapacity and VolumeAttachment objects, and sends their
+/// changes to the scheduler's main loop.
 async fn watch_csi_kinds(client: Client, updates_tx: mpsc::Sender<MainLoopMessage>) {
     let all = watcher::Config::default;
     let drivers = watch_kind(

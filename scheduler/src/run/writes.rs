@@ -1,13 +1,13 @@
-//! Runs the scheduler's API writes in background tasks, so that decisions never wait for the API
+//! Runs the scheduler's API writes in background tasks, so that scheduling never waits for the API
 //! server.
 //!
-//! Writes for different pods run concurrently, but the writes for one pod run one at a time,
-//! because their order matters. If the report that no node fits a pod were written after the pod's
+//! Writes for different pods run concurrently. The writes for one pod run one at a time, because
+//! their order matters. For example, if the status "unschedulable" were written after the pod's
 //! binding, a bound pod would be marked as unschedulable.
 //!
-//! So each pod has a slot for one unwritten report, and every write for the pod first sends the
-//! report from that slot. A newer report replaces the report in the slot. In this way, no long
-//! queue of reports can delay the binding.
+//! Each pod therefore has at most one such status update waiting in memory. Every write for the pod
+//! first sends this waiting update. A newer status update replaces the waiting one, so status
+//! updates cannot pile up and delay the binding.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -22,8 +22,9 @@ use super::MainLoopMessage;
 use crate::bind::{RefusalReport, SchedulingDecisionWriter};
 use crate::pod_info::PodInfo;
 
-/// The maximum number of concurrent writes, not counting preemptions. Further writes wait. The
-/// decisions behind the waiting writes are already in the cache, so no pod is scheduled twice.
+/// The maximum number of API writes that the scheduler runs at the same time, not counting
+/// preemptions. Further writes wait. The cache already shows a pod on its chosen node while its
+/// binding waits, so no pod is scheduled twice.
 const MAX_CONCURRENT_WRITES: usize = 128;
 /// The maximum number of preemptions whose evictions are written concurrently.
 const MAX_CONCURRENT_PREEMPTIONS: usize = 8;
@@ -32,13 +33,15 @@ const MAX_CONCURRENT_PREEMPTIONS: usize = 8;
 /// compiled only once, and not for each type of future.
 pub(super) type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Selects the concurrency limit for which a write waits. Writes in one lane do not wait for the
-/// permits of the other lane.
+/// The group to which an API write of the scheduler belongs. Each group has its own limit on
+/// concurrent writes, so a write never waits because the other group is at its limit.
 #[derive(Clone, Copy)]
 pub(super) enum WriteLane {
-    /// The lane for bindings, choices of volumes and status reports.
+    /// Ordinary API writes: binding a pod to a node, choosing volumes for its claims, and updating
+    /// its status.
     Normal,
-    /// The lane for preemptions, which must not wait behind the bindings of other pods.
+    /// API writes that evict pods for a preemption. They must not wait behind the bindings of other
+    /// pods.
     Urgent,
 }
 
@@ -47,7 +50,8 @@ pub(super) enum WriteLane {
 struct PodWriteState {
     /// The lock that a task holds while it writes, so that the pod's writes run one at a time.
     write_lock: tokio::sync::Mutex<()>,
-    /// The newest report about the pod that is not written yet. The pod's next write sends it.
+    /// The newest explanation why the pod is unschedulable, if it is not in the pod's status yet.
+    /// The next background task for this pod writes it to the status first.
     unwritten_report: Mutex<Option<PendingPodStatusUpdate>>,
 }
 
@@ -60,15 +64,18 @@ struct PendingPodStatusUpdate {
 /// The scheduler's API writes that are running or waiting in background tasks.
 pub(super) struct BackgroundWrites {
     binder: SchedulingDecisionWriter,
-    /// The channel through which a task tells the main loop that a report could not be written.
+    /// The channel through which a background task tells the main loop that it could not update the
+    /// status of an unschedulable pod.
     updates_tx: mpsc::Sender<MainLoopMessage>,
-    /// Limits the number of concurrent writes in the normal lane.
+    /// Limits the number of concurrent API writes, apart from the evictions for preemptions.
     normal_permits: Arc<Semaphore>,
-    /// Limits the number of concurrent writes in the urgent lane.
+    /// Limits the number of preemptions that evict pods at the same time.
     urgent_permits: Arc<Semaphore>,
-    /// The tasks of all unfinished writes. Each task returns the UID of the pod for which it wrote.
+    /// The background tasks that send API requests for pods, such as bindings and status updates.
+    /// Each task returns the UID of its pod.
     tasks: JoinSet<String>,
-    /// The shared write state of each pod that has a task, by the pod's UID.
+    /// The lock and the unsent status update that a pod's background API writes share, by the pod's
+    /// UID. Only pods with such writes have an entry.
     pods: HashMap<String, Arc<PodWriteState>>,
 }
 
@@ -87,18 +94,20 @@ impl BackgroundWrites {
         }
     }
 
-    /// Writes the report about why `pod` has no node in the background. The report is written
-    /// before any later write for the same pod.
+    /// Lets a background task update the status of `pod` with the reason why the pod is
+    /// unschedulable. This update is sent before any later API write for the same pod.
     pub(super) fn report_refusal(&mut self, pod: &Arc<PodInfo>, mut refusal: RefusalReport) {
         let state = self.pods.entry(pod.uid.clone()).or_default().clone();
         let mut slot = state.unwritten_report.lock();
 
         if let Some(earlier) = slot.take() {
-            // A task is already waiting to send the earlier report. It will send this one instead.
+            // An earlier status update for this pod has not been sent yet, so a task is already
+            // waiting to send it. Merge both updates, and let that task send the result.
             refusal.merge_earlier_report(earlier.refusal);
         } else {
-            // Every write first sends the report from the slot, so an empty write is enough. The
-            // new task cannot see the slot until this function has filled and unlocked it.
+            // Start a task that has no write of its own. This is enough, because every task first
+            // sends the pod's waiting status update. The task cannot read `unwritten_report` until
+            // this function has filled and unlocked it.
             self.start_write(WriteLane::Normal, pod.clone(), |_, _| async {});
         }
         *slot = Some(PendingPodStatusUpdate { pod: pod.clone(), refusal });
@@ -128,11 +137,13 @@ impl BackgroundWrites {
         let state = self.pods.entry(uid.clone()).or_default().clone();
 
         let task = async move {
-            // Wait until the lane has a free permit, and no other write for the pod is running.
+            // Wait until the limit on concurrent API writes allows one more write. Then wait until
+            // no other write for this pod is running.
             let _permit = permits.acquire().await;
             let _write_guard = state.write_lock.lock().await;
 
-            // Send the pod's unwritten report first, so that it cannot arrive after a binding.
+            // If a status update that marks the pod as unschedulable is waiting, send it first, so
+            // that it cannot arrive after the pod's binding.
             let unwritten_report = state.unwritten_report.lock().take();
             if let Some(PendingPodStatusUpdate { pod, refusal }) = unwritten_report {
                 let succeeded = binder.report_pod_unschedulable(&pod, refusal).await;
@@ -165,16 +176,19 @@ impl BackgroundWrites {
         Ok(())
     }
 
-    /// Removes the write state of the pod with this UID, unless another task still uses the state.
+    /// Removes the entry in `self.pods` for the pod with this UID, unless a background task for
+    /// this pod still uses the entry.
     fn forget_pod_if_idle(&mut self, uid: &str) {
-        // Each of the pod's tasks has a reference to the state, and the map has one more.
+        // The pod's `PodWriteState` has one reference in `self.pods`, and one in each background
+        // task for the pod. So a count of 1 means that no task is left.
         let is_idle = self.pods.get(uid).is_some_and(|state| Arc::strong_count(state) == 1);
         if is_idle {
             self.pods.remove(uid);
         }
     }
 
-    /// Returns the number of write tasks that have not been collected yet.
+    /// Returns the number of background write tasks, including finished tasks whose result has not
+    /// been read yet.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.tasks.len()

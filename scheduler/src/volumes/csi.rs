@@ -36,7 +36,8 @@ pub(crate) struct CsiCache {
 }
 
 impl CsiCache {
-    /// Applies a change from one of the watches, and keeps only the data that scheduling needs.
+    /// Updates the cache from a watch event about a CSIDriver, CSINode, CSIStorageCapacity or
+    /// VolumeAttachment. Keeps only the data that scheduling needs.
     pub(crate) fn apply(&mut self, change: CsiChange) {
         let key_in_group =
             |group: &str, uid: &Option<String>| Key::new(group, uid.as_deref().unwrap_or_default());
@@ -70,7 +71,8 @@ impl CsiCache {
         }
     }
 
-    /// Returns `true` if the watches have delivered the complete lists of all four kinds.
+    /// Returns `true` if the watches have delivered the complete lists of CSIDriver, CSINode,
+    /// CSIStorageCapacity and VolumeAttachment objects.
     pub(crate) fn is_listed(&self) -> bool {
         self.drivers_with_capacity.is_listed
             && self.volume_limits.is_listed
@@ -122,8 +124,9 @@ impl Volumes {
         false
     }
 
-    /// Returns the ID of the claim's volume. If the claim has no known volume yet, the ID consists
-    /// of the provisioner and the claim's UID.
+    /// Returns the pair of CSI driver name and volume handle that identifies the claim's volume. If
+    /// the claim has no known volume yet, returns the provisioner's name and the claim's UID
+    /// instead.
     fn csi_volume_id_of_claim<'a>(
         &'a self,
         claim: &'a PersistentVolumeClaim,
@@ -152,7 +155,9 @@ impl Volumes {
             return true;
         }
 
-        // If the claim has a selected node, its own volume may already have used up the capacity.
+        // Skip the check for free storage if a node is already selected for the claim. The CSI
+        // driver may have created the claim's volume already, and subtracted its size from the free
+        // storage that it reports.
         if claim_annotation(claim, SELECTED_NODE).is_some() {
             return true;
         }
@@ -165,7 +170,8 @@ impl Volumes {
         let class_name = class_of_claim(claim).unwrap_or_default();
         let mut capacities = self.csi.capacities.values_in_group(class_name);
         capacities.any(|(node_selector, largest_volume)| {
-            // `None` is smaller than any size, so a claim without a valid request always has room.
+            // If the claim requests no valid size, `requested_size` is `None`. `None` compares as
+            // smaller than any `Some`, so any amount of free storage is then enough.
             let is_large_enough = Some(*largest_volume) >= requested_size;
             is_large_enough && node_selector.matches(|key| node.label(key))
         })

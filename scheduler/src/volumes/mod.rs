@@ -38,7 +38,8 @@ use crate::pod_info::PodInfo;
 pub type ClaimKey = (String, String);
 
 /// The scheduler's cache of PersistentVolumeClaims, PersistentVolumes and StorageClasses. It also
-/// contains the scheduler's choices for claims that no watch has confirmed yet.
+/// remembers which volume or node the scheduler has chosen for a claim, until a watch confirms that
+/// choice.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
     claims: HashMap<ClaimKey, Arc<PersistentVolumeClaim>>,
@@ -66,14 +67,15 @@ struct UnconfirmedVolumeChoice {
 /// written to the API.
 #[derive(Debug, Clone)]
 pub enum Choice {
-    /// Reserves an existing free volume for the claim.
+    /// Reserves an existing, unused PersistentVolume (the second field) for the
+    /// PersistentVolumeClaim (the first field).
     Take(Arc<PersistentVolumeClaim>, Arc<PersistentVolume>),
     /// Lets the provisioner create a new volume for the claim, on the node with this name.
     Provision(Arc<PersistentVolumeClaim>, String),
 }
 
 impl Choice {
-    /// Returns the namespace and name of the claim that this choice is for.
+    /// Returns the namespace and name of the PersistentVolumeClaim that is to get a volume.
     pub fn claim(&self) -> ClaimKey {
         let (Self::Take(claim, _) | Self::Provision(claim, _)) = self;
         claim_key(claim)
@@ -101,7 +103,7 @@ pub(crate) enum ClaimError {
     Unbound,
 }
 
-/// The requirements that a pod's PersistentVolumeClaims place on the pod's node.
+/// The conditions that a node must meet so that a pod can use its PersistentVolumeClaims there.
 #[derive(Debug, Default)]
 pub struct Wants<'a> {
     /// The volumes of the claims that are already bound.
@@ -164,8 +166,9 @@ pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
 }
 
 impl Volumes {
-    /// Adds or replaces a claim. The assumed choice for the claim is dropped when the claim is
-    /// bound, or when the provisioner rejects the selected node.
+    /// Adds or replaces a PersistentVolumeClaim in the cache. If the claim is now bound, or the
+    /// provisioner has rejected the selected node, also forgets which volume or node the scheduler
+    /// chose for the claim.
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = claim_key(&claim);
         // A provisioner rejects the selected node by removing the claim's annotation.
@@ -183,7 +186,8 @@ impl Volumes {
         self.claims.insert(key, Arc::new(claim));
     }
 
-    /// Removes a claim, together with its assumed choice and its recorded Events.
+    /// Removes a PersistentVolumeClaim from the cache. Also forgets the claim's Events, and which
+    /// volume or node the scheduler chose for the claim.
     pub fn remove_claim(&mut self, claim: &PersistentVolumeClaim) {
         let key = claim_key(claim);
         self.assumed.remove(&key);
@@ -191,8 +195,8 @@ impl Volumes {
         self.claims.remove(&key);
     }
 
-    /// Adds or replaces a volume. If the volume is no longer reserved for the same claim, the
-    /// assumed choice of this volume is dropped.
+    /// Adds or replaces a PersistentVolume in the cache. If the volume was reserved for a claim and
+    /// no longer is, also forgets that the scheduler chose this volume for a claim.
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let old_volume = self.volumes.get(&name);
@@ -238,14 +242,16 @@ impl Volumes {
         self.nodes_without_directory.remove(name);
     }
 
-    /// Removes all claims before the claims are listed again. The assumed choices are removed too,
-    /// because the watch may have missed the change that ends an assumption.
+    /// Removes all PersistentVolumeClaims from the cache, before the watch lists them again. Also
+    /// forgets which volumes and nodes the scheduler chose for claims, because the watch may have
+    /// missed the event that confirms or rejects such a choice.
     pub fn clear_claims(&mut self) {
         self.claims.clear();
         self.assumed.clear();
     }
 
-    /// Removes all volumes and all assumed choices, before the volumes are listed again.
+    /// Removes all PersistentVolumes from the cache, before the watch lists them again. Also
+    /// forgets which volumes and nodes the scheduler chose for claims.
     pub fn clear_volumes(&mut self) {
         self.volumes.clear();
         self.assumed.clear();
@@ -256,8 +262,9 @@ impl Volumes {
         self.classes.clear();
     }
 
-    /// Records the `choices` for a pod on `node` in the cache, so that other decisions respect them
-    /// until a watch confirms them.
+    /// Remembers how each unbound claim of a pod on `node` will get its volume. Until a watch
+    /// confirms these `choices`, the scheduler treats them as already made when it places other
+    /// pods.
     pub fn assume(&mut self, node: &str, choices: &[Choice]) {
         for choice in choices {
             let volume = match choice {
@@ -269,15 +276,16 @@ impl Volumes {
         }
     }
 
-    /// Drops the assumed choices for these `claims`, after the choices could not be written to the
-    /// API.
+    /// Forgets which volume or node the scheduler chose for each of these `claims`. Call this if
+    /// writing these choices to the API has failed.
     pub fn forget_assumed(&mut self, claims: impl IntoIterator<Item = ClaimKey>) {
         for claim in claims {
             self.assumed.remove(&claim);
         }
     }
 
-    /// Returns `true` if one of the pod's claims has a choice that no watch has confirmed yet.
+    /// Returns `true` if the scheduler has chosen a volume or a node for one of the pod's claims,
+    /// and no watch has confirmed this yet.
     pub fn has_assumed(&self, pod: &PodInfo) -> bool {
         claims_of(pod).any(|claim| self.assumed.contains_key(&claim))
     }
@@ -297,11 +305,12 @@ impl Volumes {
         })
     }
 
-    /// Returns what the claims of `pod` require of a node. The error is the reason why no node can
-    /// meet these requirements.
+    /// Returns the conditions that a node must meet for the PersistentVolumeClaims of `pod`. Fails
+    /// if a claim has a problem that rules out every node.
     ///
-    /// `pods` are the pods that could already use a `ReadWriteOncePod` claim: all pods that have a
-    /// node, and the nominees that have at least the priority of `pod`.
+    /// `pods` is used to check whether another pod already uses a `ReadWriteOncePod` claim. It must
+    /// contain all pods that have a node. It must also contain the pending pods for which a
+    /// preemption has reserved a node, if they have at least the priority of `pod`.
     pub(crate) fn node_requirements_of_pod_claims<'a>(
         &'a self,
         pod: &PodInfo,
@@ -339,8 +348,8 @@ impl Volumes {
         Ok(requirements)
     }
 
-    /// Returns the volume of the bound `claim`, whose name is `name`. Fails if the volume is lost,
-    /// or if a transfer blocks the volume.
+    /// Returns the PersistentVolume to which `claim` is bound. `name` is the claim's name. Fails if
+    /// the volume is lost, or if pods cannot use it while Skiff transfers its data.
     fn find_bound_volume(
         &self,
         claim: &PersistentVolumeClaim,
@@ -376,8 +385,11 @@ impl Volumes {
             return Err(ClaimError::Deleting(name.clone()));
         }
 
-        // An ephemeral claim may still belong to an earlier pod with the same name, and will then be
-        // deleted soon. If the new pod were bound now, nobody would select a node for its own claim.
+        // Reject the claim of an ephemeral volume if this pod does not own it. It may belong to an
+        // earlier pod with the same name, and will then be replaced soon.
+        //
+        // The new pod must stay pending until then. The scheduler selects a node only for the
+        // claims of pending pods, so it would never do so for the new claim of a bound pod.
         let mut owners = claim.metadata.owner_references.iter().flatten();
         let is_owned_by_pod =
             owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
@@ -403,8 +415,9 @@ impl Volumes {
     ///
     /// During preemption, `node` may be a simulated node from which the victims were removed.
     pub fn filter(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<(), Refusal> {
-        // A pod that uses a `ReadWriteOncePod` claim blocks the claim, unless preemption has removed
-        // that pod from the simulated node.
+        // Refuse the node if another pod uses one of the `ReadWriteOncePod` claims, unless that pod
+        // would be evicted. To test an eviction, preemption passes a copy of the node from which
+        // that pod was removed.
         let is_victim = |other: &Arc<PodInfo>| {
             let is_bound_here = other.node.as_deref() == Some(node.name());
             is_bound_here && !node.pods.iter().any(|pod| pod.uid == other.uid)
@@ -432,10 +445,12 @@ impl Volumes {
         Ok(())
     }
 
-    /// Chooses a free or a new volume on `node` for each claim that waits for its first pod.
+    /// Chooses an existing or a new volume on `node` for each unbound claim with the mode
+    /// `WaitForFirstConsumer`.
     ///
-    /// A claim that already has an assumed choice needs no new choice. Such a claim can be used
-    /// only on its assumed node, unless its volume is shared between nodes.
+    /// A claim is skipped if the scheduler has already chosen a volume or a node for it. Such a
+    /// claim can be used only on the node that was chosen then, unless its volume is shared between
+    /// nodes.
     pub fn choose(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<Vec<Choice>, Refusal> {
         let mut choices = Vec::new();
         let mut taken_volumes: BTreeSet<&str> =
@@ -469,8 +484,9 @@ impl Volumes {
         Ok(choices)
     }
 
-    /// Returns `true` if a pod on `node` can use `claim`, for which the scheduler has already made
-    /// the choice `assumed`.
+    /// Returns `true` if a pod on `node` can use `claim`. The scheduler has already chosen a node,
+    /// and possibly a volume, for this claim. The parameter `assumed` describes that earlier
+    /// choice.
     fn is_chosen_volume_usable_on_node(
         &self,
         claim: &PersistentVolumeClaim,
@@ -511,7 +527,8 @@ impl Volumes {
         let is_accessible = |volume: &PersistentVolume| is_accessible_from(volume, node);
         let volume = best_match(claim, free_volumes, Place::Reached(&is_accessible))?;
 
-        // A free volume does not contain the data of the claim's data source.
+        // A claim with a `dataSource` needs a new volume that is filled from this source. An
+        // existing volume lacks that data, so use it only if it is already reserved for this claim.
         if !is_bound_to(volume, claim) && self.must_be_filled_from_data_source(claim) {
             return None;
         }
@@ -573,8 +590,9 @@ fn is_in_allowed_topologies(class: &StorageClass, node: &NodeInfo) -> bool {
 fn is_node_in_volume_zone(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     const ZONE: &str = "topology.kubernetes.io/zone";
     const REGION: &str = "topology.kubernetes.io/region";
-    // The zone and region labels also have deprecated names. Each pair contains a label's name and
-    // the current name of that label.
+    // The zone and region labels also have deprecated names. In each pair below, the first name is
+    // the label to read from the volume. The second is its current name, which is tried if the node
+    // has no label with the first name.
     let keys = [
         (ZONE, ZONE),
         (REGION, REGION),

@@ -58,8 +58,9 @@ impl Volumes {
         let reason = event.reason.as_deref();
         let is_event_deleted = matches!(change, Change::Delete(_));
 
-        // The summary is no longer needed when the claim is bound. If the claim is not in the cache,
-        // the summary is kept until the Event is deleted.
+        // `self.events` has a summary of the Events about each unbound claim. Remove this claim's
+        // summary once the claim is bound. If the claim is not in the cache, remove the summary
+        // when the Event is deleted.
         let claim = self.claims.get(&(namespace.clone(), name));
         let is_summary_obsolete = match claim {
             Some(claim) if claim.metadata.uid == involved_object.uid => is_bound(claim),
@@ -83,8 +84,10 @@ impl Volumes {
                 warning.filter(|(warning_revision, _)| *warning_revision > revision);
         }
 
-        // Two warnings are ignored. An unknown parameter does not stop the local provisioner. A missing
-        // StorageClass is detected in the cache, because its Event remains after the class is created.
+        // Remember the newest warning Event about the claim, but ignore two kinds of warnings:
+        // - An unknown parameter, because it does not stop Skiff's local provisioner.
+        // - A missing StorageClass, because this Event remains after the class is created. The
+        //   scheduler looks for the class in its own cache instead.
         let is_warning = event.type_.as_deref() == Some("Warning");
         let is_ignored = reason == Some("UnknownParameter") || message.starts_with("storageclass.");
         if !is_event_deleted && is_warning && !is_ignored {
@@ -158,8 +161,8 @@ impl Volumes {
             return None;
         }
 
-        // A claim that waits for its first pod is reported only after the provisioner has had some
-        // time to work. Any other claim is reported at once.
+        // For a claim with the mode `WaitForFirstConsumer`, give the provisioner some time before
+        // telling the user about a problem. For any other claim, return the problem at once.
         let is_provisioner_running = events.has_provisioning_started || is_built_in(provisioner);
         let timeout = if is_provisioner_running { PROVISION_TIMEOUT } else { START_TIMEOUT };
         if waited < timeout && self.waits_for_first_consumer(claim) {
