@@ -176,7 +176,7 @@ async fn choose_id_and_remove_duplicates(
             tracing::warn!(
                 container,
                 "removing a duplicate container that was started with another spelling of the \
-                 --data-dir path (a different path that leads to the same directory)"
+                 --data-dir path"
             );
             docker.remove(&container).await?;
         }

@@ -324,8 +324,8 @@ impl Rules {
                 // Skiff created such a set with another type.
                 Err(err) => warn!(
                     error = chain(&err),
-                    "cannot keep the clients of the old nftables table (its record of which \
-                     client uses which endpoint), so session affinity is reset"
+                    "cannot keep the clients of the old nftables table, so session affinity is \
+                     reset"
                 ),
             }
         }

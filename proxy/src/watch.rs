@@ -531,8 +531,8 @@ async fn ensure_routes_to_local_services(
     if let Err(err) = host::ensure_local_service_routes(desired).await {
         warn!(
             error = chain(&err),
-            "cannot update the routes to DNS and the API (the cluster IPs that this host serves \
-             itself), so a change of network may stall this host's clients of the API"
+            "cannot update the routes to the cluster IPs of DNS and the API, so a change of \
+             network may stall this host's clients of the API"
         );
     }
 }

@@ -245,7 +245,7 @@ pub enum StoreError {
     Membership(String),
     /// The members cannot be changed now, because another change or a transfer of the leadership is
     /// in progress. The same change may succeed a little later.
-    #[error("in the store's Raft group, the members cannot be changed now: {0}; try again")]
+    #[error("the members cannot be changed now: {0}; try again")]
     MembershipBusy(String),
     /// This member has been removed from its group. The process must stop.
     #[error("this member was removed from the group of masters that share the store")]

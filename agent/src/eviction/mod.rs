@@ -212,8 +212,7 @@ impl Evictor {
         match self.images.unused_loaded_images().await {
             Ok(unused) => loaded_images::removal_advice(&self.config.node_name, &unused),
             Err(error) => {
-                warn!(%error, "cannot list the unused loaded images (images that the user loaded onto \
-                     this node, and that no container uses)");
+                warn!(%error, "cannot list the unused loaded images on this node");
                 None
             }
         }

@@ -145,8 +145,7 @@ impl Peers for ClusterPeers {
                         candidate.node
                     ))),
                     Err(error) if candidate.lists_image => Some(Err(format!(
-                        "node {} has the image, but cannot be asked for it, because the request \
-                         to its agent is not possible or has failed: {error:#}",
+                        "node {} has the image, but cannot be asked for it: {error:#}",
                         candidate.node
                     ))),
                     Err(error) => {

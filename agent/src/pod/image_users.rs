@@ -166,8 +166,8 @@ async fn read_image_users(
         warn!(
             %error,
             id,
-            "cannot remove the temporary container from which an image's users were read (the \
-             files /etc/passwd and /etc/group)"
+            "cannot remove the temporary container from which an image's /etc/passwd and \
+             /etc/group were read"
         );
     }
     let (passwd, group) = files?;

@@ -47,9 +47,8 @@ fn save_pod_spec_for_stopping(pod: &Pod, file: &Path) {
     if let Err(error) = fs::write(&temp_file, text).and_then(|()| fs::rename(temp_file, file)) {
         tracing::warn!(
             %error,
-            "cannot save the pod's hooks and claims, which are needed to stop it after a \
-             restore; if the restore of a backup removes this pod from the API, its preStop \
-             hooks may not run"
+            "cannot save the pod's hooks and claims, so its preStop hooks may not run if a \
+             restore removes the pod"
         );
     }
 }

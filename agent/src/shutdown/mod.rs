@@ -186,8 +186,8 @@ impl Shutdown {
             warn!(
                 granted,
                 wanted,
-                "at a shutdown of this machine, logind allows a shorter delay than the \
-                 grace periods that are configured for stopping pods; pods get less time"
+                "logind allows a shorter delay than the grace periods, so pods get less time to \
+                 stop when this machine shuts down"
             );
         }
         Ok(self.periods.shortened_to(granted.saturating_sub(EXTRA_DELAY)))

@@ -126,8 +126,8 @@ impl PatchedDocument<'_> {
         if self.touched_values > MAX_TOUCHED_VALUES {
             return Err(OperationFailure(
                 PatchError::TooLarge,
-                "the operations move too many values for one patch (inserting or removing a \
-                 list item also moves all later items); split the patch into smaller patches"
+                "the operations move too many values for one patch, because inserting or \
+                 removing a list item moves all later items; split the patch"
                     .into(),
             ));
         }

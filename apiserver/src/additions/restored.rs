@@ -146,8 +146,7 @@ fn plan_restored_volume(snapshot: &Snapshot, saved: &Value, held: &[String]) -> 
         tracing::warn!(
             volume = volume_name,
             "setting a volume's reclaim policy to Retain, because its claim is deleted in the \
-             backup (the claim was missing or terminating when the backup was made), so the \
-             volume would otherwise be deleted now"
+             backup and the volume would otherwise be deleted too"
         );
     }
     if skiff_codec::decode(saved).ok().is_none_or(|typed| needs_hold(&typed)) {

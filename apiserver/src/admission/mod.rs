@@ -376,9 +376,8 @@ impl Chain {
         self.check(request, object)?;
         if self.mode == ServerMode::Standalone && request.creates("", "resourcequotas") {
             request.recorder.warn(
-                "unlike envtest, --api-only enforces quotas; make sure that the objects of your \
-                 tests fit into this ResourceQuota (envtest is the test API server of \
-                 controller-runtime)",
+                "unlike envtest, --api-only enforces quotas; make sure that \
+                 the objects of your tests fit into this ResourceQuota",
             );
         }
         if request.operation != Operation::Delete {

@@ -69,9 +69,8 @@ pub enum LabError {
     /// A master has lost its data. If it started without a join token, it would create a second
     /// cluster beside the cluster of the other masters.
     #[error(
-        "cannot start {name}: it has no data any more, and the cluster lives on {founder} (that \
-         master still has the cluster's data); run `skiff lab up` to let it join the cluster \
-         again"
+        "cannot start {name}: it has no data any more, and the cluster lives on {founder}; run \
+         `skiff lab up` to let it join the cluster again"
     )]
     Wiped {
         /// The name of the master that cannot start because it has lost its copy of the cluster's

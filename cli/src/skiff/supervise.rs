@@ -163,7 +163,7 @@ impl Supervisor {
         self.watched_address = Some(current).filter(|current| !is_address_lost(*current));
         self.spawn_cancellable("address watch", async move {
             let address = moved.await?;
-            warn!(%current, %address, "the IP address has changed: this machine has another address, restarting with it");
+            warn!(%current, %address, "this machine has another address, restarting with it");
             Err(AddressChanged.into())
         });
     }
@@ -236,7 +236,7 @@ impl Supervisor {
         let Some(address) = self.wait_until(either).await? else {
             return Ok(ExitOrRestart::Exit);
         };
-        warn!(%current, %address, "the IP address has changed: this machine has another address, restarting with it");
+        warn!(%current, %address, "this machine has another address, restarting with it");
         Ok(ExitOrRestart::StartAgain)
     }
 

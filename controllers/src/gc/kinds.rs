@@ -200,8 +200,7 @@ impl KindWatches {
                 warn!(
                     group,
                     kind,
-                    "cannot list this kind, collecting garbage without it; until the kind can \
-                     be listed, the garbage collector does not see its objects"
+                    "cannot list this kind, collecting garbage without it until it can be listed"
                 );
             }
         }

@@ -59,8 +59,8 @@ fn catch_and_log_panic(work: Work, object: &dyn Fn() -> String, run: &mut dyn Fn
         Err(payload) if payload.is::<Panicked>() => {
             tracing::error!(
                 object = object(),
-                "the work failed because one of its subtasks panicked, so the processing of \
-                 this object has stopped; the subtask's panic was logged earlier"
+                "the work failed because one of its subtasks panicked; see the panic earlier in \
+                 the log"
             );
         }
         Err(_) => count_and_log_panic(work, &object(), UNWINDING.take().as_deref()),

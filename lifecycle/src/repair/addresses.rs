@@ -65,8 +65,7 @@ pub async fn set_addresses(
         };
         ensure!(
             response.is_in_same_raft_group(&own_record),
-            "the master at {new} belongs to another cluster or group (Raft group) than this \
-             master"
+            "the master at {new} belongs to another cluster or Raft group than this master"
         );
         let actual_id = response.member_id().unwrap_or(*id);
         ensure!(actual_id == *id, "the master at {new} has the id {actual_id}, not {id}");

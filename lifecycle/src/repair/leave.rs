@@ -59,9 +59,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     }
     let not_left_error = |why: String| {
         anyhow!(
-            "master {id} has not left its group (the masters' Raft group): {why}. If there is \
-             another master, run `skiff member remove {id}` there, or `skiff member recover` if \
-             the other masters have no quorum"
+            "master {id} has not left its group: {why}. If there is another master, run `skiff \
+             member remove {id}` there, or `skiff member recover` if the other masters have no \
+             quorum"
         )
     };
     let possible_copy_error = |why: &str| {
@@ -98,7 +98,7 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     let is_known_original = is_running || is_joining || survey.own_record.path.is_some();
     if !is_known_original && survey.facts.peers == Peers::Quorum {
         return Err(possible_copy_error(
-            "the master's record contains no directory path (the record is the file store.json)",
+            "the master's record in store.json contains no directory path",
         ));
     }
     remove_master_from_raft_group(&survey, id, &others)
@@ -169,10 +169,7 @@ async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
                 // Report each new error at once, so that the user can interrupt the command and
                 // start a master that is down.
                 if error.to_string() != last_error.to_string() {
-                    tracing::warn!(
-                        "master {id} has not left its group yet (the masters' Raft group): \
-                         {error}"
-                    );
+                    tracing::warn!("master {id} has not left its group yet: {error}");
                 }
                 last_error = error;
             }

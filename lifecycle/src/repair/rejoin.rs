@@ -128,9 +128,8 @@ impl Rejoin {
             return Ok(PeerResponse { is_given_by_user: true, ..response });
         }
         let token = self.token.as_ref().context(
-            "the URL cannot be used: that master does not answer, or has other keys than this \
-             master; to join another cluster, add --token with a token from \
-             `skiff token create --master` there (on the master at that URL)",
+            "that master does not answer, or has other keys than this master; to join another \
+             cluster, add --token with a token from `skiff token create --master` on that master",
         )?;
         peers::query_master_with_token(url, token, true).await
     }

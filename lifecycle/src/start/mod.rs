@@ -202,11 +202,7 @@ async fn query_peers_at_start(
         .iter()
         .filter(|response| !response.is_in_same_raft_group(&survey.own_record))
     {
-        warn!(
-            "the master at {} serves another cluster or group than this master (their cluster \
-             IDs or Raft groups differ)",
-            other.address()
-        );
+        warn!("the master at {} serves another cluster or group than this master", other.address());
     }
 }
 
@@ -231,7 +227,7 @@ async fn join_cluster(settings: &Settings) -> anyhow::Result<()> {
             }
         }
         (Err(error), Some(id)) => {
-            warn!(%error, "an earlier join did not finish: cannot repeat the join, so this master \
+            warn!(%error, "an earlier join did not finish; cannot repeat the join, so this master \
                  continues as member {id}")
         }
         (Err(error), None) => return Err(error.into()),

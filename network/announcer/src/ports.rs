@@ -82,8 +82,7 @@ impl Reservations {
             warn!(
                 "cannot reserve all ports, because load balancers want more than \
                  {MAX_RESERVED_PORTS} ports on this node; configure an address pool, so that \
-                 LoadBalancer Services get addresses of their own and do not need to reserve \
-                 ports on the node's addresses"
+                 LoadBalancer Services get addresses of their own"
             );
         }
         self.busy.clear();

@@ -102,8 +102,7 @@ fn group_by_interface(
             Some((_, interface)) => drop(grouped.entry(*interface).or_default().insert(*address)),
             None => {
                 warn!(%address, "cannot announce a load balancer, because its address is in no network of \
-                     this node; the node answers ARP or NDP requests only for addresses inside \
-                     the subnet of one of its Ethernet interfaces")
+                     this node; ARP and NDP work only inside the subnet of an Ethernet interface")
             }
         }
     }

@@ -496,9 +496,8 @@ impl PodNetwork {
                 warn!(
                     %error,
                     port = PROBE_PORT,
-                    "cannot probe whether this subnet needs the tunnel: the agent cannot open \
-                     the UDP port on which it tests whether pod traffic to other nodes in its \
-                     subnet must use VXLAN"
+                    "cannot probe whether this subnet needs the tunnel (VXLAN), because the \
+                     agent cannot open the probe's UDP port"
                 );
             }
             desired = probe_routes;

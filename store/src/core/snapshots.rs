@@ -136,8 +136,7 @@ impl<L: LogStore> RaftMemberCore<L> {
                 tracing::warn!(
                     from,
                     "ignoring an offered snapshot, because its summary is invalid or belongs to \
-                     another snapshot; the leader sends this summary (log position, number of \
-                     keys and checksum) before the data"
+                     another snapshot"
                 );
                 return;
             }

@@ -342,8 +342,8 @@ fn load_state_from_database(
     };
     tracing::warn!(
         %reason,
-        "the state tree cannot be used; rebuilding it from the snapshot and the log (the state \
-         tree is a copy of the store's data that allows a fast start)"
+        "the state tree cannot be used; rebuilding this copy of the store's data from the \
+         snapshot and the log"
     );
     tree.delete_all().map_err(|error| StoreError::Disk(error.to_string()))?;
     Ok(None)

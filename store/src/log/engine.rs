@@ -428,8 +428,7 @@ impl LogWriteMetadata {
         let mut reader = wire::verify_frame_and_read_body(Kind::HardState, bytes)?;
         if reader.u64()?.to_le_bytes() != *tail::MAGIC {
             return Err(WireError::Invalid(
-                "the record does not begin with the magic bytes that mark each write to the \
-                 log, so it is not a batch marker",
+                "it is not a batch marker, because its magic bytes are missing",
             ));
         }
         let batch_number = reader.u64()?;

@@ -60,8 +60,8 @@ pub(super) fn check_complete_after_close(
         return Ok(());
     }
     Err(LogDamage(format!(
-        "the log was closed after batch {closed_after_batch}, but batch {last_readable} is the \
-         last readable batch (a batch is one numbered write to the store's Raft log)"
+        "the Raft log was closed after batch {closed_after_batch}, but batch {last_readable} is \
+         the last readable batch"
     )))
 }
 

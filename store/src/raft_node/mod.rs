@@ -251,9 +251,9 @@ impl<L: LogStore> RaftNode<L> {
         let has_lost_entries = message.term == term && message.commit > last_index;
         if has_lost_term || has_lost_entries {
             return Err(StoreError::Damaged(format!(
-                "this member has less data than it has confirmed to the leader, so the store is \
-                 an earlier copy, or its disk has lost writes: it ends at entry {last_index} in \
-                 term {term}, but had acknowledged entry {} in term {}",
+                "the store is an earlier copy, or its disk has lost writes: it ends at entry \
+                 {last_index} in term {term}, but had acknowledged entry {} in term {} to the \
+                 leader",
                 message.commit, message.term
             )));
         }

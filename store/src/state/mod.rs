@@ -28,13 +28,10 @@ use crate::wire::{self, Kind, WireError, put_u64, put_u128};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StateError {
     /// The state on disk differs from what was saved. The caller should delete it and rebuild it.
-    #[error("the state tree is damaged: {0} (the state tree is the store's database on disk)")]
+    #[error("the state tree is damaged: {0}")]
     Damaged(String),
     /// A disk operation failed.
-    #[error(
-        "the state tree cannot be {doing}: {reason} (the state tree is the store's database on \
-         disk)"
-    )]
+    #[error("the state tree cannot be {doing}: {reason}")]
     Io { doing: &'static str, reason: String },
 }
 

@@ -173,8 +173,7 @@ impl SledStateDatabase {
             );
             if entry.key.as_bytes() != name {
                 return Err(StateError::Damaged(format!(
-                    "the entry {} is stored under a different key than the key that the entry \
-                     itself contains",
+                    "the entry {} is stored under a different key than its own",
                     entry.key
                 )));
             }

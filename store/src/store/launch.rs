@@ -356,8 +356,7 @@ impl Drop for StoreExitReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.publish_exit_reason(&Err(StoreError::Disk(
-                "the store's driver panicked (the driver is the thread that does all writes)"
-                    .into(),
+                "the store's driver panicked, so no thread handles writes".into(),
             )));
         }
     }

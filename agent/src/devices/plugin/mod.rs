@@ -68,8 +68,7 @@ impl DevicePlugins {
         let mut state: State = read.unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
                 warn!(%error, ?file, "cannot read the saved device assignments; delete the pods that use devices \
-                     of plug-ins (device plug-ins), because the agent may otherwise give their \
-                     devices to other pods too");
+                     of plug-ins, or the agent may give their devices to other pods too");
             }
             State::default()
         });

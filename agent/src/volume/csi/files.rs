@@ -223,8 +223,8 @@ pub(crate) async fn keep_files_of_unmounted_volumes(layout: &Layout, pod_uid: &s
             })?;
             tracing::warn!(
                 path = %rescue_dir.display(),
-                "a CSI volume was not mounted, and the pod wrote to the node's disk instead: a \
-                 pod's files never reached their volume, so Skiff keeps them at this path"
+                "a pod's files never reached their volume, because the CSI volume was not \
+                 mounted; Skiff keeps them at this path on the node"
             );
         }
     }

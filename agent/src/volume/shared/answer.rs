@@ -80,8 +80,8 @@ pub(super) fn bind_checked_directory(path: &Path, target: &Path) -> io::Result<(
     let source = PathBuf::from(format!("/proc/thread-self/fd/{}", handle.as_raw_fd()));
     if fs::read_link(&source)? != path {
         return Err(io::Error::other(
-            "on the node that stores the volume, the volume's path leads through a symbolic \
-             link; check that node for an unexpected link",
+            "the volume's path leads through a symbolic link; check the node that stores the \
+             volume",
         ));
     }
     ensure_bind_mount(&source, target)

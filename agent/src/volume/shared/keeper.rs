@@ -264,8 +264,8 @@ impl SharedVolumeManager {
         let commands =
             if table.is_empty() { guard::plan_table_removal(self.address) } else { table.clone() };
         nft::apply(commands).await.context(
-            "cannot load the firewall rules that keep pods from the NFS servers (these \
-             rules block the pods' direct connections to shared volumes)",
+            "cannot load the firewall rules that keep pods from connecting directly to the NFS \
+             servers",
         )?;
         self.firewall = (!table.is_empty()).then_some((table, notices));
         Ok(())

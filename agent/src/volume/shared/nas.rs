@@ -42,8 +42,7 @@ pub(crate) async fn ensure_nas_directory(
     let work = move |point: &Path| {
         if !is_mount_point(point)? {
             return Err(io::Error::other(
-                "the NAS is no longer mounted, because an earlier request has just finished and \
-                 unmounted the NAS",
+                "an earlier request has just finished and unmounted the NAS",
             ));
         }
         let done =

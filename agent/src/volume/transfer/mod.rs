@@ -295,7 +295,7 @@ impl VolumeTransfers {
         ensure!(
             is_unneeded_copy_of_volume(&volume, &node),
             "cannot delete the data of volume {name} on this node, because it is not a spare \
-             copy (a copy that a move has left behind, and that is no longer needed)"
+             copy left behind by a move"
         );
         let remove = move || {
             let _lock = lock;

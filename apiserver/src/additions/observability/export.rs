@@ -51,8 +51,8 @@ pub(crate) async fn run(state: Arc<TraceAndDashboardService>, endpoint: Uri) {
     while let Err(error) = export_until_error(&state, &mut collector).await {
         tracing::warn!(
             error = error.message,
-            "cannot send traces to the OpenTelemetry collector: the export of spans has failed \
-             and starts again after a short pause"
+            "the export of spans to the OpenTelemetry collector has failed and starts again \
+             after a short pause"
         );
         tokio::time::sleep(EXPORT_PAUSE).await;
     }

@@ -73,8 +73,7 @@ pub(crate) fn decode(body: &[u8]) -> Result<Value, DecodeError> {
             (2, WireValue::Bytes(bytes)) => raw = bytes,
             (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
                 return Err(Malformed(
-                    "the envelope specifies a content encoding, which is not supported (the \
-                     envelope is the outer protobuf message that wraps the object)",
+                    "the protobuf envelope specifies a content encoding, which is not supported",
                 ));
             }
             _ => {}

@@ -74,8 +74,8 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
             ),
         };
         eprintln!(
-            "skiff: this command does not stop test clusters; the {kind} in {} is separate and \
-             still runs; `{command}` removes it, with its volumes",
+            "skiff: this command does not stop test clusters, so the {kind} in {} is separate \
+             and still runs; `{command}` removes it, with its volumes",
             lab.display()
         );
     }

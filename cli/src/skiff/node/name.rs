@@ -45,9 +45,9 @@ fn plan_node_name(
 ) -> anyhow::Result<String> {
     match (given, kept) {
         (Some(given), Some(kept)) if given != kept => bail!(
-            "cannot rename the node, because its pods are tied to its name: this data directory \
-             belongs to the node {kept}, and --node-name {given} would cut that node off from \
-             its pods; leave --node-name out, or remove the pods first with `skiff down`"
+            "cannot rename the node: this data directory belongs to the node {kept}, and \
+             --node-name {given} would cut that node off from its pods; leave --node-name out, \
+             or remove the pods first with `skiff down`"
         ),
         (_, Some(kept)) => Ok(kept),
         (Some(given), None) if dns1123_subdomain(given).is_empty() => Ok(given.to_owned()),

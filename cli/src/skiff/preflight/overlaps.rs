@@ -110,9 +110,9 @@ pub(crate) fn check_new_node_ranges(
         .find(|overlap| overlap.flag == POD_RANGE_FLAG && overlap.is_inside_cluster_range());
     if let Some(overlap) = found.filter(|_| is_first) {
         bail!(
-            "{overlap}, and the routes to pods could cut this machine off from it (from the \
-             network that it already uses); remove or renumber that network, or create the \
-             cluster with another {POD_RANGE_FLAG}"
+            "{overlap}, and the routes to pods could cut this machine off from that network; \
+             remove or renumber that network, or create the cluster with another \
+             {POD_RANGE_FLAG}"
         );
     }
     log_overlaps(ranges, used);

@@ -216,12 +216,7 @@ fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template
     let headers: Vec<_> = headers.collect();
     let paths: Vec<_> = paths.collect();
     if headers.len() != paths.len() {
-        bail!(
-            "invalid custom-columns file: the number of headers ({}) and paths ({}) differ; \
-             each header on the first line needs one JSONPath on the second line",
-            headers.len(),
-            paths.len()
-        );
+        bail!("number of headers ({}) and paths ({}) differ", headers.len(), paths.len());
     }
     let column =
         |(header, path): (&&str, &&str)| Ok(((*header).to_owned(), Template::parse_path(path)?));

@@ -78,7 +78,7 @@ pub(in crate::volume) fn annotate_pending_work(
     if home(volume).is_none() && !work.is_empty() {
         return Err(Error::Unfinished(format!(
             "{ENFORCE_SIZE} and dataSource need a volume on a node; use a StorageClass without \
-             the parameter server (remove `server` from its `parameters`)"
+             the parameter server"
         )));
     }
     volume.metadata.annotations.get_or_insert_default().extend(work);

@@ -33,8 +33,8 @@ pub(in crate::volume) fn server_and_path_of_class(
     match (parameters.get("server"), parameters.get("path")) {
         (None, None) if parameters.keys().all(|key| key == "enforceSize") => Ok(None),
         (Some(server), _) if !is_host(server) => {
-            Err("invalid `parameters.server`: the parameter server must be a host name or an \
-                 address; create the StorageClass again")
+            Err("the parameter server must be a host name or an address; create the StorageClass \
+                 again")
         }
         (_, Some(path)) if !path.starts_with('/') || path.split('/').any(|part| part == "..") => {
             Err("the parameter path must be absolute and must not contain `..`; create the \

@@ -42,8 +42,8 @@ impl AdmittedRequest {
         if self.is_tunnel && request.offers_upgrade_to_http() && guards.judges_requests() {
             return Err(RequestRefusal::new(
                 StatusCode::FORBIDDEN,
-                "a new access rule must check each request, so the upgraded connection is \
-                 closed, because the proxy cannot see the requests inside it",
+                "closing the upgraded connection, because a new access rule must check each \
+                 request, and the proxy cannot see the requests inside it",
             ));
         }
         request.stop_if_nginx_snippet_responded()?;

@@ -151,8 +151,8 @@ impl ClaimObjects {
             ensure!(
                 metadata.deletion_timestamp.is_none(),
                 "{kind} {} is being deleted, and the deletion waits for its pods to stop. Scale \
-                 their workload to 0 (the Deployment or StatefulSet that owns these pods), wait \
-                 until the {kind} is gone, and run `skiff restore BACKUP --volume {argument}`",
+                 their workload to 0, wait until the {kind} is gone, and run `skiff restore \
+                 BACKUP --volume {argument}`",
                 metadata.name.as_deref().unwrap_or_default()
             );
         }

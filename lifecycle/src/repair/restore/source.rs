@@ -191,10 +191,8 @@ async fn make_backup_from_old_store(
     )?;
     let scratch = tempfile::tempdir()?;
     let dir = store_dir(scratch.path());
-    former::copy_essential_store_files(&store_dir(aside), &dir).context(
-        "cannot copy the former store to $TMPDIR (the old store that you want to restore is \
-         read from a temporary copy)",
-    )?;
+    former::copy_essential_store_files(&store_dir(aside), &dir)
+        .context("cannot copy the former store to $TMPDIR, where the restore reads it")?;
     let store = keys.open_store(&dir, true).await?;
     let mut file = std::fs::File::create(scratch.path().join(TEMPORARY_BACKUP_PATH))?;
     for piece in store.backup().await? {

@@ -78,8 +78,8 @@ impl SimulatedWorld {
     ) -> Result<(), String> {
         let Some(request) = self.pending_requests.remove(&(id, ticket)) else {
             return Err(format!(
-                "member {id} answered the request with ticket {ticket} twice; a ticket is a \
-                 request's id, and each request must get only one answer"
+                "member {id} answered the request with ticket {ticket} twice, but each request \
+                 must get only one answer"
             ));
         };
         let (caller, call) = match request {

@@ -136,9 +136,9 @@ impl SimulatedWorld {
         self.run_until(self.now + 6_000 * self.plan.timeout_factor())?;
         let newest = self.history.newest();
         let Some(leader) = self.leader_process() else {
-            return Err("the simulated Raft group had a leader after the faults stopped, but the \
-                 recovered group has lost its leader again"
-                .into());
+            return Err(
+                "in the Raft simulation, the recovered group has lost its leader again".into()
+            );
         };
         let (members, position, digest) = {
             let view = leader.shared.view.read();

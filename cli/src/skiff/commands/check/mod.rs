@@ -165,8 +165,8 @@ pub(crate) async fn watch_firewall(dir: PathBuf, ips: Ips, pods: Cidrs) -> anyho
         .await;
         if let Some(fix) = finding.cure.as_ref().filter(|_| finding.cure != last_fix) {
             tracing::warn!(
-                "the host's firewall may block the cluster's traffic; result of checking the \
-                 firewall: {}. Run `skiff check` for more tests. The fix: {fix}",
+                "the host's firewall may block the cluster's traffic: {}. Run `skiff check` for \
+                 more tests. The fix: {fix}",
                 finding.message
             );
         }

@@ -154,8 +154,8 @@ fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::R
             );
         }
         bail!(
-            "cannot install a service, because it needs systemd as the init system, and systemd \
-             does not run this machine; configure its init system to run `skiff {}`",
+            "cannot install a service, because systemd does not run this machine; configure its \
+             init system to run `skiff {}`",
             wanted.command()
         );
     }

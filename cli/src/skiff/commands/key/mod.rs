@@ -234,8 +234,7 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
     ensure!(
         encryption_keys.all(|other| skiff_store::key_id(&other) != key.id()),
         "{shown} contains a key of Secrets, which cannot be a recovery key because it must not \
-         decrypt anything new after a rotation. As a recovery key, it would still open new \
-         backups after `skiff key rotate` has replaced it; {ADVICE}"
+         decrypt anything new after `skiff key rotate`; {ADVICE}"
     );
     Ok(key)
 }
@@ -271,8 +270,7 @@ async fn send_key_request(
         // After a server error, the write may still take effect.
         Err(kube::Error::Api(status)) if status.code >= 500 => {
             bail!(
-                "{}; `skiff key status` shows whether the key has changed (the key that \
-                 encrypts Secrets)",
+                "{}; `skiff key status` shows whether the key that encrypts Secrets has changed",
                 status.message
             )
         }

@@ -252,8 +252,8 @@ fn warn_if_even_master_count(lab: &Lab) {
         let quorum = masters / 2 + 1;
         let fewer = masters - 1;
         eprintln!(
-            "skiff: an even number of masters tolerates no more failures than one master fewer: \
-             {masters} masters need {quorum} for a quorum, so they are no safer than {fewer}"
+            "skiff: {masters} masters need {quorum} for a quorum, so they are no safer than \
+             {fewer}; use an odd number"
         );
     }
 }

@@ -63,8 +63,8 @@ pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Res
         ));
         for machine in lab.plan.machines.iter().filter(|machine| lab.pid(machine).is_none()) {
             eprintln!(
-                "skiff: a saved state does not record which machines are stopped: {} is down \
-                 now, but it will run after a reset to this state",
+                "skiff: {} is down now, but it will run after a reset to this state, because a \
+                 saved state does not record which machines are stopped",
                 machine.name
             );
         }
@@ -81,9 +81,8 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
     let lab = &mut states.restore(name)?;
     front::ensure_api_port(lab, None)?;
-    let access = prepare_restored_stores(lab, &later).context(
-        "cannot prepare the saved stores (the copies of the masters' databases) for the restart",
-    )?;
+    let access = prepare_restored_stores(lab, &later)
+        .context("cannot prepare the saved stores of the masters for the restart")?;
     for line in access.report_revoked(&lab.plan.dir) {
         eprintln!("skiff: {}", skiff_advice::complete(&line));
     }

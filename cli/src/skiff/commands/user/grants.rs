@@ -63,10 +63,7 @@ impl AllRoleBindings {
         for (subject, binding) in
             self.describe_matching_subjects(UserInRoleBindings { user, owns_namespace: true })
         {
-            eprintln!(
-                "warning: in addition to the rights of a normal user, {user} has further \
-                 rights, because {binding} refers to {subject}"
-            );
+            eprintln!("warning: {user} has further rights, because {binding} refers to {subject}");
         }
     }
 

@@ -253,11 +253,7 @@ async fn remove_users(
             .await
             .with_context(|| format!("nobody was removed from the cluster in {}", dir.display()))?;
     }
-    eprintln!(
-        "skiff: revoking the access of users: removing {} from the cluster in {}",
-        names.join(", "),
-        dir.display()
-    );
+    eprintln!("skiff: removing {} from the cluster in {}", names.join(", "), dir.display());
     let action = if purge { revoked::Action::PurgeUser } else { revoked::Action::RemoveUser };
     let grants = AllRoleBindings::read(client).await?;
     for user in names {
@@ -291,14 +287,14 @@ async fn record_revocation(
 fn parse_user_name(text: &str) -> anyhow::Result<String> {
     if !dns1123_label(text).is_empty() {
         bail!(
-            "invalid user name; the name is also used for a namespace: use up to 63 small \
-             letters, digits and inner dashes (no dash at the start or end)"
+            "invalid user name: the name is also used for a namespace, so use up to 63 small \
+             letters, digits and inner dashes"
         );
     }
     if text == "default" || text.starts_with("kube-") || text.starts_with("skiff-") {
         bail!(
-            "a user name cannot be `default`, or start with `kube-` or `skiff-`: the cluster \
-             keeps this name for itself; choose another"
+            "the cluster keeps this name for itself; choose another that is not `default` and \
+             does not start with `kube-` or `skiff-`"
         );
     }
     Ok(text.to_owned())

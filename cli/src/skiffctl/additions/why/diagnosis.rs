@@ -23,8 +23,8 @@ pub(crate) async fn fetch_diagnosis(
     let traced_kind = skiff_observability::kind::Kind::of_resource(&kind.group, &kind.plural);
     anyhow::ensure!(
         traced_kind.is_some_and(|traced_kind| traced_kind.is_traceable()),
-        "Skiff cannot look for problems in this kind of object, so {} has no diagnosis; run \
-         this command for a pod or workload that belongs to this object",
+        "{} has no diagnosis, because Skiff cannot check this kind of object; run this command \
+         for a pod or workload that belongs to this object",
         kind.type_and_name(name)
     );
     let namespace = percent_encode(&session.namespace);

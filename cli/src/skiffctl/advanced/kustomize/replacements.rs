@@ -194,8 +194,8 @@ fn write_target_fields(
     }
     ensure!(
         !fields.is_empty(),
-        "the target field is missing; correct the path, or set options.create (both are set in \
-         the kustomization's `replacements[].targets`, where the path is in `fieldPaths`)"
+        "the target field is missing; in `replacements[].targets`, correct the path in \
+         `fieldPaths`, or set options.create"
     );
     let is_label_or_annotation =
         path.contains("metadata.labels.") || path.contains("metadata.annotations.");

@@ -219,10 +219,7 @@ impl ConnectionExplainer<'_> {
             anyhow::ensure!(protocol != Protocol::Sctp, "SCTP sockets cannot be checked");
             let pod = self
                 .pod_at_address(address.ip())
-                .context(
-                    "the endpoint's IP address is unknown: this is not the pod address of any \
-                     known pod",
-                )?
+                .context("this is not the pod address of any known pod")?
                 .name
                 .to_string();
             let (namespace, name) = pod.split_once('/').unwrap_or_default();

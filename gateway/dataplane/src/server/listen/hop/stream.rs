@@ -130,9 +130,8 @@ pub(super) fn check_raw_tcp_allowed(
     guards.admit_stream(&connection.peer.caller()).map_err(io::Error::other)?;
     if destination.speaks == AppProtocol::Http && guards.judges_requests() {
         return Err(io::Error::other(
-            "the mesh proxy cannot relay traffic that it has not parsed: opaque TCP is not \
-             allowed, because the port is declared as HTTP and its policies must check each \
-             request",
+            "opaque TCP is not allowed, because the port is declared as HTTP and its policies \
+             must check each request",
         ));
     }
     Ok(())
