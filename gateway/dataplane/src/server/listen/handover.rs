@@ -57,8 +57,12 @@ pub(super) fn bind_or_take_over_socket(
     let copy = socket.try_clone()?;
     let offering = async move {
         if let Err(error) = async { offer_socket_to_new_gateways(&copy, listener?).await }.await {
-            tracing::warn!(%address, %error, "cannot offer this port to the next gateway, so that gateway cannot take the \
-                 port over while this process runs");
+            tracing::warn!(
+                %address,
+                %error,
+                "cannot offer this port to the next gateway, so that gateway cannot take the \
+                 port over while this process runs"
+            );
         }
         pending().await
     };
