@@ -1,14 +1,14 @@
 //! The pause process. It is the first process of a pod, and keeps the pod's namespaces alive.
 //!
-//! The binary is built without the standard library, so that it is only a few kilobytes large, has
-//! no dependencies, and builds wherever this crate builds.
+//! The binary is built without the standard library. So it is only a few kilobytes large, has no
+//! dependencies, and builds wherever this crate builds.
 //!
 //! If the pod's containers share a process namespace, this is process 1, and it reaps orphaned
 //! processes. It exits on SIGTERM and SIGINT.
 //!
-//! An optional argument is the path of a network namespace, which the process joins first. In this
-//! way, a pod with `hostNetwork` gets the network of a node that itself runs in a network
-//! namespace.
+//! The process first joins a network namespace, if the optional argument gives its path. The node
+//! may itself run in a network namespace. In this way, a pod with `hostNetwork` still gets the
+//! node's network.
 //!
 //! `seccomp.json` must allow every system call of this binary, except `setns`.
 //!

@@ -1,5 +1,5 @@
-//! The interface through which the agent's optional features take part in a pod's lifecycle. These
-//! features, NetworkPolicies and the service mesh, are called add-ons.
+//! Add-ons are the agent's optional features: NetworkPolicies and the service mesh. This interface
+//! lets them take part in a pod's lifecycle.
 //!
 //! The module `pod` implements Kubernetes' rules and knows nothing about the mesh. It calls
 //! [`AddOn::handle_sandbox_network_step`] while it sets up and removes a pod's network.
@@ -97,12 +97,12 @@ pub(crate) struct Sandbox<'a> {
     pub(crate) handler: &'a str,
     /// Whether any container has been started in the sandbox.
     pub(crate) has_begun: bool,
-    /// If the pod is terminating, the longest time that it may still take to stop.
+    /// The maximum time that a terminating pod may still take to stop.
     pub(crate) grace: Option<Duration>,
 }
 
-/// The requests that a [`PodObserver`] makes to the task that manages the pod, such as not to start
-/// containers yet.
+/// A [`PodObserver`]'s requests to the task that manages the pod. For example, the observer can ask
+/// the task not to start containers yet.
 #[derive(Default)]
 pub(crate) struct PodObserverRequests {
     /// If true, the pod worker must not start any container yet.

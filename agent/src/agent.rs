@@ -214,8 +214,8 @@ impl<'a> Agent<'a> {
         tasks.spawn("evictor", evictor.run(self.node.pressures(), tasks.token()));
     }
 
-    /// Starts the service for shared volumes, the handler for a shutdown of the machine, and the
-    /// server for logs and exec.
+    /// Starts three parts: the shared volume service, the machine shutdown handler, and the server
+    /// for logs and exec.
     async fn start_server(&mut self, issuer: Option<server::Issuer>) -> anyhow::Result<()> {
         let Self { config, client, workers, recorder, tasks, .. } = self;
         let (shared, sharing) =

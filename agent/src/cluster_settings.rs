@@ -1,8 +1,8 @@
 //! Reads and watches the cluster's settings. The settings include the list of masters, which can
 //! change.
 //!
-//! A node saves a local copy of the settings, so that it can start its pods after a power cut even
-//! if no master responds yet.
+//! A node saves a local copy of the settings. After a power cut, it can then start its pods even if
+//! no master responds yet.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,10 +18,10 @@ use skiff_files::Access;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// The file in the data directory that contains the node's copy of the cluster's settings, such as
-/// the list of masters.
+/// The file in the data directory with the node's copy of the cluster's settings, such as the list
+/// of masters.
 const LOCAL_COPY_FILE: &str = "cluster.json";
-/// Total time for which a starting node tries to read the settings from a master.
+/// A starting node tries to read the settings from a master for this long in total.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two attempts to read the cluster's settings from a master.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -5,7 +5,7 @@ pub use skiff_pod_network as network;
 
 pub use crate::pod::restart_policy as restart;
 
-/// Helper functions for HTTP probes that exist only for compatibility with released versions of
+/// Helper functions for HTTP probes. They exist only for compatibility with released versions of
 /// this crate. The module `probe::http` re-exports them.
 pub(crate) mod probe_http {
     use std::time::Duration;

@@ -12,7 +12,7 @@ use crate::runtime::RuntimeError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgentStepError {
     /// A failure that has a message but no underlying error value. It comes from one of the agent's
-    /// own checks, or from a function that returns its error as a `String`.
+    /// own checks, or from a function with a `String` error.
     #[error("{0}")]
     Message(String),
     #[error(transparent)]

@@ -4,10 +4,10 @@
 //! server is unavailable or the queue is full, Events are dropped, but they still appear in the
 //! log.
 //!
-//! Left out: the kubelet's Event reasons for features that the agent lacks, and for failures that
-//! already appear in the log or in the node's conditions. `FreeDiskSpaceFailed` would be
-//! misleading, because most of the disk may not belong to Skiff. `ExceededGracePeriod` cannot
-//! occur, because Docker kills a container at the end of its grace period.
+//! Left out: some of the kubelet's Event reasons. They are for features that the agent lacks, or
+//! for failures that already appear in the log or in the node's conditions. `FreeDiskSpaceFailed`
+//! would be misleading, because most of the disk may not belong to Skiff. `ExceededGracePeriod`
+//! cannot occur, because Docker kills a container at the end of its grace period.
 
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::ObjectMeta;
@@ -20,7 +20,7 @@ use tracing::info;
 #[derive(Clone)]
 pub struct Recorder(skiff_client::Recorder);
 
-/// Identifies the object, such as a pod or a node, for which a Kubernetes Event is recorded.
+/// Identifies the object that a Kubernetes Event is about, such as a pod or a node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct About {
     kind: String,

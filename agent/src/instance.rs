@@ -6,13 +6,13 @@
 //! directory does not keep the ID. A copy is recognized because the original still exists at the
 //! recorded path, or because containers use the original's files.
 //!
-//! The record also contains the directory's inode. Running containers keep using the files with
-//! which they were started. Therefore a copy must not start while they run, even if the copy has
-//! replaced the original at the same path.
+//! The record also contains the directory's inode. Running containers keep using the files that
+//! they started with. So a copy must not start while they run, even if the copy has replaced the
+//! original at the same path.
 //!
-//! If a directory has no record or has been deleted, it is recognized by the pod files that
-//! containers mount. If there are no such containers, the ID is a hash of the path. If these
-//! containers have several different IDs, one ID is kept, and the containers with the other IDs are
+//! A directory may have no record, or may have been deleted. It is then recognized by the pod files
+//! that containers mount. If there are no such containers, the ID is a hash of the path. If these
+//! containers have several different IDs, one ID is kept. The containers with the other IDs are
 //! deleted as duplicates.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -53,8 +53,8 @@ pub async fn keep(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
         None => choose_id_and_remove_duplicates(data_dir, &docker).await?,
     };
     match write_instance_file(data_dir, &id, docker_socket) {
-        // Only warn if `instance.json` cannot be written but the directory's instance ID is correct
-        // without that write. A node must be able to start on a full disk.
+        // `instance.json` cannot be written, but the directory's instance ID is correct without
+        // that write. Only warn, because a node must be able to start on a full disk.
         Err(error) if instance_of(data_dir) == id => {
             tracing::warn!(%error, "cannot update the file that records the instance ID");
             Ok(())
@@ -119,8 +119,8 @@ pub(crate) fn last_used_docker_socket(data_dir: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the ID that labels the containers of `data_dir`, as saved in `instance.json`. Returns
-/// `None` if that file is missing or invalid, or if `data_dir` was moved and another directory uses
-/// the ID.
+/// `None` if that file is missing or invalid. Also returns `None` if `data_dir` was moved and
+/// another directory uses the ID.
 async fn confirmed_instance_id(
     data_dir: &Path,
     docker: &Docker,
@@ -158,9 +158,9 @@ async fn choose_id_and_remove_duplicates(
         .containers_with_pod_files()
         .await
         .context("cannot look for this node's containers")?;
-    // If this data directory has files of a pod that runs from another directory, this directory is
-    // a copy. Check only pods whose UID the API server assigned; such UIDs contain dashes. Other
-    // pod UIDs can be equal on unrelated nodes.
+    // This data directory is a copy if it has files of a pod that runs from another directory.
+    // Check only pods whose UID the API server assigned. Such UIDs contain dashes. Other pod UIDs
+    // can be equal on unrelated nodes.
     let mut running = pod_files.iter().filter(|pod| pod.is_running && pod.uid.contains('-'));
     if let Some(pod) =
         running.find(|pod| has_pod_dir(data_dir, pod) && is_in_other_data_dir(data_dir, pod))
@@ -184,9 +184,9 @@ async fn choose_id_and_remove_duplicates(
     Ok(chosen_id)
 }
 
-/// Returns the IDs that could label the containers of a data directory that has no valid
-/// `instance.json`. The IDs of the directory's existing containers come first, in the order of
-/// `pod_files`. The last ID is the one that a new directory would get.
+/// Returns the possible IDs for the containers of a data directory without a valid `instance.json`.
+/// The IDs of the directory's existing containers come first, in the order of `pod_files`. The last
+/// ID is the one that a new directory would get.
 fn possible_instance_ids(data_dir: &Path, pod_files: &[ContainerWithPodFiles]) -> Vec<String> {
     let is_free = |id: &String| !is_id_used_by_other_dir(data_dir, id, pod_files);
     let is_ours = |pod: &&ContainerWithPodFiles| {

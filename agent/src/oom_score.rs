@@ -21,8 +21,8 @@ pub fn protect() -> io::Result<()> {
     }
 }
 
-/// Returns the lowest `oom_score_adj` that a container may get. The value is above this process's
-/// own value, even if this process has failed to lower its own value.
+/// Returns the lowest `oom_score_adj` that a container may get. The result is above this process's
+/// value, even if this process failed to lower its value.
 pub(crate) fn lowest_container_oom_score_adj() -> i64 {
     (current_oom_score_adj() + 1).min(1000)
 }

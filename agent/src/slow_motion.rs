@@ -46,8 +46,8 @@ pub(crate) fn is_paused() -> bool {
 }
 
 /// While the user has paused the agent, waits until the user allows the action `act`. If the user
-/// allowed only this single action, returns a report in which the caller records the action's
-/// outcome.
+/// allowed only this single action, returns a report. The caller records the action's outcome in
+/// that report.
 pub(crate) async fn wait_until_user_allows_action(
     client: &Client,
     act: &Value,

@@ -28,8 +28,8 @@ pub struct Removed {
 }
 
 /// A machine can have several Skiff installations, each with its own data directory. This type says
-/// how another installation uses the pod network of this network namespace: through a running node
-/// agent, or only through pods.
+/// how another installation uses the pod network of this network namespace. It does so either
+/// through a running node agent, or only through pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkUser {
     /// The node agent of another Skiff data directory is running in this network namespace.
@@ -239,9 +239,9 @@ async fn remove_containers_concurrently(
 
 /// Checks that a teardown would talk to the Docker that runs this node's pods.
 ///
-/// The check fails if the node has no recorded Docker socket, and the Docker at `docker_socket`
-/// does not know a pod that is still attached to the network. A teardown would otherwise remove the
-/// files of that pod while it runs.
+/// The check fails if two things are true. First, the node has no recorded Docker socket. Second, a
+/// pod is still attached to the network, but the Docker at `docker_socket` does not know that pod.
+/// A teardown would otherwise remove the files of that pod while it runs.
 pub async fn need_own_docker(data_dir: &Path, docker_socket: &Path) -> anyhow::Result<()> {
     if instance::last_used_docker_socket(data_dir).is_some() {
         return Ok(());

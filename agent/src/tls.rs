@@ -15,10 +15,10 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skiff_http::{KnownClient, PemError, Trust, read_identity, read_roots};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// The user name and the group in the client certificate with which the API server calls agents.
+/// The user name and the group in the API server's client certificate for calls to agents.
 const API_SERVER: (&str, &str) = ("kube-apiserver-kubelet-client", "system:masters");
 
-/// The prefix of the user name, and the group, in the client certificate of a node.
+/// The user name prefix and the group in a node's client certificate.
 const NODE: (&str, &str) = ("system:node:", "system:nodes");
 
 /// Reasons why TLS cannot be set up.
@@ -136,8 +136,8 @@ pub(crate) enum Caller {
     ApiServer,
     /// The agent of another node.
     Node,
-    /// A client that is neither the API server nor a node, but whose certificate the cluster's CA
-    /// has signed.
+    /// A client that is neither the API server nor a node. The cluster's CA has signed its
+    /// certificate.
     Other,
     /// A client that presented no certificate.
     Anonymous,

@@ -12,8 +12,8 @@ use skiff_pod_network::HOST_INTERFACE;
 const CONTAINER_INTERFACE_PREFIXES: [&str; 7] =
     ["skiff", "docker", "podman", "cni", "flannel", "kube-ipvs", "nodelocaldns"];
 
-/// Name prefixes of the bridges that connect this machine to the virtual machines and system
-/// containers that it hosts.
+/// Name prefixes of the bridges that connect this machine to its own virtual machines and system
+/// containers.
 const GUEST_BRIDGE_PREFIXES: [&str; 5] = ["virbr", "lxcbr", "lxdbr", "incusbr", "mpqemubr"];
 
 /// Describes from where an address can be reached. The variants are ordered from the best choice
@@ -26,8 +26,8 @@ pub(super) enum Reachability {
     Vpn,
     /// A hypervisor's NAT gives this address to each of its virtual machines. See [`is_shared`].
     Shared,
-    /// Other machines probably cannot reach the address. It is on the loopback interface, on a
-    /// bridge for this machine's virtual machines, or on an interface that is down.
+    /// Other machines probably cannot reach the address. Its interface is the loopback interface,
+    /// is a bridge for this machine's virtual machines, or is down.
     Machine,
     /// The address is on an interface for pods or containers.
     Containers,
@@ -60,9 +60,9 @@ pub fn is_shared(address: IpAddr) -> bool {
                 listing.unwrap_or_default().lines().filter_map(parse_route).collect();
             is_hypervisor_nat_ipv4(ip, &routes)
         }
-        // A hypervisor gives the same IPv6 address to all its virtual machines if the address has
-        // the NAT prefix of QEMU or VirtualBox. The same is assumed if the interface has such a NAT
-        // address in IPv4.
+        // An IPv6 address with the NAT prefix of QEMU or VirtualBox is the same in all of the
+        // hypervisor's virtual machines. Assume the same if the interface has such a NAT address in
+        // IPv4.
         IpAddr::V6(ip) => {
             matches!(ip.segments(), [0xfec0, 0, 0, 0, ..] | [0xfd17, 0x625c, 0xf037, ..])
                 || beside(address, Family::V4).is_some_and(is_shared)
@@ -165,8 +165,8 @@ pub(super) fn stable_addresses(family: Family) -> Vec<(String, IpAddr)> {
     all
 }
 
-/// Parses `/proc/net/if_inet6`, and returns the global addresses that are not temporary, deprecated
-/// or duplicates. A /128 address comes last, because it may belong to a load balancer.
+/// Parses `/proc/net/if_inet6`, and returns the global addresses. Skips temporary, deprecated and
+/// duplicate addresses. A /128 address comes last, because it may belong to a load balancer.
 fn parse_stable_ipv6_addresses(listing: &str) -> Vec<(String, IpAddr)> {
     use nix::libc::{IFA_F_DADFAILED, IFA_F_DEPRECATED, IFA_F_TEMPORARY};
     let parse = |line: &str| {

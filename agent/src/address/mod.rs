@@ -49,9 +49,9 @@ pub fn towards(peer: SocketAddr) -> anyhow::Result<IpAddr> {
     Ok(source)
 }
 
-/// Returns the address for a node that connects to `master`. This is the source address of the
-/// route to `master`, unless other nodes cannot reach that address and the machine has a better
-/// one.
+/// Returns the address for a node that connects to `master`. This is normally the source address of
+/// the route to `master`. If other nodes cannot reach that address and the machine has a better
+/// one, returns the better one.
 pub fn for_node(master: SocketAddr) -> anyhow::Result<IpAddr> {
     let routed = towards(master)?;
     // Some hypervisors put each virtual machine into its own NAT network, and give all of them the
@@ -92,9 +92,9 @@ pub fn own_in(family: Family) -> anyhow::Result<IpAddr> {
 
 /// Returns the InternalIPs of a node, with the address of the cluster's primary IP family first.
 ///
-/// `known` contains the node's addresses that have already been chosen. If the cluster uses an IP
-/// family that `known` lacks, that family's address is taken from the network interface that has
-/// the first address in `known`. The result may lack an address of the secondary family.
+/// `known` contains the node's addresses that are already chosen. It may lack one of the cluster's
+/// IP families. That family's address then comes from the same network interface as the first
+/// address in `known`. The result may lack an address of the secondary family.
 pub fn of_node(known: Ips, cluster_cidr: Cidrs) -> anyhow::Result<Ips> {
     let find = |family| known.get(family).or_else(|| beside(known.primary(), family));
     let family = cluster_cidr.family();

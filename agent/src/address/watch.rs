@@ -22,14 +22,14 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 const BURST_DELAY: Duration = Duration::from_millis(200);
 
 /// A node that starts without a default route can only guess its address. If a default route
-/// appears within this time after the start, the node switches to that route's address. A later
-/// default route is ignored, so that, for example, a tethered phone does not take a master out of a
-/// network that has no router.
+/// appears within this time after the start, the node switches to that route's address. The node
+/// ignores a later default route. Otherwise, for example, a tethered phone could take a master out
+/// of a network without a router.
 const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Time for which a node that has lost its address waits for a new one from DHCP. Afterwards, the
-/// node also accepts a hypervisor's NAT address, such as 10.0.2.15. That is a poor choice, because
-/// all virtual machines have the same one.
+/// After a node loses its address, it waits this long for a new one from DHCP. Afterwards, the node
+/// also accepts a hypervisor's NAT address, such as 10.0.2.15. That is a poor choice, because all
+/// virtual machines have the same one.
 const DHCP_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the local address from which this machine reaches `peer`, like [`towards`]. If there is
@@ -70,8 +70,8 @@ fn should_change_node_address(
     found != current && Some(found) != default && found != peer && !is_offline(found)
 }
 
-/// Waits until the node should change its address from `current` to the address that [`own_in`]
-/// chooses, and returns the new address. This happens if the machine loses `current`, or if
+/// Waits until the node should change its address, and returns the new address that [`own_in`]
+/// chooses. The node should change if the machine loses `current`. It should also change if
 /// `current` was only a guess and a default route appears soon after the start.
 ///
 /// `current` was a guess if it is not the default route's address. For example, a machine that

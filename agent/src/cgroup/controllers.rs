@@ -22,8 +22,9 @@ pub enum Controller {
     Pids,
 }
 
-/// Returns the cgroup controllers that the Docker daemon at `docker_socket` lacks. If the daemon is
-/// not running or this user cannot inspect its process, checks the machine's cgroups instead.
+/// Returns the cgroup controllers that the Docker daemon at `docker_socket` lacks. Checks the
+/// machine's cgroups instead if the daemon is not running, or if this user cannot inspect its
+/// process.
 pub fn missing(docker_socket: &Path) -> io::Result<Vec<Controller>> {
     let missing_for_process = |pid| Hierarchies::of_process(pid)?.missing_controllers();
     let docker_or_init_pid = daemon::process(docker_socket).or(Some(1));
@@ -102,9 +103,9 @@ pub(crate) fn enforceable_limits(mut limits: Limits, missing: &[Controller]) -> 
     limits
 }
 
-/// Adds a label to the agent's copy of a container for each cgroup controller that the kernel lacks
-/// (`missing`). The functions that compute a pod's next actions and its status do no I/O, so they
-/// learn from these labels which limits are not enforced.
+/// Records each `missing` cgroup controller as a label on the agent's copy of a container. The
+/// functions that compute a pod's next actions and status do no I/O. These labels tell them which
+/// limits are not enforced.
 pub(crate) fn record_missing_in_labels(container: &mut Container, missing: &[Controller]) {
     container.labels.extend(
         missing

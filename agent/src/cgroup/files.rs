@@ -222,8 +222,8 @@ pub enum Conversion {
 }
 
 impl Conversion {
-    /// Returns the formula with which this version of runc converts CPU shares (cgroup v1) to a CPU
-    /// weight (cgroup v2).
+    /// Returns the formula that this version of runc uses to convert CPU shares (cgroup v1) to a
+    /// CPU weight (cgroup v2).
     pub fn of_runc(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse().unwrap_or(0));
         let mut next = || numbers.next().unwrap_or(0);
@@ -286,9 +286,9 @@ fn format_page_size(bytes: i64) -> String {
     }
 }
 
-/// Returns whether writing `value` to the cgroup file `file` sets no resource limit. This is the
-/// case if the value means "unlimited", or if the file is not for a limit, such as the files for
-/// the CPU weight and the CPU period.
+/// Returns true if writing `value` to the cgroup file `file` sets no resource limit. Either the
+/// value means "unlimited", or the file is not for a limit. For example, the files for the CPU
+/// weight and the CPU period are not for limits.
 fn sets_no_limit(file: &str, value: &str) -> bool {
     let is_auxiliary_file =
         ["cpu.shares", "cpu.weight", "cpu.cfs_period_us", "memory.use_hierarchy"].contains(&file);

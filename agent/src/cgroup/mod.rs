@@ -66,8 +66,8 @@ pub trait PodCgroups: Send + Sync {
         Vec::new()
     }
 
-    /// Announces that a container is about to start in the given sandbox, so that its cgroup can be
-    /// configured as soon as it appears.
+    /// Announces that a container is about to start in the given sandbox. The container's cgroup
+    /// can then be configured as soon as it appears.
     fn before_start(&self, _id: &str, _sandbox: &Container) {}
 
     /// Processes the observed state of a container. If the container is running, its cgroup is

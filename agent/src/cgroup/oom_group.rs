@@ -30,7 +30,8 @@ use tracing::warn;
 use crate::runtime::{Container, State, cgroups};
 
 const OOM_GROUP_FILE: &str = "memory.oom.group";
-/// Time after which the agent stops waiting for the cgroup of a starting container to appear.
+/// The timeout for a starting container's cgroup to appear. After this time, the agent stops
+/// waiting.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Keeps `memory.oom.group` set in the cgroups of this node's containers.
@@ -50,8 +51,8 @@ struct WatchedCgroup {
     /// The cgroup's number of OOM kills when the agent started to watch it. Only later kills need
     /// an action.
     kills: u64,
-    /// The time since which the agent has been waiting for the cgroup of a starting container to be
-    /// created. It becomes `None` when the cgroup exists.
+    /// The time when the agent began to wait for a starting container's cgroup. It becomes `None`
+    /// once the cgroup exists.
     expected_since: Option<Instant>,
 }
 
@@ -124,8 +125,8 @@ impl OomGroups {
 
     fn add(&self, id: &str, dir: PathBuf, expected_since: Option<Instant>) {
         let mut groups = self.groups.lock();
-        // Ignore the OOM kills that happened before now, so that a container that survived one
-        // under an earlier agent keeps running.
+        // Ignore earlier OOM kills. A container may have survived one under an earlier agent, and
+        // should keep running.
         let kills = groups.get(id).map_or_else(|| count_oom_kills(&dir), |known| known.kills);
         groups.insert(id.to_owned(), WatchedCgroup { dir, kills, expected_since });
         self.added.notify_one();

@@ -49,8 +49,8 @@ impl OomLog {
 /// Returns the name of the affected cgroup if `line` reports an OOM kill.
 ///
 /// Only the last part of the cgroup's path is returned, so that a kill in a nested cgroup does not
-/// count for the container. The kernel has two forms of report: one for a single process, which is
-/// rate-limited, and one for a whole group, which is not.
+/// count for the container. The kernel has two forms of report. The report for a single process is
+/// rate-limited. The report for a whole group is not.
 fn parse_killed_cgroup(line: &str) -> Option<&str> {
     let (cgroup, _) = match line.split_once(",task_memcg=") {
         Some((_, rest)) => rest.split_once(",task=")?,

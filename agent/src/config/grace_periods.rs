@@ -57,8 +57,8 @@ impl GracePeriods {
         ])
     }
 
-    /// Creates the shutdown's grace periods from a list in which each item has a pod priority and
-    /// its grace period. Fails if two items have the same priority.
+    /// Creates the shutdown's grace periods from a list. Each item has a pod priority and its grace
+    /// period. Fails if two items have the same priority.
     pub fn by_priority(ranks: impl IntoIterator<Item = Rank>) -> Result<Self, GraceError> {
         let mut ranks: Vec<_> = ranks.into_iter().collect();
         ranks.sort_by_key(|rank| rank.priority);
@@ -85,8 +85,8 @@ impl GracePeriods {
         self.total().is_zero()
     }
 
-    /// Returns a copy whose grace periods add up to at most `limit`. The grace period of the pods
-    /// with the lowest priority is shortened first, so that important pods keep their time.
+    /// Returns a copy whose grace periods add up to at most `limit`. The pods with the lowest
+    /// priority lose time first, so that important pods keep their time.
     pub(crate) fn shortened_to(&self, limit: Duration) -> Self {
         let mut remaining = limit;
         let mut ranks = self.ranks.clone();

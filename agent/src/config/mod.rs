@@ -63,11 +63,12 @@ pub struct Config {
     pub shutdown: GracePeriods,
     /// Directory of logind's settings. Default: `/etc/systemd/logind.conf.d`.
     pub logind_conf_dir: PathBuf,
-    /// The levels of free memory, disk space and process IDs below which pods are evicted.
+    /// The eviction thresholds for free memory, disk space and process IDs. Pods are evicted below
+    /// these levels.
     pub thresholds: Thresholds,
     /// Disk usage at which unused images are removed.
     pub image_gc: GcThresholds,
-    /// The quantities that are reserved for the system and not available to pods, by resource name.
+    /// The quantities reserved for the system, by resource name. They are not available to pods.
     pub reserved: BTreeMap<String, Quantity>,
     /// Maximum number of pods on the node. Default: 110.
     pub max_pods: u32,
@@ -107,8 +108,8 @@ pub struct GcThresholds {
     pub high_percent: u8,
     /// Image garbage collection stops at this disk usage, in percent. Default: 80.
     pub low_percent: u8,
-    /// Minimum time since an image's last use before the image may be removed. A pod that is
-    /// starting may still need a more recently used image. Default: two minutes.
+    /// An image must be unused for at least this long before it may be removed. A starting pod may
+    /// still need a more recently used image. Default: two minutes.
     pub least_age: Duration,
 }
 
@@ -176,7 +177,7 @@ impl Config {
 }
 
 /// Returns the machine's maximum number of processes and threads. This is the smaller of `pid_max`
-/// and `threads-max`, which depends on the amount of memory.
+/// and `threads-max`. `threads-max` depends on the amount of memory.
 pub(crate) fn machine_pid_limit() -> Option<i64> {
     let files = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let read = |file| std::fs::read_to_string(file).ok()?.trim().parse().ok();

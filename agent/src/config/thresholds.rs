@@ -22,7 +22,7 @@ const DISK_LEFT_BYTES: u64 = 5 << 30;
 const INODES_LEFT_PERCENT: f64 = 5.0;
 /// Default threshold of free process ids, in percent.
 const PIDS_LEFT_PERCENT: f64 = 5.0;
-/// Time for which a node's pressure condition remains set after the shortage is over. This is the
+/// A node's pressure condition stays set for this long after the shortage is over. This is the
 /// kubelet's default.
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
@@ -133,8 +133,8 @@ impl Bound {
 
 /// The value of a threshold for each eviction signal.
 pub type Bounds = BTreeMap<Signal, Bound>;
-/// For each eviction signal, the time for which its soft threshold must be crossed before pods are
-/// evicted.
+/// The grace period for each eviction signal. The signal's soft threshold must stay crossed for
+/// this long before pods are evicted.
 pub type Graces = BTreeMap<Signal, Duration>;
 
 /// Parses a list of eviction thresholds, such as `memory.available<100Mi,nodefs.available<10%`.
@@ -191,16 +191,17 @@ pub struct Thresholds {
     pub hard: Bounds,
     /// Thresholds that cause an eviction only if they stay crossed for a grace period.
     pub soft: Bounds,
-    /// For each soft threshold, the time for which it must stay crossed before pods are evicted.
+    /// The grace period of each soft threshold. The threshold must stay crossed for this long
+    /// before pods are evicted.
     pub soft_grace: Graces,
     /// The maximum grace period, in seconds, of a pod that is evicted for a soft threshold. If it
     /// is negative, the pod's own grace period applies. Default: 0, which gives the pod one second.
     pub soft_pod_grace: i64,
-    /// For each measured resource, such as memory or disk space, an extra amount to free. A
-    /// shortage counts as over only when the threshold plus this amount is free.
+    /// An extra amount to free for each measured resource, such as memory or disk space. A shortage
+    /// is over only when the threshold plus this amount is free.
     pub reclaim: Bounds,
-    /// Time for which a node's pressure condition remains set after the shortage is over. Default:
-    /// 5 minutes.
+    /// A node's pressure condition stays set for this long after the shortage is over. Default: 5
+    /// minutes.
     pub transition: Duration,
 }
 

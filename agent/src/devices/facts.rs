@@ -1,8 +1,8 @@
 //! Detects the machine's GPUs from `/proc` and `/sys`.
 //!
 //! NVIDIA's driver describes each GPU in `/proc/driver/nvidia/gpus/ADDRESS/information`. AMD's
-//! driver adds files to the PCI device in `/sys`. A container cannot use a GPU without a driver, so
-//! such a GPU is not counted, but the node still gets a PCI label for it.
+//! driver adds files to the PCI device in `/sys`. A GPU without a driver is not counted, because a
+//! container cannot use it. The node still gets a PCI label for such a GPU.
 //!
 //! The node labels have the same names as those of NVIDIA's GPU Feature Discovery and of AMD's node
 //! labeller.

@@ -40,11 +40,12 @@ use crate::runtime::{Container, DeviceRequest, labels};
 
 /// Environment variable that tells NVIDIA's tools which GPUs a container sees.
 pub const VISIBLE: &str = "NVIDIA_VISIBLE_DEVICES";
-/// The value of [`VISIBLE`] that gives a container no GPU and no driver. If NVIDIA's runtime is
-/// Docker's default, an image that sets the variable to `all` would otherwise see every GPU.
+/// The value of [`VISIBLE`] that gives a container no GPU and no driver. An image may set the
+/// variable to `all`. Without this value, its container would see every GPU if NVIDIA's runtime is
+/// Docker's default.
 const NO_VISIBLE_GPUS: &str = "void";
 
-/// Tracks the devices of a node, and the pods to which they are assigned.
+/// Tracks a node's devices, and which pods have them.
 #[derive(Debug, Default)]
 pub struct Devices {
     offers: Offers,
@@ -67,11 +68,10 @@ struct AssignedDevices {
     is_terminating: bool,
 }
 
-/// The reasons why the devices that a pod requests cannot be assigned to it.
+/// The reasons why a pod cannot get the devices that it requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// The node is short of devices, and would still have too few after the terminating pods have
-    /// released their devices.
+    /// The node has too few devices, even after the terminating pods release theirs.
     Short(Short),
     /// There will be enough devices when the terminating pods have released theirs.
     NotYet,
@@ -187,8 +187,8 @@ impl Devices {
         }
     }
 
-    /// Returns the devices that are assigned to the pod's containers as JSON, to be stored in a
-    /// label of the pod's sandbox. Returns `None` if the pod has no devices.
+    /// Returns the devices of the pod's containers as JSON, for a label of the pod's sandbox.
+    /// Returns `None` if the pod has no devices.
     pub fn label(&self, pod: &Pod) -> Option<String> {
         let assignments = self.assignments.lock();
         assignments
@@ -201,8 +201,8 @@ impl Devices {
     pub async fn grant(&self, pod: &Pod, container: &Spec) -> Result<Granted, String> {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
-            // Start to listen for devices that other pods release before trying to allocate
-            // devices. Otherwise, a release between the attempt and the wait would be missed.
+            // Other pods may release devices. Start to listen for releases before trying to
+            // allocate. Otherwise, a release between the attempt and the wait would be missed.
             released.as_mut().enable();
             match self.allocate(pod) {
                 Ok(()) => break,

@@ -19,8 +19,8 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Runtime, RuntimeError, labels
 /// The name of Docker's device driver for NVIDIA GPUs. The driver needs the program
 /// `nvidia-container-runtime-hook` from NVIDIA's container toolkit.
 pub const NVIDIA: &str = "nvidia";
-/// The name of Docker's device driver for devices that are requested by their Container Device
-/// Interface (CDI) name.
+/// The name of Docker's device driver for the Container Device Interface (CDI). It handles devices
+/// that are requested by their CDI name.
 pub(super) const CDI: &str = "cdi";
 /// Resource name of NVIDIA GPUs.
 const NVIDIA_GPU: &str = "nvidia.com/gpu";

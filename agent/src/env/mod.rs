@@ -19,8 +19,8 @@ use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE};
 use skiff_api::pod::{parse_quantity, spec};
 use skiff_api::quantity::Quantity as Amount;
 
-/// The data from which a container's environment variables get their values, such as ConfigMaps,
-/// Secrets and IP addresses. In the maps, `None` means that the object does not exist in the API.
+/// The sources of a container's environment variables, such as ConfigMaps, Secrets and IP
+/// addresses. In the maps, `None` means that the object does not exist in the API.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     /// The ConfigMaps that the container refers to, by name.
@@ -34,9 +34,8 @@ pub struct Sources {
     pub host_ips: Vec<String>,
     /// Addresses of the pod.
     pub pod_ips: Vec<String>,
-    /// The files from which environment variables get their values through `fileKeyRef`. The key is
-    /// a volume and a path in it. The value is the file's content, or the error from reading the
-    /// file.
+    /// The files that environment variables read through `fileKeyRef`. The key is a volume and a
+    /// path in it. The value is the file's content, or the error from reading the file.
     pub files: BTreeMap<FileKey, EnvFile>,
     /// The node's allocatable resources. They are used instead of the limits that a container does
     /// not set.
@@ -96,13 +95,13 @@ pub(crate) fn binary_data_warnings(container: &Container, sources: &Sources) -> 
 }
 
 /// Returns the value of `key` in the ConfigMap's `binaryData` as text. Returns `None` if the key is
-/// missing, or if the value has a zero byte, which an environment variable cannot contain.
+/// missing or the value has a zero byte. An environment variable cannot contain a zero byte.
 fn binary_data_as_text(map: &ConfigMap, key: &str) -> Option<String> {
     let bytes = &map.binary_data.as_ref()?.get(key)?.0;
     (!bytes.contains(&0)).then(|| String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// Returns the Services for which the pod gets environment variables. The API server's Service is
+/// Returns the Services that appear in the pod's environment variables. The API server's Service is
 /// always included. The Services of the pod's namespace are included unless `enableServiceLinks` is
 /// false.
 fn visible_services<'a>(pod: &Pod, sources: &'a Sources) -> impl Iterator<Item = &'a Service> {

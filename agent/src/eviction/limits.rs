@@ -1,4 +1,4 @@
-//! Detects pods that exceed their disk limits, which are the `sizeLimit` of an `emptyDir` volume
+//! Detects pods that exceed their disk limits. These are the `sizeLimit` of an `emptyDir` volume
 //! and the limits for `ephemeral-storage`. This module does no I/O.
 //!
 //! Nothing stops a pod from writing more than its limit. Instead, the pod is evicted when a
@@ -12,8 +12,8 @@ use skiff_api::messages::{EMPTY_DIR, EXCEEDED_ITS, EXCEEDS_THE};
 use super::rank::PodUse;
 use crate::pod::disk_limits::{container_limit, limit_bytes, limited_volumes, pod_limit};
 
-/// Returns the kubelet's eviction message for the first disk limit that the pod exceeds, or `None`
-/// if the pod is within all limits.
+/// Returns the kubelet's eviction message for the first disk limit that the pod exceeds. Returns
+/// `None` if the pod is within all limits.
 pub fn exceeded(pod: &Pod, used: &PodUse) -> Option<String> {
     for (volume, limit) in limited_volumes(pod) {
         if exceeds_limit(used.volumes.get(&volume.name).copied(), limit) {

@@ -1,5 +1,5 @@
-//! Builds the advice that tells the user how to remove loaded images from a node that is under disk
-//! pressure.
+//! Builds the advice for a node under disk pressure. The advice tells the user how to remove loaded
+//! images.
 
 use super::rank::format_bytes;
 use crate::runtime::Image;
@@ -10,10 +10,10 @@ const MAX_LISTED_IMAGES: usize = 3;
 /// Returns advice on removing the `unused` loaded images of a node, or `None` if there are no such
 /// images. `unused` must be sorted with the largest image first.
 ///
-/// The suggested command contains the placeholder `IMAGE` instead of real image names. An unused
-/// image may be the only copy of an image that a CronJob or an evicted pod needs next, and the
-/// agent cannot know that. `IMAGE` is not a valid image name, so the command removes nothing until
-/// the user has chosen an image.
+/// The suggested command contains the placeholder `IMAGE` instead of real image names. A CronJob or
+/// an evicted pod may need an unused image next, and this may be the only copy. The agent cannot
+/// know that. `IMAGE` is not a valid image name, so the command removes nothing until the user has
+/// chosen an image.
 pub(super) fn removal_advice(node: &str, unused: &[Image]) -> Option<String> {
     if unused.is_empty() {
         return None;

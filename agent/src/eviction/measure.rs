@@ -88,8 +88,8 @@ pub(super) async fn disk_usage_by_pod(
                 used.volumes.insert(volume.name.clone(), amount);
             }
         }
-        // Containers can also write to their termination messages and to three files in `/etc`,
-        // which are all stored in the pod's directory.
+        // Containers can also write to their termination messages and to three files in `/etc`. All
+        // these files are stored in the pod's directory.
         used.files = directory_usage(dir.join("containers"), kind).await.unwrap_or_default();
         for file in ["etc-hosts", "resolv.conf", "hostname"] {
             let Ok(metadata) = tokio::fs::symlink_metadata(dir.join(file)).await else { continue };
@@ -116,7 +116,7 @@ async fn container_disk_usage(
 }
 
 /// Returns the number of bytes or files in a directory. Returns `None` if the directory cannot be
-/// read, as when its pod has not started yet or was removed.
+/// read, for example because its pod has not started yet or was removed.
 async fn directory_usage(dir: PathBuf, kind: Kind) -> Option<u64> {
     let tree = run_blocking(move || TreeSize::measure(&dir)).await.ok()?;
     Some(if kind == Kind::Inodes { tree.files } else { tree.bytes })

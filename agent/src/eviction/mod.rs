@@ -49,8 +49,8 @@ use measure::DiskUsageScope;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
 
-/// The value of the metric label `eviction_signal` for a pod that is evicted because it exceeds one
-/// of its disk limits.
+/// The value of the metric label `eviction_signal` when a pod is evicted for exceeding one of its
+/// disk limits.
 const DISK_LIMIT_SIGNAL: &str = "ephemeralpodfs.limit";
 /// Time that an evicted pod gets to stop, in addition to its grace period. After that, the next pod
 /// may be selected for eviction, as in the kubelet.
@@ -69,8 +69,8 @@ pub struct Evictor {
     /// The UIDs of the evicted pods. They are recorded here, because a Pod object does not show the
     /// eviction while the API server is unavailable.
     evicted: BTreeSet<String>,
-    /// Whether the evictor reacted to the previous measurement of free resources by removing
-    /// containers or images, instead of evicting a pod.
+    /// Whether the evictor removed containers or images after the previous measurement of free
+    /// resources, instead of evicting a pod.
     has_reclaimed: bool,
 }
 
@@ -206,8 +206,8 @@ impl Evictor {
         Ok(())
     }
 
-    /// Returns advice on how to remove unused images that the user loaded, or `None` if there are
-    /// no such images. An error is only logged, because it must not prevent an eviction.
+    /// Returns advice on how to remove unused images that the user loaded. Returns `None` if there
+    /// are no such images. An error is only logged, because it must not prevent an eviction.
     async fn advice_on_removing_user_images(&self) -> Option<String> {
         match self.images.unused_loaded_images().await {
             Ok(unused) => loaded_images::removal_advice(&self.config.node_name, &unused),
@@ -218,8 +218,8 @@ impl Evictor {
         }
     }
 
-    /// Returns which of a pod's data is stored on the disk that is running full. `signal`
-    /// identifies that disk: `nodefs` or `imagefs`.
+    /// Returns the parts of a pod's data that are on the nearly full disk. `signal` identifies that
+    /// disk: `nodefs` or `imagefs`.
     ///
     /// Volumes are on the disk of the data directory. The writable layers and logs of containers
     /// are on the container runtime's disk. These two may be the same disk.
@@ -296,8 +296,8 @@ impl Evictor {
         Instant::now() < victim.deadline && self.workers.pods().iter().any(is_running_victim)
     }
 
-    /// Shortens the grace period of the pod that is being evicted for a soft threshold, if a hard
-    /// threshold has now been crossed.
+    /// Shortens the grace period of a running eviction for a soft threshold, if a hard threshold is
+    /// now crossed.
     fn shorten_grace(&mut self, shortage: &Shortage) {
         let Some(victim) = &mut self.victim else { return };
         let grace = self.config.thresholds.pod_grace(shortage.is_hard, victim.grace);

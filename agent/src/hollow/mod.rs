@@ -42,9 +42,8 @@ use crate::pod::api::{delete_object, write_status};
 /// Maximum number of concurrent requests that register nodes or report their status.
 const CONCURRENCY: usize = 64;
 /// Maximum number of concurrent requests that update or delete the pods of simulated nodes. The
-/// limit is low, so that in a burst of new pods the scheduler's bindings reach the API server
-/// before the status updates. That is also the order with real nodes, which need time to start
-/// containers.
+/// limit is low. In a burst of new pods, the scheduler's bindings then reach the API server before
+/// the status updates. Real nodes have the same order, because they need time to start containers.
 const MAX_CONCURRENT_POD_REPORTS: usize = 8;
 /// The duration of a simulated node's Lease. The masters consider a node lost if its Lease is not
 /// renewed within this time.

@@ -1,5 +1,5 @@
-//! Decides which pod status a simulated ("hollow") node reports, although it runs no containers.
-//! Also assigns the pods' addresses. This module does no I/O.
+//! Decides which pod status a simulated ("hollow") node reports. Such a node runs no containers.
+//! This module also assigns the pods' addresses, and does no I/O.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};

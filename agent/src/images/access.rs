@@ -1,7 +1,7 @@
 //! Decides which pods may use an image that was pulled with an image pull secret.
 //!
 //! A private registry authorizes only the credentials that it has checked. So the pull records keep
-//! hashes of the Secrets with which an image was pulled. A pod that has none of these Secrets must
+//! hashes of the Secrets that were used to pull an image. A pod without any of these Secrets must
 //! authenticate to the registry before it may use the local image. All pods may use an image that
 //! was pulled without credentials, or that Skiff did not pull.
 //!
@@ -58,8 +58,8 @@ pub enum Access {
 }
 
 impl Access {
-    /// Creates a rule that lets a pod use an image only if the pod has at least one of these image
-    /// pull secrets.
+    /// Creates a rule for an image. The rule allows only pods with at least one of these image pull
+    /// secrets.
     pub fn of<'a>(secrets: impl IntoIterator<Item = &'a PullSecret>) -> Self {
         Self::Bearers(secrets.into_iter().flat_map(PullSecret::fingerprints).collect())
     }
@@ -70,8 +70,8 @@ impl Access {
         secret.map_or(Self::Everybody, |secret| Self::of([secret]))
     }
 
-    /// Returns whether this rule lets a pod use the image. The argument `pod` is the set of that
-    /// pod's image pull secrets, which [`Self::of`] builds as a value of this same type.
+    /// Returns whether this rule lets a pod use the image. `pod` is the set of the pod's image pull
+    /// secrets. [`Self::of`] builds that set as a value of this same type.
     pub fn permits(&self, pod: &Self) -> bool {
         match (self, pod) {
             (Self::Everybody, _) => true,
@@ -80,8 +80,8 @@ impl Access {
         }
     }
 
-    /// Extends this rule, so that the pods that `other` allows may use the image too. Returns
-    /// `true` if the rule has changed.
+    /// Extends this rule to also allow the pods that `other` allows. Returns `true` if the rule has
+    /// changed.
     pub fn extend(&mut self, other: Self) -> bool {
         match (&mut *self, other) {
             (Self::Everybody, _) => false,

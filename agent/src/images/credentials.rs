@@ -66,9 +66,9 @@ fn field_ignoring_case<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
         .find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
 }
 
-/// Splits the server address of a Docker configuration entry into host and path. All host names of
-/// Docker Hub are mapped to one name. An API version at the start of the path, which some clients
-/// add, is removed.
+/// Splits the server address of a Docker configuration entry into host and path. Maps all host
+/// names of Docker Hub to one name. Some clients add an API version at the start of the path, and
+/// this function removes it.
 fn registry_host_and_path(server: &str) -> (&str, &str) {
     let server = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = server.split_once('/').unwrap_or((server, ""));
@@ -99,8 +99,8 @@ fn matches_wildcard_pattern(pattern: &str, text: &str) -> bool {
     let text = text.as_bytes();
     let mut pattern_index = 0;
     let mut text_index = 0;
-    // The positions in the pattern and in the text at which to try again if the part after the last
-    // `*` does not match.
+    // The positions in the pattern and in the text for the next try. They are used if the part
+    // after the last `*` does not match.
     let mut backtrack_to = None;
     while text_index < text.len() {
         match pattern.get(pattern_index) {

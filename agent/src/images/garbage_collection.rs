@@ -92,9 +92,9 @@ fn plan_image_removals(
     names
 }
 
-/// Returns whether `image` still has the `name` under which Skiff recorded its pull. If a newer
-/// image has taken over the tag, Skiff records the old image under its ID. If `name` is such an ID,
-/// the image matches only if it has no tags.
+/// Returns whether `image` still has the `name` in Skiff's record of its pull. If a newer image has
+/// taken over the tag, Skiff records the old image under its ID. If `name` is such an ID, the image
+/// must have no tags to match.
 fn image_has_recorded_name(name: &str, image: &Image) -> bool {
     let mut names = image.tags.iter().chain(&image.digests);
     if name == image.id {
@@ -157,8 +157,8 @@ impl Images {
         }
     }
 
-    /// Removes unused images if the usage of `disk` has reached the high threshold, until it is
-    /// down to the low threshold. Returns the number of removed images.
+    /// Removes unused images if the usage of `disk` has reached the high threshold. Stops when the
+    /// usage is down to the low threshold. Returns the number of removed images.
     pub async fn collect(&self, disk: Disk, now: Timestamp) -> Result<usize, RuntimeError> {
         let in_use = self.record_images_in_use(now).await?;
         match disk.bytes_to_free(self.gc_thresholds) {

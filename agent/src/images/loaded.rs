@@ -1,5 +1,5 @@
-//! Finds the images that the user has imported with `skiffctl image load`, and that take up disk
-//! space although no container uses them.
+//! Finds the unused images that the user imported with `skiffctl image load`. They take up disk
+//! space, although no container uses them.
 //!
 //! Garbage collection keeps a loaded image, because the node may have its only copy. So only the
 //! user can free that space, and a node under disk pressure must tell the user.
@@ -10,7 +10,7 @@ use super::Images;
 use crate::runtime::{Image, RuntimeError};
 
 impl Images {
-    /// Lists the images that the user loaded, that still have a tag, and that no container uses.
+    /// Lists the images that the user loaded, if they still have a tag and no container uses them.
     /// The largest image comes first.
     pub(crate) async fn unused_loaded_images(&self) -> Result<Vec<Image>, RuntimeError> {
         let in_use = self.runtime.images_in_use().await?;

@@ -45,9 +45,9 @@ use crate::config::GcThresholds;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Credentials, Image, Progress, Runtime, RuntimeError, Tar};
 
-/// The time for which the result of an image look-up is cached. The time is short, because a user
-/// may rebuild an image under the same name at any moment. It is still long enough for pods that
-/// start together to share one look-up.
+/// The result of an image look-up is cached for this long. The time is short, because a user may
+/// rebuild an image under the same name at any moment. But pods that start together can still share
+/// one look-up.
 const LOOK_UP_CACHE_TTL: Duration = Duration::from_secs(1);
 /// The longest wait for the next piece of an image that another node sends. The timeout is long,
 /// because Docker writes the whole image to disk before it sends the first byte.
@@ -121,16 +121,15 @@ pub struct Pulled {
 #[derive(Clone)]
 pub(crate) struct ObtainedImage {
     pub(crate) image: Image,
-    /// If the pull from the registry failed, this contains the registry's error, and says which
-    /// node's copy of the image is used. It is `None` if the registry provided the image.
+    /// The registry's error, and the node whose copy of the image is used instead. It is `None` if
+    /// the registry provided the image.
     pub(crate) fallback: Option<RegistryFallback>,
 }
 
-/// Describes a pull in which the registry failed, so that an image from a node of the cluster is
-/// used instead.
+/// Describes a pull where the registry failed. An image from a node of the cluster is used instead.
 #[derive(Clone)]
 pub(crate) struct RegistryFallback {
-    /// The error with which the pull from the registry failed.
+    /// The error of the failed pull from the registry.
     pub(crate) error: String,
     /// Another node that has an image of this name.
     pub(crate) node: String,
@@ -138,8 +137,8 @@ pub(crate) struct RegistryFallback {
     pub(crate) is_kept: bool,
 }
 
-/// The cache entry for one image name. A task holds the lock during a look-up or pull, so that
-/// other tasks wait for the result instead of repeating the request.
+/// The cache entry for one image name. A task holds the lock during a look-up or pull. Other tasks
+/// then wait for the result instead of repeating the request.
 type CacheSlot = AsyncMutex<Option<CachedImage>>;
 
 /// The cached result of the last look-up or pull of an image name.
@@ -192,8 +191,8 @@ impl Policy {
 }
 
 impl Images {
-    /// Creates an image manager for `runtime` that knows no other nodes and keeps its pull records
-    /// only in memory.
+    /// Creates an image manager for `runtime`. The manager knows no other nodes, and keeps its pull
+    /// records only in memory.
     pub fn new(runtime: Arc<dyn Runtime>) -> Self {
         Self {
             runtime,
@@ -212,8 +211,7 @@ impl Images {
         Self { gc_thresholds: thresholds, ..self }
     }
 
-    /// Sets the other nodes from which images can be fetched, and the records in which pulls are
-    /// noted.
+    /// Sets the other nodes that can provide images, and the records that store pulls.
     pub fn with(self, peers: Arc<dyn Peers>, records: PullRecords) -> Self {
         Self { peers, records: Arc::new(records), ..self }
     }
@@ -284,8 +282,8 @@ impl Images {
         let requested_at = Instant::now();
         let mut slot = self.cache_slot(name).lock_owned().await;
         // Reuse the result if another task pulled the image while this task waited for the lock.
-        // With the policy `Always`, that pull must not have begun much earlier than this request,
-        // because it may have missed a push to the registry.
+        // With the policy `Always`, that pull must not have begun much earlier than this request.
+        // An earlier pull may have missed a push to the registry.
         if let Some(CachedImage { image, cached_at: at, pull: Some(pull) }) = slot.as_ref()
             && *at > requested_at
             && (policy != Policy::Always
@@ -351,8 +349,8 @@ impl Images {
         let verified_image =
             before.as_ref().filter(|image| !self.records.is_from_unfinished_pull(name, image));
         let verified_id = verified_image.map(|image| &image.id);
-        // The local image counts as preloaded (put on this node by the user) if Skiff has no record
-        // of pulling this image ID under this name.
+        // A preloaded image is one that the user put on this node. The local image counts as
+        // preloaded if Skiff has no record of pulling this image ID under this name.
         let preloaded_image = verified_image
             .filter(|image| self.records.get(name).is_none_or(|record| record.id != image.id));
         if let Some(preloaded_image) = preloaded_image
@@ -443,9 +441,9 @@ impl Images {
         attempts
     }
 
-    /// If `access` restricts the image to pods with a pull secret, saves to disk that the image's
-    /// pull is starting. Fails if this cannot be saved. No pod may use the image until the pull has
-    /// succeeded, because only the success proves that the pod's secret is valid.
+    /// Saves to disk that the image's pull is starting, if `access` restricts the image to pods
+    /// with a pull secret. Fails if this cannot be saved. No pod may use the image until the pull
+    /// has succeeded. Only the success proves that the pod's secret is valid.
     fn record_start_of_pull_with_secret(
         &self,
         name: &str,
@@ -531,9 +529,9 @@ impl Images {
         previous_id: Option<&String>,
         access: Access,
     ) {
-        // Check whether an image that Skiff pulled earlier is now requested by its digest for the
-        // first time. The digest then gets its own pull record, because the image can keep the
-        // digest after its tag has been removed.
+        // Check whether this is the first request by digest for an image that Skiff pulled earlier.
+        // The digest then gets its own pull record, because the image can keep the digest after its
+        // tag has been removed.
         let is_new_digest = name.contains('@')
             && self.records.get(name).is_none_or(|record| record.id != image.id)
             && self.records.all().values().any(|record| record.id == image.id);

@@ -5,9 +5,9 @@
 //! are tried first.
 //!
 //! A request identifies the pod's pull secrets ([`Access`]). A node sends an image only if a pod
-//! with these secrets may use it, and the response says which pods may use the image. So no pod
-//! gets an image that the registry would refuse to that pod. The serving node trusts the requesting
-//! node, not the pod.
+//! with these secrets may use it. The response says which pods may use the image. So no pod gets an
+//! image that the registry would refuse to that pod. The serving node trusts the requesting node,
+//! not the pod.
 //!
 //! The certificate of another node proves that node's name. However, nothing verifies the content
 //! that the node sends for a tag.
@@ -39,7 +39,7 @@ use crate::runtime::image_name::canonical;
 use crate::runtime::{Result as Answer, RuntimeError, sandbox_image};
 use crate::tls;
 
-/// The maximum number of nodes from which one image is requested.
+/// The maximum number of nodes to ask for one image.
 const MAX_CANDIDATES: usize = 32;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the start of another node's response.
@@ -173,8 +173,8 @@ struct CandidateNode {
     ready: bool,
 }
 
-/// Chooses the nodes from which to request `image`. A node must have the architecture `arch`, must
-/// not be quarantined, and must be ready or list the image in its status. Nodes that list the image
+/// Chooses the nodes to ask for `image`. A node must have the architecture `arch`, and must not be
+/// quarantined. It must also be ready, or list the image in its status. Nodes that list the image
 /// come first.
 fn nodes_to_request_image_from(
     nodes: &[Node],

@@ -2,7 +2,7 @@
 //! garbage collection removes only images that have a record.
 //!
 //! The records are kept in one JSON file, `DATA/agent/images.json`, which only root can read. The
-//! file maps the canonical name of an image to the image's id at the time of the pull, and to
+//! key is an image's canonical name. The value has the image's id at the time of the pull, and
 //! hashes of the secrets that the pull used. If the name now belongs to an image with a different
 //! id, then another user has moved the tag. An image that lost its name to a newer pull is listed
 //! under its id.
@@ -46,23 +46,23 @@ pub struct PullRecord {
     /// `images.json`. If it is missing, all pods may use the image.
     #[serde(default)]
     pub access: Access,
-    /// While the image is being pulled with an image pull secret, this says which pods may use the
-    /// arriving image. Otherwise it is `None`.
+    /// The pods that may use the arriving image during a pull with an image pull secret. It is
+    /// `None` at other times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pulling: Option<Access>,
 }
 
 impl PullRecord {
-    /// Returns whether this record of a pull describes `image`. That is the case if the image IDs
-    /// are equal, or if the pull is unfinished and may have downloaded `image`. The caller must
-    /// pass an image that has the name under which the pull was recorded.
+    /// Returns whether this pull record describes `image`. It does if the image IDs are equal. It
+    /// also does if the pull is unfinished and may have downloaded `image`. The caller must pass an
+    /// image that has the recorded name of the pull.
     pub fn is(&self, image: &Image) -> bool {
         self.id == image.id || self.pulling.is_some()
     }
 }
 
-/// One entry of the file `images.json`. It contains the record of an image's pull, and says whether
-/// the image came from a registry, from another node or from the user.
+/// One entry of the file `images.json`. It contains the record of an image's pull, and the image's
+/// source: a registry, another node or the user.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Saved {
@@ -74,8 +74,8 @@ struct Saved {
     loaded: Option<bool>,
 }
 
-/// The source from which this node got an image. If the same image has arrived from several
-/// sources, only one is remembered: the variant that is declared last here.
+/// The source of an image on this node. If the same image has arrived from several sources, only
+/// one is remembered. The variant that is declared last here wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ImageSource {
     Node,
@@ -116,8 +116,8 @@ pub struct PullRecords {
 // `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for PullRecords {}
 
-/// The state that is used if `images.json`, the list of pulled images, cannot be read. The agent
-/// must then assume that any local image was pulled with a secret, and is not meant for all pods.
+/// The fallback state if `images.json`, the list of pulled images, cannot be read. The agent must
+/// then assume that any local image was pulled with a secret, and is not meant for all pods.
 #[derive(Debug)]
 struct UnreadableRecords {
     message: String,
@@ -127,8 +127,8 @@ struct UnreadableRecords {
 }
 
 impl PullRecords {
-    /// Reads the pull records from the data directory. If the file is unreadable, it is left
-    /// unchanged, and no pod may use a local image until that image is pulled or loaded again.
+    /// Reads the pull records from the data directory. An unreadable file is left unchanged. In
+    /// that case, no pod may use a local image until that image is pulled or loaded again.
     pub fn open(data_dir: &Path) -> Self {
         let file = data_dir.join(RECORDS_FILE);
         let images = match read_pull_records_file(&file) {
@@ -190,9 +190,9 @@ impl PullRecords {
         matches!(self.origins.lock().get(id), Some(ImageSource::Loaded | ImageSource::NodeOrLoaded))
     }
 
-    /// Returns the entries of the list of pulled images that garbage collection may remove. The
-    /// tags of images that the user imported with `skiffctl image load` are left out, because this
-    /// node may have the only copy of such an image.
+    /// Returns the records of the pulled images that garbage collection may remove. Leaves out the
+    /// tags of images that the user imported with `skiffctl image load`. This node may have the
+    /// only copy of such an image.
     pub(super) fn removable_image_records(&self) -> BTreeMap<String, PullRecord> {
         let mut records = self.all();
         records.retain(|name, PullRecord { id, .. }| name == id || !self.is_loaded(id));
@@ -231,9 +231,9 @@ impl PullRecords {
         });
     }
 
-    /// Remembers that the image `id`, which the user put on this node, has this `name`. Call this
-    /// before a pull of the same name starts. The information reaches the disk later, together with
-    /// the start of that pull.
+    /// Remembers the `name` of the image `id`, which the user put on this node. Call this before a
+    /// pull of the same name starts. The information reaches the disk later, together with the
+    /// start of that pull.
     pub(super) fn record_preloaded_image(&self, name: &str, id: &str, used: Timestamp) {
         let record =
             PullRecord { id: id.to_owned(), used, access: Access::Everybody, pulling: None };
@@ -255,8 +255,8 @@ impl PullRecords {
         self.images.lock().get(&canonical(name)).cloned()
     }
 
-    /// Returns the path of `images.json`, the list of pulled images, if the last change could not
-    /// be written to that file.
+    /// Returns the path of `images.json` if the last change could not be written to it. That file
+    /// is the list of pulled images.
     pub(super) fn file_if_write_failed(&self) -> Option<&Path> {
         self.file.as_deref().filter(|_| self.last_write_failed.load(Ordering::Relaxed))
     }
@@ -291,8 +291,7 @@ impl PullRecords {
         });
     }
 
-    /// Opens the image `id`, which Skiff pulled earlier, to more pods: the pods in `access` may now
-    /// use the image too.
+    /// Lets the pods in `access` use the image `id` too. Skiff pulled this image earlier.
     pub fn opened(&self, id: &str, access: &Access) {
         self.extend_in_memory_image_access(id, access);
         self.edit_and_save(|images| {
@@ -305,8 +304,8 @@ impl PullRecords {
     }
 
     /// Returns which pods may use a local image. Only images that Skiff pulled are restricted. So
-    /// if the image has a tag that Skiff did not pull, such as a tag that the user added, all pods
-    /// may use the image.
+    /// all pods may use the image if it has a tag that Skiff did not pull. For example, the user
+    /// may have added a tag.
     pub fn access(&self, image: &Image) -> Access {
         if let Some(verified) = self.extend_in_memory_image_access(&image.id, &Access::of([])) {
             return verified;
@@ -332,8 +331,8 @@ impl PullRecords {
         if !image.tags.iter().all(|tag| records_named(tag).any(|record| record.is(image))) {
             return Access::Everybody;
         }
-        // Collect the pods that may use the image. A pod may use it if any finished pull of this
-        // image ID allows that, or any unfinished pull of one of the image's names.
+        // Collect the pods that may use the image. Any finished pull of this image ID can allow a
+        // pod. So can any unfinished pull of one of the image's names.
         let same_id = records().filter(|(_, record)| record.id == image.id);
         let finished_access = same_id.map(|(_, record)| &record.access);
         let same_name = image.tags.iter().chain(&image.digests).flat_map(records_named);
@@ -347,9 +346,9 @@ impl PullRecords {
         combined.unwrap_or_default()
     }
 
-    /// Returns whether another node has restricted the image `id` to pods with a pull secret, by
-    /// pulling it as `name` with that secret. This applies only in a lab, whose simulated nodes
-    /// share one Docker.
+    /// Returns whether another node has pulled the image `id` as `name` with a pull secret. That
+    /// restricts the image to pods with the secret. This applies only in a lab, whose simulated
+    /// nodes share one Docker.
     pub(super) fn is_restricted_by_other_lab_node(&self, name: &str, id: &str) -> bool {
         self.read_pulls_of_other_lab_nodes().unwrap_or_default().iter().any(
             |(record_name, record)| {
@@ -431,9 +430,8 @@ impl PullRecords {
         }
     }
 
-    /// Converts the list of pulled images to the form that is written to `images.json`, by adding
-    /// where each image came from. Also forgets the sources of images that are no longer in the
-    /// list.
+    /// Converts the list of pulled images to the form for `images.json`, which adds each image's
+    /// source. Also forgets the sources of images that are no longer in the list.
     fn to_saved_records(&self, images: &BTreeMap<String, PullRecord>) -> BTreeMap<String, Saved> {
         let mut origins = self.origins.lock();
         origins.retain(|id, _| images.values().any(|record| record.id == *id));
@@ -459,8 +457,8 @@ fn write_pull_records_file(file: &Path, images: &BTreeMap<String, Saved>) -> io:
     if let Some(dir) = file.parent() {
         std::fs::create_dir_all(dir)?;
     }
-    // The file is synced to disk, because if a power cut destroyed the records, all pods could use
-    // the private images.
+    // The file is synced to disk. If a power cut destroyed the records, all pods could use the
+    // private images.
     skiff_files::replace(file, &serde_json::to_vec(images)?, skiff_files::Access::Private)
 }
 

@@ -142,8 +142,7 @@ fn parse_certified_key(identity: &Identity) -> Result<Arc<CertifiedKey>, Identit
     Ok(Arc::new(key))
 }
 
-/// Returns the time at which two thirds of the certificate's lifetime have passed, which is when it
-/// is renewed.
+/// Returns the time to renew the certificate, which is after two thirds of its lifetime.
 fn renewal_at(certificate_pem: &str) -> Option<Timestamp> {
     let Range { start, end } = validity_period(certificate_pem)?;
     Some(earlier(end, end.duration_since(start) / 3))

@@ -33,8 +33,8 @@ pub(crate) use request::{obtain_client_certificate, obtain_serving_certificate};
 pub use token::{JoinToken, TokenError};
 
 /// Maximum number of times that a joining node repeats its certificate request. Retries are needed
-/// after the whole cluster was off, because the node's name counts as taken until its Node is no
-/// longer Ready.
+/// after the whole cluster was off. The node's name counts as taken until its Node is no longer
+/// Ready.
 const REJOIN_RETRIES: u32 = 15;
 /// Pause before a joining node repeats its certificate request.
 const REJOIN_PAUSE: Duration = Duration::from_secs(5);
@@ -207,8 +207,8 @@ fn certificate_not_valid_warning() -> String {
     )
 }
 
-/// Returns whether the node in `data_dir` has already joined the cluster that `token` is for. If
-/// so, the node starts without using the token.
+/// Returns whether the node in `data_dir` has already joined the cluster of `token`. If so, the
+/// node starts without using the token.
 pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
     let Ok(token) = token.parse::<JoinToken>() else { return false };

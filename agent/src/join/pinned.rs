@@ -23,15 +23,15 @@ const WRONG_NAME: &str = "its certificate is not for";
 // `is_wrong_name` recognizes its error by the start of the message. A new variant or field for that
 // error would break the users of `JoinError`, which is public API.
 impl JoinError {
-    /// Returns whether the join failed because the server's certificate does not contain the name
-    /// or address that the node connected to.
+    /// Returns whether the join failed because of the server's name. The node connected to a name
+    /// or address that is missing from the server's certificate.
     pub fn is_wrong_name(&self) -> bool {
         matches!(self, Self::Server { why, .. } if why.starts_with(WRONG_NAME))
     }
 }
 
-/// Connects to `server`, and returns the CA certificate from its chain that matches the hash in
-/// `token`, as PEM.
+/// Connects to `server`, and returns its CA certificate as PEM. This is the certificate in the
+/// server's chain that matches the hash in `token`.
 pub(super) async fn fetch_ca(server: &http::Uri, token: &JoinToken) -> Result<String, JoinError> {
     let untrusted = |why: &str| JoinError::Server { server: server.to_string(), why: why.into() };
     let host = server.host().unwrap_or_default().trim_matches(['[', ']']);

@@ -36,7 +36,7 @@ impl Renewal {
     }
 
     /// Renews the certificate whenever a renewal is due. Returns only if the certificate has
-    /// expired and the server rejects it, which means that the node needs a new token.
+    /// expired and the server rejects it. The node then needs a new token.
     pub async fn keep_valid(mut self) -> JoinError {
         let mut pauses = PAUSES;
         CLIENT_RENEW_ERRORS.add(&[], 0);

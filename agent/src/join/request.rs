@@ -20,8 +20,8 @@ use tokio::time::Instant;
 /// request immediately.
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time for which a rejected request is retried, because an API server that has just started may
-/// not have loaded its policies yet.
+/// A rejected request is retried for this long. An API server that has just started may not have
+/// loaded its policies yet.
 const SERVER_WARM_UP_PERIOD: Duration = Duration::from_secs(10);
 /// Delay before a rejected request for a certificate is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// machine.
 const BOOT_ID: &str = "skiff.dev/boot-id";
 
-/// The purpose for which a node requests a certificate.
+/// The purpose of a node's certificate request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CertificatePurpose {
     /// Client certificate for API requests.

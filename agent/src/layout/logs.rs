@@ -1,5 +1,5 @@
-//! Creates symbolic links to Docker's log files at the paths that the kubelet uses, so that log
-//! collectors find the logs.
+//! Creates symbolic links to Docker's log files, so that log collectors find the logs. The links
+//! are at the paths that the kubelet uses.
 //!
 //! Docker rotates a log by renaming the file and creating a new file with the old name. So a link
 //! remains correct until its container is removed.
@@ -18,11 +18,11 @@ use super::{Layout, list_dir};
 /// at the same length.
 const MAX_NAME_BYTES: usize = 251;
 
-/// Held while log links are created or removed, so that a directory is not removed just before a
-/// link is created in it.
+/// Held while log links are created or removed. Otherwise, a directory could be removed just before
+/// a link is created in it.
 static LINKS_LOCK: Mutex<()> = Mutex::new(());
 
-/// The values from which the paths of a container's two log links are built.
+/// The values that make up the paths of a container's two log links.
 pub(crate) struct LogLinkName<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) pod: &'a str,
@@ -44,8 +44,8 @@ pub(crate) fn ensure_log_links(
         return Ok(());
     }
     let LogLinkName { namespace, pod, uid, container, restarts, id } = name;
-    // If the directory's name would be too long, truncate the pod's name and keep the UID, because
-    // log collectors search for the UID.
+    // If the directory's name would be too long, truncate the pod's name. Keep the UID, because log
+    // collectors search for it.
     let room = MAX_NAME_BYTES.saturating_sub(uid.len()) + 3;
     let namespace_and_pod = format!("{namespace}_{pod}");
     let inner = format!("{namespace_and_pod:.room$}_{uid}/{container}/{restarts}.log");

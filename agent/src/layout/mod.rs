@@ -1,7 +1,7 @@
 //! Locates the kubelet's directories, in which add-ons look for sockets, volumes and logs.
 //!
 //! Only one node on a machine can use the standard paths, such as `/var/lib/kubelet` (see `owner`).
-//! Every other node, such as a node of a lab, has these directories in its data directory, and the
+//! Every other node, such as a node of a lab, has these directories in its data directory. The
 //! `hostPath` volumes of its pods are redirected there. So a DaemonSet works unchanged on both
 //! kinds of node. `logs` creates links to Docker's log files.
 
@@ -90,8 +90,8 @@ impl Layout {
         self.log.join("containers")
     }
 
-    /// Translates a standard path that a pod or a plug-in specifies, such as `/var/lib/kubelet`, to
-    /// this node's real path on the host.
+    /// Translates a standard path, such as `/var/lib/kubelet`, to this node's real path on the
+    /// host. Pods and plug-ins specify standard paths.
     pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
         // If this node is a simulated machine with its own network namespace, replace `/var/log` by
         // the node's own log directory. Its pods must not see the other logs of the real machine.

@@ -57,8 +57,8 @@ impl Layout {
     }
 
     /// Removes the node's sockets and empty directories from the kubelet's directory. The data of
-    /// CSI drivers is kept. If there is such data, the symbolic link `.skiff-owner` is kept too,
-    /// which says which node uses the directory.
+    /// CSI drivers is kept. If there is such data, the symbolic link `.skiff-owner` is kept too.
+    /// This link says which node uses the directory.
     ///
     /// All containers and mounts must have been removed before this call.
     pub(crate) fn remove(&self) -> io::Result<()> {
@@ -176,8 +176,8 @@ impl Layout {
     }
 }
 
-/// Removes the `vol_data.json` files of staged volumes, and empty directories, in `dir` and at most
-/// `depth` levels below it.
+/// Removes empty directories and the `vol_data.json` files of staged volumes. Searches `dir` and at
+/// most `depth` levels below it.
 fn remove_vol_data_files_and_empty_dirs(dir: &Path, depth: u8) -> io::Result<()> {
     if depth > 0 && dir.is_dir() && !dir.is_symlink() {
         remove_tree(&dir.join("vol_data.json"))?;

@@ -106,8 +106,8 @@ impl MeshPodObserver {
             Ok(membership) => self.membership = Some(membership),
             // The pod's network namespace could not be opened, so report the pod as still joining
             // the mesh. The agent tries again when the next warning Event is due. If the pod
-            // already runs in the mesh, the error is only logged, so that the pod keeps its
-            // redirection rules and its mesh condition.
+            // already runs in the mesh, only log the error. The pod then keeps its redirection
+            // rules and its mesh condition.
             Err(error) if !has_begun || !mesh.hub.has_touched(uid(pod)) => {
                 return Some(Phase::Joining(format!(
                     "cannot open the pod's network namespace: {error}"

@@ -32,8 +32,8 @@ pub(crate) struct MembershipView {
 }
 
 impl MembershipView {
-    /// If a warning Event is due, returns the reason why the pod has not joined the mesh yet, and
-    /// schedules the next warning.
+    /// Returns the reason why the pod has not joined the mesh yet, if a warning Event is due. In
+    /// that case, also schedules the next warning.
     pub(crate) fn take_warning(&mut self, now: Timestamp) -> Option<String> {
         let Some(Phase::Joining(obstacle)) = &self.phase else {
             self.warn_at = None;
@@ -47,9 +47,9 @@ impl MembershipView {
     }
 }
 
-/// Adds the condition that shows whether the pod has joined the service mesh to `status`, which the
-/// agent is about to report. Also removes the IP addresses from `status` while a new pod still
-/// waits to join the mesh.
+/// Adds the mesh condition to `status`, which the agent is about to report. The condition shows
+/// whether the pod has joined the service mesh. Also removes the IP addresses from `status` while a
+/// new pod still waits to join the mesh.
 pub(crate) fn set_condition(
     status: &mut PodStatus,
     pod: &Pod,

@@ -1,8 +1,8 @@
 //! Opens the connections to a pod for probes, lifecycle hooks and calls from the API server.
 //!
-//! If the pod is a mesh member, the socket is created inside the pod's network namespace, where the
-//! capture rules let it bypass the mesh. No packet from outside the pod can imitate such a
-//! connection. The connection also works while the mesh proxy is down.
+//! If the pod is a mesh member, the socket is created inside the pod's network namespace. There,
+//! the capture rules let the socket bypass the mesh. No packet from outside the pod can imitate
+//! such a connection. The connection also works while the mesh proxy is down.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -17,9 +17,8 @@ use tokio::sync::watch;
 use crate::blocking;
 
 /// The pods on this node that take part in the mesh, oldest first. `connect` looks up its
-/// destination address here, to find the network namespace in which to open the socket. The list is
-/// global, so that any code can connect to a pod by its address alone, as it can with the kernel's
-/// routing table.
+/// destination address here, to find the network namespace for the socket. The list is global, like
+/// the kernel's routing table. So any code can connect to a pod by its address alone.
 static MEMBERS: Mutex<Vec<Arc<RegisteredMember>>> = Mutex::new(Vec::new());
 
 struct RegisteredMember {
@@ -46,8 +45,7 @@ pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Connects to `host` on behalf of the pod whose address is `pod_ip`. Only a connection to that pod
-/// bypasses the mesh, so that a probe aimed at another pod must still pass the other pod's access
-/// rules.
+/// bypasses the mesh. So a probe aimed at another pod must still pass the other pod's access rules.
 pub(crate) async fn connect_to_host(
     host: &str,
     port: u16,

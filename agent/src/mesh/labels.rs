@@ -1,4 +1,5 @@
-//! Caches for each Namespace whether it has the label that enables the service mesh for its pods.
+//! Caches the mesh label of each Namespace. This label enables the service mesh for the Namespace's
+//! pods.
 //!
 //! The agent learns this label both from a watch of all Namespaces and from reads of a single
 //! Namespace. If the two disagree, the value with the higher revision is kept.

@@ -1,5 +1,5 @@
-//! Runs the background task that redirects a pod's connections to the mesh proxy. Tells the task
-//! that manages the pod whether the pod is joining the mesh, has joined it, or is leaving it.
+//! Runs the background task that redirects a pod's connections to the mesh proxy. Reports the pod's
+//! phase in the mesh to the task that manages the pod: joining, joined or leaving.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use super::dial::MemberRegistration;
 use crate::add_on::WakeWorker;
 
 /// Keeps one pod sandbox connected to the service mesh. It is created when the pod first should
-/// join the mesh. Dropping it stops its background task, but the firewall rules that redirect the
-/// pod's connections to the mesh proxy remain in the sandbox.
+/// join the mesh. Dropping it stops its background task, but leaves the firewall rules in the
+/// sandbox. These rules redirect the pod's connections to the mesh proxy.
 pub(crate) struct MeshMembership {
     pid: i32,
     desired_tx: watch::Sender<Desired>,

@@ -48,8 +48,8 @@ use crate::runtime::{ContainerSpec, Mount};
 /// listening.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a mesh pod's half-closed connections to finish after its containers
-/// have exited. The limit is needed because the other side may never close its end. If the other
-/// side is slow and has not yet received all data, the agent waits longer, until the pod's grace
+/// have exited. The limit is needed because the other side may never close its end. A slow other
+/// side may not have received all data yet. The agent then waits longer, until the pod's grace
 /// period ends.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the mesh proxy to close a stopped member's remaining connections. The
@@ -87,9 +87,9 @@ impl Mesh {
         })
     }
 
-    /// Waits until the mesh proxy's pod, or a pod that takes part in the mesh, appears on this
-    /// node. Then serves the socket for the mesh proxy and watches the Namespaces. Calls `wake`
-    /// whenever a Namespace's mesh label may have changed.
+    /// Waits until this node has the mesh proxy's pod, or a pod that takes part in the mesh. Then
+    /// serves the socket for the mesh proxy and watches the Namespaces. Calls `wake` whenever a
+    /// Namespace's mesh label may have changed.
     pub(crate) async fn run(self: Arc<Self>, wake: impl Fn()) {
         self.needed.notified().await;
         let watch_namespaces = async {

@@ -88,8 +88,9 @@ impl Metrics {
         })
     }
 
-    /// Returns all of the agent's metrics in Prometheus' text format. First updates the gauges that
-    /// show the node's name (`node`) and the numbers of pods and containers (from `pods`).
+    /// Returns all of the agent's metrics in Prometheus' text format. First updates the gauges for
+    /// the node's name from `node`, and the gauges for the numbers of pods and containers from
+    /// `pods`.
     pub fn render(&self, node: &str, pods: &[impl AsRef<Pod>]) -> String {
         let count = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
         self.pods.set(count(pods.len()));

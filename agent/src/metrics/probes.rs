@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use skiff_api::pod::uid;
 use skiff_metrics::Family;
 
-/// The number of probe results, by pod UID, and then by container name, probe type and result.
+/// The number of probe results. The outer key is the pod UID. The inner key is the container name,
+/// probe type and result.
 type ProbeCounts = HashMap<String, BTreeMap<(String, &'static str, &'static str), u64>>;
 
 static COUNTS: LazyLock<Mutex<ProbeCounts>> = LazyLock::new(Mutex::default);

@@ -97,8 +97,8 @@ pub(super) fn is_ready(conditions: &[NodeCondition]) -> bool {
     conditions::is_true(conditions, "Ready")
 }
 
-/// For each condition type, the kubelet's Event reason when the condition becomes true, and the
-/// reason when it becomes false.
+/// The kubelet's two Event reasons for each condition type. The first is used when the condition
+/// becomes true, and the second when it becomes false.
 const TRANSITION_REASONS: [(&str, &str, &str); 4] = [
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
@@ -130,8 +130,8 @@ pub(super) fn cordon_event_reason(was: Option<bool>, is: bool) -> Option<&'stati
     }
 }
 
-/// Returns whether the machine has rebooted, by comparing its current `boot_id` with the ID `known`
-/// from the Node's status.
+/// Returns whether the machine has rebooted. Compares the current `boot_id` with `known`, the ID in
+/// the Node's status.
 pub(super) fn has_rebooted(known: Option<&str>, boot_id: &str) -> bool {
     known.is_some_and(|known| !known.is_empty() && known != boot_id)
 }

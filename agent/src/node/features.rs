@@ -59,8 +59,7 @@ pub(super) fn detect_feature_labels(root: &Path) -> BTreeMap<String, String> {
     labels.chain(Facts::read(root).labels()).collect()
 }
 
-/// Returns whether `label` has one of the prefixes that the labels for hardware features and GPUs
-/// use.
+/// Returns whether `label` has the prefix of a hardware feature label or a GPU label.
 pub(super) fn is_feature_label(label: &str) -> bool {
     [PREFIX, "nvidia.com/", "amd.com/"].iter().any(|prefix| label.starts_with(prefix))
 }
@@ -117,7 +116,7 @@ fn pci_device_labels(dir: &Path) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the label name for a PCI device with a class such as `0x030200` and a vendor such as
+/// Returns the label name for a PCI device. A class looks like `0x030200`, and a vendor like
 /// `0x10de`. Returns `None` if devices of this class get no label.
 fn pci_label(class: &str, vendor: &str) -> Option<String> {
     let class = class.strip_prefix("0x")?.get(..4)?;

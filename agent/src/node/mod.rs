@@ -3,9 +3,9 @@
 //! This module writes the Node's labels, addresses and status. It also renews the Lease every ten
 //! seconds, which is the node's heartbeat.
 //!
-//! The status is written when it changes, and also when the status in the API differs from it. That
-//! happens because controllers set the conditions of a node that stops responding to `Unknown`, and
-//! only the node itself can correct them.
+//! The status is written when it changes, and also when the API has a different status. The two can
+//! differ, because controllers set a node's conditions to `Unknown` when it stops responding. Only
+//! the node itself can correct them.
 
 mod advertised;
 mod condition;
@@ -285,8 +285,8 @@ impl NodeAgent {
 
     /// Computes the Node's status.
     ///
-    /// `gpus` lists the GPU resources that the Node had in the API when the agent started. Any of
-    /// them that the node no longer has is reported with the quantity 0.
+    /// `gpus` lists the GPU resources that the Node had in the API when the agent started. If the
+    /// node no longer has one of them, its quantity is reported as 0.
     fn compute_status(
         &self,
         facts: &RuntimeVersionAndImages,

@@ -31,8 +31,8 @@ pub(crate) struct PressureTracker {
     /// The time at which each currently crossed threshold was first crossed. The `bool` in the key
     /// is true for a hard threshold.
     crossed: HashMap<(Signal, bool), Instant>,
-    /// For each of the node conditions `MemoryPressure`, `DiskPressure` and `PIDPressure`, the last
-    /// time at which the node was short of that resource.
+    /// The time of the node's last shortage, for each of the conditions `MemoryPressure`,
+    /// `DiskPressure` and `PIDPressure`.
     last_shortage_at: HashMap<&'static str, Instant>,
 }
 

@@ -21,8 +21,8 @@ use crate::{
 /// The agent renews the node's Lease this many times per Lease duration. So the Lease does not
 /// expire if one or two renewals fail.
 const RENEWALS_PER_LEASE: u32 = 4;
-/// Time after a restart of the agent during which a node that was ready is still reported as ready.
-/// In this time, the agent connects to the runtime and finds its pods.
+/// After a restart of the agent, a ready node is still reported as ready for this long. In this
+/// time, the agent connects to the runtime and finds its pods.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(8);
 /// The shortest timeout for a request that renews the Lease or writes the status.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -148,7 +148,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Updates the agent's copy of its Node with one event from the watch. Returns true if the
-    /// event contained a Node that is not older than the agent's copy.
+    /// event's Node is at least as new as the agent's copy.
     fn apply_watch_event(&mut self, change: Change<Node>) -> bool {
         match change {
             Change::Put(node) => {
@@ -283,16 +283,16 @@ impl Health {
 struct ObservedNode {
     revision: Option<Revision>,
     /// Whether the Node no longer exists in the API. This becomes true when the watch reports a
-    /// deletion or lists no Node, and false when a Node is received again.
+    /// deletion or lists no Node. It becomes false when a Node is received again.
     is_missing: bool,
     pod_cidr: Option<skiff_ip::Cidrs>,
-    /// If the Node was created again and has no podCIDR yet, the time at which the agent noticed
-    /// this.
+    /// The time when the agent noticed that the Node was created again and has no podCIDR yet.
     lost_pod_cidr: Option<Instant>,
     conditions: Vec<NodeCondition>,
     capacity: BTreeMap<String, Quantity>,
     allocatable: BTreeMap<String, Quantity>,
-    /// The Node's addresses of those types that other clients write, such as `ExternalIP`.
+    /// The Node's addresses that other clients write. They are recognized by their type, such as
+    /// `ExternalIP`.
     other_addresses: Vec<NodeAddress>,
     /// Whether the Node is marked as unschedulable. It is `None` until the first Node has been
     /// received.

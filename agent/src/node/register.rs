@@ -31,7 +31,7 @@ type Labels = BTreeMap<String, String>;
 /// The annotation on a Node that lists the labels that the agent has derived from the hardware.
 const HARDWARE_LABELS: &str = "skiff.dev/hardware-labels";
 
-/// The file in the data directory that records the podCIDR that the node's pods use.
+/// The file in the data directory that records the podCIDR of the node's pods.
 const POD_CIDR_FILE: &str = "agent/pod-cidr";
 
 /// The first delay between two attempts to register the node. The delay doubles up to `RETRY_MAX`.
@@ -60,7 +60,7 @@ impl NodeAgent {
                 }
                 // The API server forbids a node to set some of the configured labels. Exit with an
                 // error, but only at the node's first start. A node that has run before may also be
-                // the master, which an administrator needs in order to fix the problem.
+                // the master. An administrator needs the master to fix the problem.
                 Err(kube::Error::Api(status))
                     if status.message.contains("is not allowed to modify labels")
                         && !self.config.data_dir.join(POD_CIDR_FILE).exists() =>
@@ -73,8 +73,8 @@ impl NodeAgent {
                     );
                 }
                 // An admission policy or a webhook rejects the Node. Keep trying instead of
-                // exiting, because this process may also run the API server, which an administrator
-                // needs in order to remove that policy or webhook.
+                // exiting, because this process may also run the API server. An administrator needs
+                // the API server to remove that policy or webhook.
                 Err(kube::Error::Api(status))
                     if is_admission_error(&status) && wait == RETRY_MAX =>
                 {
@@ -113,8 +113,8 @@ impl NodeAgent {
             }
             let patch = json!({"metadata": {"labels": labels, "annotations": annotations}});
             return match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                // Continue with the old labels. The update may fail because a webhook is down whose
-                // pod is waiting for this agent.
+                // Continue with the old labels. The update may fail because a webhook is down, and
+                // the webhook's pod may be waiting for this agent.
                 Err(kube::Error::Api(status)) if is_admission_error(&status) => {
                     warn!(
                         error = status.message,
@@ -256,8 +256,8 @@ impl NodeAgent {
     }
 }
 
-/// Returns the hardware labels that an earlier agent has set and that no longer apply. Only labels
-/// that the Node's annotation lists are returned, so that the labels of users are kept.
+/// Returns the outdated hardware labels that an earlier agent has set. Returns only labels that the
+/// Node's annotation lists, so that the labels of users are kept.
 fn outdated_hardware_labels(known: &Node, hardware: &Labels) -> Vec<String> {
     let annotations = known.metadata.annotations.as_ref();
     let written = annotations.and_then(|all| all.get(HARDWARE_LABELS)).map(String::as_str);
@@ -285,8 +285,8 @@ fn is_set_by_others(node: &Node, label: &str) -> bool {
     })
 }
 
-/// Returns whether the API server rejected the Node as invalid, which means that the configuration
-/// is wrong and no retry can succeed. Only validation errors refer to specific fields.
+/// Returns whether the API server rejected the Node as invalid. If so, the configuration is wrong,
+/// and no retry can succeed. Only validation errors refer to specific fields.
 fn is_validation_error(status: &Status) -> bool {
     let mut causes = status.details.iter().flat_map(|details| &details.causes);
     status.code == 422 && causes.any(|cause| !cause.field.is_empty())

@@ -1,8 +1,8 @@
 //! Fetches the container runtime's version and its list of images for the Node's status.
 //!
-//! These requests are rare, and run in the background, because a runtime that hangs must not delay
-//! the renewal of the Lease. If the runtime does not report its version in time, it counts as down,
-//! even if its event stream is still open. A failure to list the images does not count as an
+//! These requests are rare. They run in the background, because a hanging runtime must not delay
+//! the renewal of the Lease. If the runtime does not report its version in time, it counts as down.
+//! An open event stream does not change that. A failure to list the images does not count as an
 //! outage, because a single damaged image can cause it.
 
 use std::sync::Arc;

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::runtime::{Container, Runtime, State};
 
-/// Time for which an outage of the runtime is ignored. The outage is reported at the next heartbeat
-/// after that, so it becomes visible within 30 seconds, as with the kubelet.
+/// An outage of the runtime is ignored for this long, and then reported at the next heartbeat. So
+/// it becomes visible within 30 seconds, as with the kubelet.
 const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 #[derive(Default)]

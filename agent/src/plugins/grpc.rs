@@ -39,8 +39,8 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Sends one gRPC request to the plug-in that listens on `socket`, and returns its single response.
-/// Fails with the status `Unavailable` if the plug-in cannot be reached, and with
-/// `DeadlineExceeded` if it does not respond within `timeout`.
+/// Fails with the status `Unavailable` if the plug-in cannot be reached. Fails with
+/// `DeadlineExceeded` if the plug-in does not respond within `timeout`.
 pub(crate) async fn call<Q: Message, A: Message + Default>(
     socket: &Path,
     method: &'static str,
@@ -229,9 +229,8 @@ async fn replace_headers(
     const CONTINUATION: u8 = 9;
     const END_STREAM: u8 = 1;
     const END_HEADERS: u8 = 4;
-    /// The HTTP/2 headers `:method POST`, `:scheme http` and `:path /` in compressed form. Each
-    /// byte refers to one entry of the predefined table of HPACK, which is HTTP/2's header
-    /// compression.
+    /// The HTTP/2 headers `:method POST`, `:scheme http` and `:path /`, compressed with HPACK
+    /// (HTTP/2's header compression). Each byte refers to one entry of HPACK's predefined table.
     const POST: [u8; 3] = [0x83, 0x86, 0x84];
 
     tokio::io::copy(&mut (&mut from).take(PREFACE_BYTES), &mut to).await?;

@@ -40,8 +40,8 @@ const RETRY_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Plugin {
     pub(crate) name: String,
-    /// The path of the socket on which the plug-in serves its API, as the plug-in sees it.
-    /// `Layout::on_host` translates it to the real path.
+    /// The path of the plug-in's API socket, as the plug-in sees it. `Layout::on_host` translates
+    /// it to the real path.
     pub(crate) endpoint: PathBuf,
     pub(crate) versions: Vec<String>,
     /// The plug-in's socket in the registry directory. It tells two instances of the same plug-in
@@ -52,11 +52,11 @@ pub(crate) struct Plugin {
 /// Handles the registration of all plug-ins of one type, such as CSI drivers.
 #[async_trait]
 pub(crate) trait PluginHandler: Send + Sync {
-    /// Accepts a plug-in, or returns an error that is sent to the plug-in for its log. After an
-    /// error, the registration is retried.
+    /// Accepts a plug-in, or returns an error. The error is sent to the plug-in for its log, and
+    /// the registration is retried.
     async fn register(&self, plugin: &Plugin) -> Result<(), AgentStepError>;
-    /// Removes a plug-in. This is called once after each `register`: when the registration fails or
-    /// is interrupted, when the socket disappears, or when the agent stops.
+    /// Removes a plug-in. This is called once after each `register`. The call happens when the
+    /// registration fails or is interrupted, the socket disappears, or the agent stops.
     fn deregister(&self, plugin: &Plugin);
 }
 

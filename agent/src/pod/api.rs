@@ -98,7 +98,7 @@ pub(crate) async fn write_status(
 }
 
 /// Builds the strategic merge patch that replaces the pod's current status by `status`. The patch
-/// contains the pod's UID, so that the API server rejects it if a new pod has the same name.
+/// contains the pod's UID. So the API server rejects the patch if a new pod has the same name.
 fn status_patch(pod: &Pod, status: &PodStatus) -> serde_json::Result<Value> {
     let mut body = serde_json::to_value(status)?;
     let old_status = pod.status.as_ref();

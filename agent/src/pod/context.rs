@@ -38,15 +38,15 @@ use crate::runtime::Runtime;
 use skiff_api::pod::uid;
 use skiff_client::{Api, chain};
 
-/// Timeout for the request with which the agent reads its Node from the API server, while it
+/// Timeout for reading the agent's Node from the API server. The agent makes this request while it
 /// decides whether to accept a new pod.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects pods to the network.
 #[async_trait]
 pub trait Network: Send + Sync {
-    /// Connects the pod's sandbox to the pod network, forwards the host ports `ports` to the pod,
-    /// and returns the pod's IP addresses. It is safe to repeat the call for the same sandbox.
+    /// Connects the pod's sandbox to the pod network, and forwards the host ports `ports` to the
+    /// pod. Returns the pod's IP addresses. It is safe to repeat the call for the same sandbox.
     async fn attach(&self, uid: &str, sandbox_pid: i32, ports: &[HostPort]) -> Result<Ips, String>;
     /// Disconnects the pod with this UID from the pod network.
     async fn detach(&self, uid: &str) -> Result<(), String>;
@@ -123,8 +123,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns the values that identify to whom the pod's containers belong: the ID of the agent's
-    /// data directory, the node's name and the pod.
+    /// Returns the values that identify the owner of the pod's containers. These are the ID of the
+    /// agent's data directory, the node's name and the pod.
     pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {
         Owner { instance: &self.config.instance, node: &self.config.node_name, pod }
     }
@@ -238,7 +238,7 @@ impl Context {
         }
     }
 
-    /// Returns the Services for which the pod's containers get environment variables.
+    /// Returns the Services that appear in the environment variables of the pod's containers.
     pub async fn services(&self, pod: &Pod) -> Vec<Arc<Service>> {
         self.objects.services(pod.metadata.namespace.as_deref().unwrap_or_default()).await
     }

@@ -1,5 +1,6 @@
-//! Reads the limits on a pod's use of the node's disk: the `sizeLimit` of `emptyDir` volumes, and
-//! the containers' limits for `ephemeral-storage`. The functions here have no side effects.
+//! Reads the limits on a pod's use of the node's disk. These are the `sizeLimit` of `emptyDir`
+//! volumes, and the containers' limits for `ephemeral-storage`. The functions here have no side
+//! effects.
 
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -15,7 +16,8 @@ pub fn is_on_disk(volume: &Volume) -> bool {
 }
 
 /// Returns whether the agent must monitor the pod's disk usage. That is the case if the pod can be
-/// evicted, and has an `ephemeral-storage` limit or an `emptyDir` on disk with a `sizeLimit`.
+/// evicted and has a disk limit. A disk limit is an `ephemeral-storage` limit, or the `sizeLimit`
+/// of an `emptyDir` on disk.
 pub fn has_disk_limits(pod: &Pod) -> bool {
     if !is_evictable(pod) {
         return false;
@@ -56,9 +58,9 @@ pub fn container_limit(container: &Container) -> Option<&Quantity> {
 /// Returns the `ephemeral-storage` limit of the whole pod in bytes, or `None` if no container has
 /// such a limit.
 ///
-/// The pod's limit is the largest sum of the limits of containers that run at the same time. As in
-/// the kubelet, a container without a limit adds nothing to the sum, but its disk usage still
-/// counts.
+/// Add up the limits of the containers that run at the same time. The largest such sum is the pod's
+/// limit. As in the kubelet, a container without a limit adds nothing to the sum, but its disk
+/// usage still counts.
 pub fn pod_limit(pod: &Pod) -> Option<u64> {
     let limit_of =
         |container: &Container| container_limit(container).and_then(limit_bytes).unwrap_or(0);

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-/// Returns the pod's name. The name is empty if the agent found only leftovers of the pod, which do
-/// not reveal the name.
+/// Returns the pod's name. The name is empty if the agent found only leftovers of the pod, and they
+/// do not reveal the name.
 pub(crate) fn name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }

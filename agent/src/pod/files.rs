@@ -106,8 +106,8 @@ pub fn host_aliases(pod: &Pod) -> String {
 
 /// Returns the text of the pod's `/etc/resolv.conf`, according to its `dnsPolicy` and `dnsConfig`.
 ///
-/// `host` is the text of the node's `/etc/resolv.conf`. If the node runs a local resolver, `uplink`
-/// is the text of the file that lists the upstream servers of that resolver.
+/// `host` is the text of the node's `/etc/resolv.conf`. If the node runs a local resolver, a file
+/// lists that resolver's upstream servers. `uplink` is the text of this file.
 pub fn resolv_conf(
     pod: &Pod,
     cluster_dns: IpAddr,
@@ -181,13 +181,12 @@ impl ResolvConf {
         resolver
     }
 
-    /// Adapts the node's DNS settings for a pod that has its own network namespace. In such a pod,
-    /// a loopback address refers to the pod itself, so name servers with such an address are
-    /// removed.
+    /// Adapts the node's DNS settings for a pod that has its own network namespace. Removes name
+    /// servers with a loopback address, because such an address would refer to the pod itself.
     ///
-    /// If no name server remains, the servers in `uplink` are used. These are the servers to which
-    /// the node's local resolver forwards its queries. If there is still none, the cluster DNS is
-    /// used, which forwards queries to the node's resolver.
+    /// If no name server remains, the servers in `uplink` are used. The node's local resolver
+    /// forwards its queries to these servers. If there is still no server, the cluster DNS is used.
+    /// It forwards queries to the node's resolver.
     fn without_loopback_servers(mut self, uplink: &Self, cluster_dns: IpAddr) -> Self {
         let is_reachable = |server: &String| {
             let is_loopback = server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());

@@ -4,10 +4,10 @@
 //! user's primary group from `/etc/passwd`, and the supplementary groups from `/etc/group`. If the
 //! user has an explicit group, Docker reads neither file.
 //!
-//! Kubernetes needs two more combinations (see `supplementalGroupsPolicy`): the image's
-//! supplementary groups together with a `runAsGroup`, and no supplementary groups from the image
-//! although `runAsGroup` is not set. For these cases, the agent reads the files. It does so once
-//! per image, from a container that is never started.
+//! Kubernetes needs two more combinations (see `supplementalGroupsPolicy`). The first has both a
+//! `runAsGroup` and the image's supplementary groups. The second has neither of them. For these
+//! cases, the agent reads the files. It does so once per image, from a container that is never
+//! started.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -78,9 +78,8 @@ impl ImageUsers {
         }
     }
 
-    /// Returns the primary group ID of `user`, which is a user name or a numeric user ID. If the
-    /// image does not define the user, the result is group 0 for a numeric ID, and `None` for a
-    /// name.
+    /// Returns the primary group ID of `user`, which is a user name or a numeric user ID. The image
+    /// may not define the user. The result is then group 0 for a numeric ID, and `None` for a name.
     pub fn own_group(&self, user: &str) -> Option<i64> {
         if let Some(entry) = self.find_user(user) {
             return Some(entry.primary_gid);
@@ -89,8 +88,8 @@ impl ImageUsers {
         is_numeric_id.then_some(0)
     }
 
-    /// Returns the IDs of the further groups that the user has in addition to the primary group.
-    /// These supplementary groups are the groups in `/etc/group` that list the user as a member.
+    /// Returns the IDs of the user's supplementary groups, which come in addition to the primary
+    /// group. These are the groups in `/etc/group` that list the user as a member.
     pub fn further_groups(&self, user: &str) -> Vec<i64> {
         let Some(entry) = self.find_user(user) else { return Vec::new() };
         let user_groups = self.groups.iter().filter(|group| group.members.contains(&entry.name));

@@ -1,5 +1,5 @@
-//! The inbox through which the rest of the agent sends messages to the task that manages one pod
-//! (the pod's worker).
+//! The inbox of a pod's worker, which is the task that manages the pod. The rest of the agent sends
+//! messages to the worker through this inbox.
 //!
 //! Senders never wait for a busy worker. The inbox cannot overflow, because it keeps only the
 //! newest message of each kind. That is enough, because the worker acts only on the current state.
@@ -31,14 +31,14 @@ pub struct Inbox {
     pub(super) wake: Notify,
     /// The newest known version of the pod. Other tasks read it to list the pods of the node.
     latest_pod: Mutex<Option<Arc<Pod>>>,
-    /// Says whether the pod still reserves its CPU and memory on the node, and whether a resize of
-    /// the pod is waiting or allowed.
+    /// Says whether the pod still reserves its CPU and memory on the node. Also says whether a
+    /// resize of the pod is waiting or allowed.
     resources: ResourceFlags,
     /// Whether the pod was deleted from the API, in which case the worker removes it from the node.
     is_gone: AtomicBool,
-    /// Whether new pods may have to wait until this pod has stopped. This is true if the restore of
-    /// a backup has removed the pod from the API (see [`super::vanished`]), but its containers may
-    /// still be running. A new pod could otherwise conflict with these containers.
+    /// Whether new pods may have to wait until this pod has stopped. The restore of a backup can
+    /// remove the pod from the API (see [`super::vanished`]) while its containers may still be
+    /// running. This flag is then true, because a new pod could conflict with these containers.
     pub(super) blocks_other_pods: AtomicBool,
     /// Announces whether the pod has stopped because its machine is shutting down.
     shut_down_tx: watch::Sender<bool>,
@@ -52,7 +52,7 @@ struct ResourceFlags {
     are_released: AtomicBool,
     /// Whether a resize of this pod is waiting until other pods free some resources.
     is_resize_deferred: AtomicBool,
-    /// The `metadata.generation` of the pod for which a resize was last allowed.
+    /// The pod's `metadata.generation` when a resize was last allowed.
     allowed_resize_generation: AtomicI64,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct UnreadWorkerMessages {
     pub(super) started: BTreeSet<String>,
     /// The newest probe results, by container id.
     pub(super) health: BTreeMap<String, Health>,
-    /// Whether an object that a volume or an environment variable refers to has changed.
+    /// Whether the source object of a volume or an environment variable has changed.
     pub(super) objects_changed: bool,
 }
 
@@ -113,9 +113,9 @@ impl Inbox {
         self.send(|messages| messages.gone = true);
     }
 
-    /// Tells the worker that the pod has disappeared from the API, because the cluster was restored
-    /// from a backup that lacks the pod. The worker then stops the pod as after an ordinary
-    /// deletion. Call this before [`Self::gone`], because afterwards this call has no effect.
+    /// Tells the worker that a restore has removed the pod from the API, because the backup lacks
+    /// the pod. The worker then stops the pod as after an ordinary deletion. Call this before
+    /// [`Self::gone`], because afterwards this call has no effect.
     pub(super) fn mark_pod_removed_by_restore(&self, ctx: &Context) {
         let Some(pod) = self.latest_pod() else { return };
         if self.is_gone() {
@@ -162,9 +162,8 @@ impl Inbox {
         self.send(|messages| messages.mirror = Some(mirror));
     }
 
-    /// Sends the pod's worker a complete list of the pod's containers. Earlier messages that single
-    /// containers have started or exited are dropped if the worker has not read them yet, because
-    /// the list is newer.
+    /// Sends the pod's worker a complete list of the pod's containers. Drops the unread messages
+    /// about single containers that have started or exited, because the list is newer.
     pub fn containers(&self, containers: Vec<Container>) {
         self.send(|messages| {
             messages.containers = Some(containers);
@@ -202,7 +201,7 @@ impl Inbox {
         self.send(|messages| messages.health.insert(id.to_owned(), health));
     }
 
-    /// Tells the worker that an object that the pod refers to, such as a ConfigMap, has changed.
+    /// Tells the worker that one of the pod's referenced objects, such as a ConfigMap, has changed.
     pub fn objects(&self) {
         self.send(|messages| messages.objects_changed = true);
     }
@@ -223,7 +222,7 @@ impl Inbox {
         self.resources.is_resize_deferred.store(is_deferred, Ordering::Relaxed);
     }
 
-    /// Records that the node allows the resize that this generation of the pod requests.
+    /// Records that the node allows the resize in this generation of the pod.
     pub(super) fn allow_resize(&self, pod: &Pod) {
         let generation = pod.metadata.generation.unwrap_or_default();
         self.resources.allowed_resize_generation.store(generation, Ordering::Relaxed);

@@ -2,9 +2,9 @@
 //! pod, and passes all changes on to that worker.
 //!
 //! Every pod that is bound to this node has a worker. So does every pod that has left containers, a
-//! cgroup or files on this node. If such a pod is missing from the API, its leftovers are removed,
-//! but only after the API server has sent a complete list of pods. So nothing is removed while the
-//! API server is unavailable or still starting.
+//! cgroup or files on this node. If such a pod is missing from the API, its leftovers are removed.
+//! This happens only after the API server has sent a complete list of pods. So nothing is removed
+//! while the API server is unavailable or still starting.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +39,8 @@ use super::workers::PodWorkers;
 use crate::blocking;
 use crate::runtime::{Container, Event, EventKind, RuntimeError, labels};
 
-/// If no container changes and no worker finishes for this long, the allocator returns its unused
-/// memory to the operating system.
+/// The allocator returns its unused memory to the operating system after this much idle time. Idle
+/// means that no container changes and no worker finishes.
 const IDLE_TIME_BEFORE_MEMORY_TRIM: Duration = Duration::from_secs(5);
 
 /// The first delay before the agent tries again to connect to an unavailable container runtime. The
@@ -67,14 +67,14 @@ pub struct Manager {
     /// The containers from the runtime's last list, by pod UID. A pod's entry is handed to its
     /// worker when that worker starts.
     containers_by_pod: BTreeMap<String, Vec<Container>>,
-    /// The IDs of containers that have changed since the agent listed all containers, and whose pod
-    /// has no managing task (worker) yet. The pod's worker is told about these changes when it
-    /// starts.
+    /// The IDs of containers that have changed since the agent listed all containers. Only
+    /// containers whose pod has no worker yet are included. The pod's worker is told about these
+    /// changes when it starts.
     changed_container_ids: BTreeSet<String>,
     /// Whether the API server has sent a complete list of this node's pods at least once.
     has_full_pod_list: bool,
-    /// The pods that have no worker yet, from the list that the API server is currently sending.
-    /// Their workers start when the list is complete, because only then are all other pods known.
+    /// The pods in the API server's incoming list that have no worker yet. Their workers start when
+    /// the list is complete, because only then are all other pods known.
     listed_pods_without_worker: Vec<Pod>,
     /// The directory with the manifests of static pods, if the node has such a directory.
     manifests: Option<ManifestDir>,
@@ -301,9 +301,9 @@ impl Manager {
                 inbox.gone();
             }
         }
-        // Start to remove the containers of pods that are no longer in the API. Do this before the
-        // pods from the API's list are started. A new pod may have to wait until such an old pod
-        // has stopped, and can only do so if the old pod is already known.
+        // Start to remove the containers of pods that are no longer in the API. Do this before
+        // starting the pods from the API's list. A new pod may have to wait until such an old pod
+        // has stopped. So the old pod must already be known.
         let orphan_uids: Vec<String> =
             self.containers_by_pod.keys().filter(|uid| !pod_exists(uid)).cloned().collect();
         for uid in orphan_uids {
@@ -414,15 +414,13 @@ impl Manager {
     /// Returns whether a pod from the API is a mirror pod, which only represents a static pod.
     ///
     /// If the agent already runs a pod, adding the mirror annotation to that pod has no effect. The
-    /// agent must still treat it as an ordinary pod, so that it stops the pod's containers when the
-    /// pod is deleted.
+    /// agent must still treat it as an ordinary pod, and stop its containers when it is deleted.
     fn is_mirror_pod(&self, pod: &Pod) -> bool {
         mirrored_uid(pod).is_some() && self.workers.get(uid(pod)).is_none()
     }
 
-    /// Records a mirror pod for the static pod that it represents. The mirror pod is deleted
-    /// instead if no static pod with its namespace and name exists, or if the mirror pod is
-    /// terminating.
+    /// Records a mirror pod for the static pod that it represents. Deletes the mirror pod instead
+    /// if it is terminating, or if no static pod has its namespace and name.
     fn record_or_delete_mirror_pod(&mut self, pod: Pod) {
         let static_uid = mirrored_uid(&pod).unwrap_or_default();
         let running_pod = self.workers.get(static_uid).and_then(|inbox| inbox.latest_pod());
@@ -592,8 +590,8 @@ impl Manager {
         }
     }
 
-    /// Starts a worker that removes the containers and files of a pod that is no longer in the API.
-    /// Does nothing if the pod already has a worker.
+    /// Starts a worker that removes the containers and files of a pod. The pod is no longer in the
+    /// API. Does nothing if the pod already has a worker.
     ///
     /// `is_restored` is true if the pod is missing because the cluster was restored from a backup.
     /// In that case, its running containers get their grace period to stop.

@@ -20,7 +20,7 @@ use skiff_client::{Api, Cache, Change, Key, Reflector};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// The time for which a caller waits until a new watch delivers its first list.
+/// A caller waits this long for a new watch to deliver its first list.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A callback that wakes the worker of the pod with the given UID.
@@ -57,8 +57,9 @@ impl Objects {
         (Self { config_maps, secrets: Watched::new(client, wake), services_rx }, task)
     }
 
-    /// Returns the Services for which containers in this namespace get environment variables. These
-    /// are the Services of the namespace, and the Service `kubernetes` of the namespace `default`.
+    /// Returns the Services that appear in the environment variables of containers in this
+    /// namespace. These are the Services of the namespace, and the Service `kubernetes` of the
+    /// namespace `default`.
     ///
     /// The list is empty if the first list of Services does not arrive in time.
     pub async fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
@@ -72,7 +73,7 @@ impl Objects {
                 && service.metadata.name.as_deref() == Some("kubernetes");
             service_namespace == Some(namespace) || is_api_service
         });
-        // Sort by name. If this namespace has its own Service called `kubernetes`, that Service
+        // Sort by name. This namespace may have its own Service called `kubernetes`. That Service
         // comes last, so that its variables override those of the Service in `default`.
         services.sort_by_cached_key(|service| {
             let is_in_namespace = service.metadata.namespace.as_deref() == Some(namespace);
@@ -231,8 +232,8 @@ async fn watch_single_object<K>(
         let version_of = |object: &Option<Arc<K>>| {
             object.as_ref().and_then(|object| object.meta().resource_version.clone())
         };
-        // Skip the update if the object's `resourceVersion` is the same as the one that was last
-        // sent to `newest_tx`. `published_version` is `None` if nothing has been sent yet.
+        // Skip the update if this `resourceVersion` of the object was the last one sent to
+        // `newest_tx`. `published_version` is `None` if nothing has been sent yet.
         let published_version = newest_tx.borrow().as_ref().map(version_of);
         if published_version.as_ref() == Some(&version_of(&newest)) {
             continue;

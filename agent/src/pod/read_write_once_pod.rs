@@ -1,8 +1,8 @@
 //! Ensures that only one pod on this node uses a claim with the access mode `ReadWriteOncePod`.
 //!
-//! Normally the scheduler already prevents two pods from using the same such claim. This module
-//! handles pods that bypass the scheduler. As in the kubelet, the first pod on the node keeps the
-//! claim until it has terminated, and the other pods wait.
+//! Normally the scheduler already prevents two pods from sharing such a claim. This module handles
+//! pods that bypass the scheduler. As in the kubelet, the first pod on the node keeps the claim
+//! until it has terminated. The other pods wait.
 
 use std::collections::HashMap;
 use std::sync::Arc;

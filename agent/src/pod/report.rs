@@ -45,9 +45,9 @@ impl ReportedStatus {
     }
 }
 
-/// Returns the pod's phase, and the status of each pod condition that the agent maintains, as pairs
-/// of name and value. The agent compares these values to detect that a controller has changed them
-/// in the API.
+/// Returns the pod's phase and the status of each condition that the agent maintains. The result
+/// consists of pairs of name and value. The agent compares these values to detect that a controller
+/// has changed them in the API.
 fn phase_and_agent_conditions(status: &PodStatus) -> BTreeSet<(&str, &str)> {
     let conditions =
         status.conditions.iter().flatten().filter(|condition| is_agent_condition(condition));
@@ -307,8 +307,8 @@ fn is_status_up_to_date(old_status: &PodStatus, computed: &PodStatus) -> bool {
     computed.conditions.iter().flatten().all(is_reported)
 }
 
-/// Returns the time until which a status update of a terminating pod may be delayed, or `None` if
-/// the update must be written now. An update is delayed only if it changes nothing but
+/// Returns how late a status update of a terminating pod may be written. Returns `None` if the
+/// update must be written now. An update is delayed only if it changes nothing but
 /// `observedGeneration`.
 fn update_delayed_until(
     old_status: Option<&PodStatus>,

@@ -8,12 +8,12 @@
 //! When the spec asks for other amounts, [`judge`] checks whether they fit on the node. If they do
 //! not fit, the pod keeps its current resources ([`as_given`]), and its condition
 //! `PodResizePending` shows the reason. If they fit, the worker changes the limits of the running
-//! container, or restarts the container if its `resizePolicy` requires a restart.
+//! container. The worker restarts the container instead if its `resizePolicy` requires that.
 //!
 //! Left out: resizing pod-level resources (`spec.resources`).
 //!
-//! Unlike the kubelet, the agent does not check whether a resize fits if the container does not
-//! exist yet.
+//! If the container does not exist yet, the agent does not check whether a resize fits. This
+//! differs from the kubelet.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -67,8 +67,9 @@ fn shows_current_resources(container_status: &ContainerStatus) -> bool {
     container_status.resources.is_some() || container_status.container_id.is_some()
 }
 
-/// Returns whether the user has asked for a resize of the pod. That is the case if the resources in
-/// the pod's spec differ from the containers' current resources, which the status `given` shows.
+/// Returns whether the user has asked for a resize of the pod. That is the case if the pod's spec
+/// has other resources than the containers have now. The status `given` shows the current
+/// resources.
 pub fn is_asked(pod: &Pod, given: &PodStatus) -> bool {
     let spec = spec(pod);
     let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -128,8 +129,8 @@ pub fn judge(
     Some(Pending { reason: "Deferred", message })
 }
 
-/// A resource of which the node has too little for a resize. The amounts are in millicores for
-/// CPU, and in bytes for memory.
+/// A resource that the node has too little of for a resize. The amounts are in millicores for CPU,
+/// and in bytes for memory.
 struct ResourceShortage {
     resource: &'static str,
     requested: i64,
@@ -137,8 +138,8 @@ struct ResourceShortage {
     capacity: i64,
 }
 
-/// Finds the first resizable resource whose `desired` amount does not fit on the node, in
-/// addition to the amount that is already `used`.
+/// Finds the first resizable resource whose `desired` amount does not fit on the node beside the
+/// `used` amount.
 fn find_resource_shortage(
     desired: &Amounts,
     allocatable: &BTreeMap<String, Quantity>,
@@ -161,9 +162,9 @@ fn find_resource_shortage(
     })
 }
 
-/// Returns the total resources that the other pods on the node use, and that a resize of `pod`
-/// therefore cannot have. Each of `others` comes with a flag that tells whether its resize is
-/// already allowed.
+/// Returns the total resources that the other pods on the node use. A resize of `pod` cannot have
+/// these resources. Each of `others` comes with a flag that tells whether its resize is already
+/// allowed.
 ///
 /// The total includes the resizes that are already allowed, and the waiting resizes that take
 /// precedence over the resize of `pod`. Waiting resizes are ordered by the pod's priority, then by
@@ -221,8 +222,8 @@ fn resize_order_key(pod: &Pod) -> impl Ord + use<> {
     let pending_since =
         condition(pod, RESIZE_PENDING).and_then(|pending| pending.last_transition_time.clone());
     let priority = spec(pod).priority.unwrap_or_default();
-    // In the queue for resizes, a pod that has only just asked for a resize comes after the pods
-    // that are already waiting.
+    // A pod that has only just asked for a resize is queued after the pods that are already
+    // waiting.
     let is_not_pending = pending_since.is_none();
     (Reverse(priority), qos_order, is_not_pending, pending_since, pod.metadata.uid.clone())
 }
@@ -237,8 +238,8 @@ fn sum_except_index(amounts: &[Amounts], left_out: usize) -> Amounts {
     sum
 }
 
-/// Returns a copy of the pod in which each container has its current resources from the status
-/// `given`, instead of the resources that the spec asks for.
+/// Returns a copy of the pod with each container's current resources, instead of those that the
+/// spec asks for. The current resources come from the status `given`.
 pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
@@ -253,8 +254,8 @@ pub fn as_given(pod: &Pod, given: &PodStatus) -> Pod {
     pod
 }
 
-/// Returns the desired limits of a running container if its current limits differ from them, and
-/// `None` if nothing needs to change. Limits that the kernel cannot enforce are ignored.
+/// Returns the desired limits of a running container if they differ from its current limits.
+/// Returns `None` if nothing needs to change. Limits that the kernel cannot enforce are ignored.
 pub fn other_limits(spec: &PodSpec, container: &Container, attempt: &Attempt) -> Option<Limits> {
     let missing_controllers =
         controllers::missing_cgroup_controllers_from_labels(&attempt.container);

@@ -32,9 +32,9 @@ fn memory_bytes_in(amounts: Option<&BTreeMap<String, Quantity>>) -> Option<i64> 
 
 /// Computes the cgroup limits of a container from its requests and limits.
 ///
-/// A container without its own limit gets the pod-level limit. The containers without a CPU request
-/// get equal shares of the part of the pod-level request that the other containers leave over. See
-/// [`pod_limits`] for the limits of the pod as a whole.
+/// A container without its own limit gets the pod-level limit. The containers' own CPU requests may
+/// leave a part of the pod-level request over. The containers without a CPU request share that part
+/// equally. See [`pod_limits`] for the limits of the pod as a whole.
 pub fn limits(spec: &PodSpec, container_resources: Option<&ResourceRequirements>) -> Limits {
     let container_limits = limits_in(container_resources);
     let pod_level_limits = limits_in(spec.resources.as_ref());
@@ -132,8 +132,9 @@ fn to_cgroup_limits(
     Limits { cpu_shares, cpu_quota_us, memory_bytes, ..Limits::default() }
 }
 
-/// Returns the share of the pod-level CPU request that each container without its own CPU request
-/// gets, in thousandths of a CPU. Returns `None` if the pod has no pod-level CPU request.
+/// Returns one container's share of the pod-level CPU request, in thousandths of a CPU. Each
+/// container without its own CPU request gets this share. Returns `None` if the pod has no
+/// pod-level CPU request.
 fn share_of_pod_cpu_request(spec: &PodSpec) -> Option<i64> {
     let pod_request = cpu_milli_in(requests_in(spec.resources.as_ref()))?;
     let request_of =
@@ -165,8 +166,8 @@ pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u
     match qos_class(spec) {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
-        // For a `Burstable` pod, the more of the node's memory the container requests, the lower
-        // its `oom_score_adj` is. The kernel is then less likely to kill it when memory runs out.
+        // In a `Burstable` pod, a container that requests more of the node's memory gets a lower
+        // `oom_score_adj`. The kernel is then less likely to kill it when memory runs out.
         _ => {
             let request_bytes = memory_request_for_oom_score(spec, container);
             let node_bytes = i64::try_from(node_memory_bytes).unwrap_or(i64::MAX).max(1);
@@ -176,9 +177,8 @@ pub fn oom_score_adj(spec: &PodSpec, container: &Container, node_memory_bytes: u
     }
 }
 
-/// Returns the memory request in bytes from which a container's out-of-memory score is computed. It
-/// is the container's own request, plus an equal share of the part of the pod-level request that no
-/// container has claimed.
+/// Returns the memory request in bytes that determines a container's out-of-memory score. It is the
+/// container's own request, plus an equal share of the unclaimed part of the pod-level request.
 fn memory_request_for_oom_score(spec: &PodSpec, container: &Container) -> i64 {
     let request_of = |container: &Container| {
         memory_bytes_in(requests_in(container.resources.as_ref())).unwrap_or(0)

@@ -63,8 +63,8 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
 
 /// Whether the container restarts after this attempt (one run of the container) has exited.
 ///
-/// If the agent stopped the container in order to restart it, the exit code does not matter,
-/// because many processes exit with code 0 when they get their stop signal.
+/// The exit code does not matter if the agent stopped the container in order to restart it. Many
+/// processes exit with code 0 when they get their stop signal.
 pub(super) fn should_restart_after_exit(
     pod: &Pod,
     container: &Container,
@@ -91,8 +91,8 @@ pub(super) fn should_restart_after_exit(
     (is_stopped_for_restart && may_restart) || restarts(pod, container, exit_code)
 }
 
-/// Returns whether the pod's status shows that this run of a container (`attempt`) has terminated,
-/// and that the container is now waiting for its restart.
+/// Returns whether the pod's status shows `attempt` as terminated, and its container as waiting for
+/// a restart. An attempt is one run of a container.
 fn status_shows_pending_restart(pod: &Pod, attempt: &Attempt) -> bool {
     let Some(status) = attempt.status_in(pod) else { return false };
     let is_waiting = status.state.as_ref().is_some_and(|state| state.waiting.is_some());

@@ -17,8 +17,8 @@ use super::context::Context;
 /// The path is relative to the data directory. Every release of Skiff deletes `agent/shared` when
 /// it purges its data, so even an older release will not leave this file behind.
 const SAVED_REVISION_FILE: &str = "agent/shared/revision";
-/// The time for which the agent waits when it requests the cluster's revision. The pod manager
-/// handles no pods during this time.
+/// The timeout of the agent's request for the cluster's revision. The pod manager handles no pods
+/// while it waits.
 const REVISION_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the cluster's current revision from the API server. Returns `None` if the request fails or

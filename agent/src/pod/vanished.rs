@@ -1,4 +1,4 @@
-//! Gracefully stops pods that vanish from the API without being deleted, which happens when the
+//! Gracefully stops pods that vanish from the API without being deleted. This happens when the
 //! cluster is restored from a backup.
 //!
 //! Such a pod is stopped in the same way as a deleted pod. No controller waits until it has
@@ -26,10 +26,9 @@ use crate::volume;
 
 const STOP_FILE: &str = "stop.json";
 
-/// Saves the parts of the pod's spec that are needed to stop the pod in `stop.json`, in case the
-/// pod later disappears from the API. Does nothing if the file exists, or if the pod is a static
-/// pod. A failure is only logged, because the agent must take over a running pod even if the disk
-/// is full.
+/// Saves parts of the pod's spec in `stop.json`. The agent needs them to stop the pod if it later
+/// disappears from the API. Does nothing if the file exists, or if the pod is a static pod. A
+/// failure is only logged, because the agent must take over a running pod even if the disk is full.
 pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     let file = pod_dir.join(STOP_FILE);
     if is_static(pod) || file.exists() {
@@ -39,8 +38,8 @@ pub(super) async fn ensure_stop_file(pod: &Pod, pod_dir: &Path) {
     drop(crate::blocking::spawn(move || save_pod_spec_for_stopping(&pod, &file)).await);
 }
 
-/// Saves `pod` as JSON in `file`. The text is first written to a temporary file, which is then
-/// renamed, so that `file` is never incomplete.
+/// Saves `pod` as JSON in `file`. Writes a temporary file first and then renames it, so that `file`
+/// is never incomplete.
 fn save_pod_spec_for_stopping(pod: &Pod, file: &Path) {
     let text = serde_json::json!(pod).to_string();
     let temp_file = file.with_extension("new");
@@ -102,8 +101,8 @@ pub(super) fn mark_as_terminating(ctx: &Context, mut pod: Pod) -> Pod {
 }
 
 /// The restore of a backup can remove a pod from the API while its containers still run. If `pod`
-/// conflicts with such an old pod and must wait until it has stopped, returns a message that
-/// explains why.
+/// conflicts with such an old pod, it must wait until the old pod has stopped. This function then
+/// returns a message that explains why.
 pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     ctx.pods.vanished_pods().iter().find_map(|old| {
         // If the old pod's spec was not saved on disk, it is unknown which PersistentVolumeClaims
@@ -121,9 +120,9 @@ pub(super) fn reason_to_wait(ctx: &Context, pod: &Pod) -> Option<String> {
     })
 }
 
-/// Looks for a PersistentVolumeClaim, a host path, a host port or a name that both `pod` and `old`
-/// use. `old` is a pod that is no longer in the API, but may still be running. Returns a
-/// description of the first such conflict.
+/// Looks for a conflict between `pod` and `old`, and returns a description of the first one. They
+/// conflict if they use the same PersistentVolumeClaim, host path, host port or name. `old` is a
+/// pod that is no longer in the API, but may still be running.
 fn find_conflict(pod: &Pod, old: &Pod, has_unknown_claims: bool) -> Option<String> {
     let old_volumes = || spec(old).volumes.iter().flatten();
     let old_pod_uses_claim = |claim: &String| {
@@ -161,9 +160,9 @@ fn mounts_volume_writable(pod: &Pod, volume: &str) -> bool {
     mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
-/// Returns a copy of the pod with only the fields that are needed to stop it, and to detect
-/// conflicts with new pods. The copy is saved to disk, so environment variables and arguments are
-/// left out, because they may contain secrets.
+/// Returns a reduced copy of the pod. It has only the fields needed to stop the pod and to detect
+/// conflicts with new pods. The copy is saved to disk. Environment variables and arguments are left
+/// out, because they may contain secrets.
 fn copy_fields_needed_to_stop_pod(pod: &Pod) -> Pod {
     let reduce_container = |container: &v1::Container| v1::Container {
         name: container.name.clone(),

@@ -50,7 +50,7 @@ impl PodWorkers {
         self.inboxes.lock().get(uid).cloned()
     }
 
-    /// Tells the pod's worker that an object that the pod refers to, such as a ConfigMap, has
+    /// Tells the pod's worker that one of the pod's referenced objects, such as a ConfigMap, has
     /// changed.
     pub fn objects_changed(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
@@ -90,9 +90,9 @@ impl PodWorkers {
             .collect()
     }
 
-    /// Call this when all containers of a pod have stopped. If the restore of a backup had removed
-    /// that pod from the API, new pods may be waiting for its volumes, host ports or name. In that
-    /// case, every pod's worker is told to retry its set-up.
+    /// Call this when all containers of a pod have stopped. The restore of a backup may have
+    /// removed that pod from the API. New pods may then be waiting for its volumes, host ports or
+    /// name. In that case, every pod's worker is told to retry its set-up.
     pub(super) fn unblock_waiting_pods(&self, stopped_pod: &Inbox) {
         let was_blocking = stopped_pod.blocks_other_pods.swap(false, Ordering::Relaxed);
         if !was_blocking {

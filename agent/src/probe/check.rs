@@ -4,8 +4,8 @@
 //! request, opens a TCP connection, or calls the gRPC health service. Connections go from the node
 //! to the pod's address.
 //!
-//! A probe that cannot run at all is not a failure of the container. Its outcome is *unknown*, so
-//! that a problem of the node does not get a healthy container killed.
+//! A probe that cannot run at all is not a failure of the container. Its outcome is *unknown*.
+//! Otherwise, a problem of the node could get a healthy container killed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

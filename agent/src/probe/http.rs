@@ -283,8 +283,8 @@ fn hyper_error_cause(error: &hyper::Error) -> HttpGetErrorCause {
 }
 
 /// An empty reader whose first read is pending, so that hyper writes the request before it reads
-/// the response. This is needed because hyper rejects a response that arrives before the request,
-/// such as the response of `echo … | nc -l`.
+/// the response. hyper rejects a response that arrives before the request, such as the response of
+/// `echo … | nc -l`.
 #[derive(Default)]
 struct DelayFirstRead {
     has_waited: bool,

@@ -80,7 +80,7 @@ impl ProbeKind {
 /// A running container that is to be probed, with everything that its probes need.
 #[derive(Clone)]
 pub struct Target {
-    /// The pod and the container to which Kubernetes Events about these probes refer.
+    /// The pod and the container that Kubernetes Events about these probes refer to.
     pub about: About,
     /// The container's spec, which defines the probes.
     pub container: Container,
@@ -100,7 +100,7 @@ pub struct Target {
 /// pod's UID, the container's id and the new health.
 pub type Report = Arc<dyn Fn(&str, &str, Health) + Send + Sync>;
 
-/// A handle with which pod workers start and stop the probing of containers. It is cheap to clone.
+/// Pod workers use this handle to start and stop the probing of containers. It is cheap to clone.
 #[derive(Clone)]
 pub struct Probes {
     commands_tx: mpsc::Sender<Command>,
@@ -293,9 +293,9 @@ impl ProbeScheduler {
         // Count the result towards the probe's success or failure threshold.
         let change = match outcome {
             Outcome::Success(_) => state.step(true),
-            // Do not count the failure if a startup or liveness probe fails the first time that it
-            // runs. The kubelet runs its first probe up to one period later than Skiff, and
-            // applications rely on that extra time to start.
+            // Do not count a failure in the first run of a startup or liveness probe. The kubelet
+            // runs its first probe up to one period later than Skiff. Applications rely on that
+            // extra time to start.
             Outcome::Failure(_) if is_first_run && kind != ProbeKind::Readiness => None,
             Outcome::Failure(_) => state.step(false),
             // A probe that could not run says nothing about the container.
@@ -476,7 +476,7 @@ fn kill_request_for(container: &Container, kind: ProbeKind) -> KillRequest {
 }
 
 /// Returns the time between a run of the readiness probe and the next run. This can be shorter than
-/// the probe's `period`, so that a container is noticed soon when it becomes ready.
+/// the probe's `period`, so that the agent soon notices when a container becomes ready.
 fn readiness_period(
     period: Duration,
     outcome: &Outcome,

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 
-/// The settings of one probe of one container, and the state that the probe's recent results have
-/// led to.
+/// The settings of one probe of one container, and the probe's state after its recent results.
 #[derive(Debug, Clone)]
 pub(super) struct ProbeState {
     /// The time between two runs of the probe.
@@ -68,8 +67,8 @@ impl ProbeState {
     /// Counts one success or failure of the probe. Returns the new state (healthy or unhealthy) if
     /// this result changes the state, and `None` otherwise.
     ///
-    /// The first time that the probe reaches its success or failure threshold, the state is always
-    /// returned, even if it equals the initial state that was passed to `new`.
+    /// The state is always returned when the probe first reaches its success or failure threshold.
+    /// This holds even if the state equals the initial state that was passed to `new`.
     pub(super) fn step(&mut self, success: bool) -> Option<Change> {
         // Count how often in a row the probe has had this result.
         if self.last_was_success == success {

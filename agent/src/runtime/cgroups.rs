@@ -35,9 +35,9 @@ pub(crate) fn container_directory(
     (0..=container_index).map(directory_starting_at).find(|directory| directory.is_dir())
 }
 
-/// Reads the cgroups of the first thread of a process that is still running. The main thread may
-/// exit before the other threads. With cgroup v1, such a thread then appears in the root cgroup of
-/// every controller, so it must be skipped.
+/// Reads the cgroups of a process's first live thread. The main thread may exit before the other
+/// threads. With cgroup v1, such a thread then appears in the root cgroup of every controller, so
+/// it must be skipped.
 fn cgroups_of_first_live_thread(threads: &Path, id: &str) -> Option<String> {
     let threads = threads.read_dir().ok()?.flatten();
     let mut texts = threads.filter_map(|thread| read_to_string(thread.path().join("cgroup")).ok());

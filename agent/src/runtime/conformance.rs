@@ -188,8 +188,8 @@ async fn check_image_operations(fixture: &Fixture) {
     assert_eq!(runtime.image(IMAGE).await.unwrap(), None);
 }
 
-/// Checks which user a container runs as, in two cases: the container's spec sets the user, or the
-/// spec leaves the choice to the image.
+/// Checks which user a container runs as. In one case, the container's spec sets the user. In the
+/// other, the spec leaves the choice to the image.
 async fn check_container_users(fixture: &Fixture) {
     let runtime = fixture.runtime.as_ref();
     let explicit = User { uid: 7, gid: 8, groups: vec![8, 9] };

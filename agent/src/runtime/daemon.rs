@@ -1,7 +1,7 @@
 //! Finds out the namespaces and capabilities of the Docker Engine's process.
 //!
-//! The process is identified by the peer credentials of Docker's socket. If systemd opens that
-//! socket (socket activation), the credentials identify process 1 instead, which has the same
+//! The peer credentials of Docker's socket identify the process. If systemd opens that socket
+//! (socket activation), the credentials identify process 1 instead. Process 1 has the same
 //! namespaces and capabilities as Docker.
 
 use std::os::unix::fs::MetadataExt;

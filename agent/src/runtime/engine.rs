@@ -42,8 +42,8 @@ pub struct Unfit {
     pub cure: String,
 }
 
-/// Queries the engine at `socket`, and checks that it can run the pods of a node whose files are in
-/// `data_dir`. This function blocks.
+/// Queries the engine at `socket`, and checks that it can run a node's pods. The node's files are
+/// in `data_dir`. This function blocks.
 pub fn examine(socket: &Path, data_dir: &Path) -> Result<Engine, Unfit> {
     let query = |path: &str| {
         get_json(socket, path).map_err(|error| explain_failed_docker_request(socket, &error))

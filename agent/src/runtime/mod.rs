@@ -347,12 +347,12 @@ pub struct Container {
     pub state: State,
     /// The resource limits that the runtime enforces for the container.
     pub limits: Limits,
-    /// The user of the container's first process, or `None` unless the container was created with a
-    /// numeric user id and group id.
+    /// The user of the container's first process. It is known only if the container was created
+    /// with a numeric user id and group id, and is `None` otherwise.
     pub user: Option<User>,
 }
 
-/// The user and the groups as which a process runs.
+/// The user and the groups that a process runs as.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct User {
     /// The user's id.

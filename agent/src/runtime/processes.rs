@@ -39,8 +39,8 @@ pub(super) fn kill_process_and_group(pid: i32, container: &str) -> io::Result<()
 /// This function usually blocks for a few milliseconds, and at most for a second.
 pub(super) fn kill_first_process_and_wait(pid: i32, container: &str) -> io::Result<()> {
     let Some(raw) = process::Pid::from_raw(pid) else { return Ok(()) };
-    // Open the pidfd before the ownership check, so that the check and the signal apply to the same
-    // process even if its id is reused.
+    // Open the pidfd before the ownership check. The check and the signal then apply to the same
+    // process, even if its id is reused.
     let process = pidfd_open(raw, PidfdFlags::empty())?;
     if !belongs_to_container(pid, container)? {
         return Ok(());

@@ -3,7 +3,7 @@
 //!
 //! An image contains the binary, the shared libraries that the binary has loaded, and the machine's
 //! CA certificates. The gateway image's tag is a hash of the sizes and modification times of these
-//! files, so a new image is loaded after an upgrade. The files are streamed, because the binary is
+//! files. So a new image is loaded after an upgrade. The files are streamed, because the binary is
 //! larger than the agent's memory budget.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,7 +126,7 @@ impl Family {
     }
 
     /// Removes all images of this `Family` from the container runtime. Removes nothing while a
-    /// container uses any of these images, because that container's pod may need another tag next.
+    /// container uses any of these images. That container's pod may need another tag next.
     pub async fn remove(&self, runtime: &dyn Runtime) -> Result<()> {
         let used = runtime.images_in_use().await?;
         let images = runtime.images().await?;

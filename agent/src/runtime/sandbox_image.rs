@@ -2,8 +2,8 @@
 //! runtime.
 //!
 //! The image is never pulled, so a node works without a registry. The image's tag is a hash of its
-//! content. If an upgrade changes the binary, a new image is loaded beside the old image, and pods
-//! that use the old image keep running.
+//! content. If an upgrade changes the binary, a new image is loaded beside the old image. Pods that
+//! use the old image keep running.
 
 use bytes::Bytes;
 use serde_json::json;
@@ -41,7 +41,7 @@ pub async fn remove_unused(runtime: &dyn Runtime) -> Result<usize> {
     .await
 }
 
-/// Removes each unused image for whose name `selected` returns `true`. Returns the number of
+/// Removes each unused image if `selected` returns `true` for its name. Returns the number of
 /// removed images.
 pub(super) async fn remove_unused_images_by_name(
     runtime: &dyn Runtime,

@@ -8,7 +8,7 @@ use skiff_api::quantity::Quantity;
 
 use super::labels;
 
-/// The settings with which the runtime creates a new container.
+/// The runtime's settings for creating a new container.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ContainerSpec {
     /// The container's name, which must be unique on the machine.
@@ -138,8 +138,8 @@ impl Mount {
     }
 }
 
-/// Whether mounts that are made later below a bind mount become visible on the other side, in the
-/// host or in the container.
+/// Whether later mounts below a bind mount become visible on the other side. The two sides are the
+/// host and the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Propagation {
     /// Later mounts do not propagate in either direction.

@@ -1,7 +1,7 @@
 //! Reads a container's resource usage directly from its cgroup, with cgroup v1 or v2.
 //!
 //! Docker's own statistics are not used, because they include network counters. The whole request
-//! fails for a container that has joined a sandbox whose network Docker did not set up.
+//! fails if the container has joined a sandbox and Docker did not set up the sandbox's network.
 
 use std::collections::BTreeMap;
 use std::fs::read_to_string;
@@ -59,9 +59,9 @@ pub(super) fn read_container_counters<T>(
 /// Reads the CPU, memory and process counters of the container `id`. `cgroups` is the text of
 /// `/proc/PID/cgroup`.
 ///
-/// If the memory or pids controller is missing, the values of the container's processes in `/proc`
-/// are added up instead. Without this fallback, eviction could rank pods only by name. Memory that
-/// is measured this way does not include tmpfs files or the page cache.
+/// If the memory or pids controller is missing, the function adds up the values of the container's
+/// processes in `/proc` instead. Without this fallback, eviction could rank pods only by name.
+/// Memory that is measured this way does not include tmpfs files or the page cache.
 pub(super) fn read_usage(mounts: &Path, cgroups: &str, id: &str) -> Option<Stats> {
     let text =
         |controller: &str, file: &str| read_cgroup_file(mounts, cgroups, id, controller, file);
@@ -151,8 +151,8 @@ fn read_cgroup_file(
     read_to_string(directory_for(controller).or_else(|| directory_for(""))?.join(file)).ok()
 }
 
-/// Adds up the value `key` from `/proc/PID/FILE` for all processes in `pids`, which has one process
-/// id per line. Skips processes that no longer exist.
+/// Adds up the value `key` from `/proc/PID/FILE` for all processes in `pids`. `pids` has one
+/// process id per line. Skips processes that no longer exist.
 fn sum_over_processes(pids: &str, file: &str, key: &str) -> u64 {
     let number = |pid| {
         let text = read_to_string(format!("/proc/{pid}/{file}")).ok()?;

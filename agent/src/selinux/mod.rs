@@ -1,13 +1,13 @@
 //! Sets the SELinux labels of the files that pods mount, because Docker does not relabel bind
 //! mounts.
 //!
-//! A container that SELinux confines may use a file only if the file has the type
-//! `container_file_t`, and either the container's level or the shared level `s0`. The module
-//! `level` chooses a pod's level. Files that the agent adds later inherit the type from their
-//! directory.
+//! SELinux lets a confined container use a file only under two conditions. The file must have the
+//! type `container_file_t`. It must also have either the container's level or the shared level
+//! `s0`. The module `level` chooses a pod's level. Files that the agent adds later inherit the type
+//! from their directory.
 //!
-//! Left out: relabelling `hostPath` volumes, which the kubelet does not do either, and setting
-//! labels through a mount option.
+//! Left out: setting labels through a mount option, and relabelling `hostPath` volumes. The kubelet
+//! does not relabel these volumes either.
 
 pub(crate) mod level;
 
@@ -31,8 +31,8 @@ const ATTRIBUTE: &str = "security.selinux";
 /// labels. A `local` volume may refer to such a directory by mistake.
 const SYSTEM_DIRS: &str = "/ /dev /home /media /mnt /opt /root /run /srv /tmp /usr /usr/local /usr/share \
                       /var /var/home /var/lib /var/lib/docker /var/log /var/roothome /var/tmp";
-/// System directories in which Skiff must not change any SELinux label, neither of the directory
-/// nor of anything below it.
+/// System directories that Skiff must leave alone. It must not change the SELinux label of such a
+/// directory, or of anything below it.
 const SYSTEM_TREES: &str =
     "/boot /etc /proc /sys /usr/bin /usr/lib /usr/lib64 /usr/libexec /usr/sbin";
 /// The directories that contain home directories. A home directory must keep its labels, because
@@ -102,13 +102,13 @@ pub(crate) fn has_container_file_type(dir: &Path) -> bool {
 /// `level` can use the files.
 ///
 /// A failure is only logged, because the machine's SELinux policy may allow the access even without
-/// the label, as it does for NFS. If the policy does not allow it, the container cannot access the
-/// files.
+/// the label. It does so for NFS. If the policy does not allow the access, the container cannot use
+/// the files.
 pub(crate) fn relabel(root: &Path, level: &str) {
     let label = format!("system_u:object_r:container_file_t:{level}");
     let set_label = |path: &Path| {
-        // Skip a label that is already correct, because setting it would change the file's ctime
-        // and wake processes that watch the file.
+        // Skip a label that is already correct. Setting it would change the file's ctime, and wake
+        // processes that watch the file.
         if label_of(path) == label {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Limits how many connections without a client certificate each IP address may have.
 //!
-//! Every host that can reach the node can connect to port 10250. With this limit, a client that
-//! opens many connections cannot use up the agent's file descriptors, so the API server can still
+//! Every host that can reach the node can connect to port 10250. With this limit, a client cannot
+//! use up the agent's file descriptors by opening many connections. So the API server can still
 //! connect.
 
 use std::collections::HashMap;

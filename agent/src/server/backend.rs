@@ -1,5 +1,5 @@
-//! Defines `Backend`, the trait through which the agent's HTTPS server reaches the node's
-//! containers, images and volumes. Also contains its implementation, which uses the container
+//! Defines the trait `Backend`. The agent's HTTPS server uses it to reach the node's containers,
+//! images and volumes. This module also contains its implementation, which uses the container
 //! runtime.
 
 use std::{
@@ -117,8 +117,8 @@ pub trait Backend: Send + Sync + 'static {
     fn log_dir(&self) -> &Path;
 }
 
-/// The implementation of [`Backend`] for a real node, through which the agent's HTTPS server
-/// reaches the node's containers. It finds containers in the runtime by their labels.
+/// The implementation of [`Backend`] for a real node. The agent's HTTPS server uses it to reach the
+/// node's containers. It finds containers in the runtime by their labels.
 pub struct Node {
     runtime: Arc<dyn Runtime>,
     instance: String,
@@ -177,7 +177,7 @@ impl Node {
         Self { volumes_dir: volumes_dir(&config.data_dir), settings, ..self }
     }
 
-    /// Adds the node's pod workers, from which the backend learns the pods' resource usage and IP
+    /// Adds the node's pod workers. They tell the backend the pods' resource usage and IP
     /// addresses.
     pub(crate) fn with_workers(self, workers: Arc<PodWorkers>, config: &Config) -> Self {
         let meter = self.meter.with_pods(workers.clone(), &config.data_dir);
@@ -198,9 +198,9 @@ impl Node {
     /// Finds the running container `name` of a pod. This avoids listing all of Docker's containers,
     /// which gets slower with every container on the machine.
     ///
-    /// Callers want the latest run of the container, and a container that is running is always the
-    /// latest run within its pod. But if the node has two pods with the same name, the latest run
-    /// may be in either pod, so the function returns `None`.
+    /// Callers want the latest run of the container. A running container is always the latest run
+    /// within its pod. But if the node has two pods with the same name, the latest run may be in
+    /// either pod. The function then returns `None`.
     async fn find_running_container(
         &self,
         namespace: &str,

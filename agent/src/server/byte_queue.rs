@@ -1,15 +1,16 @@
 //! A queue whose capacity is measured in bytes instead of in messages.
 //!
-//! Clients choose the size of their messages. If only the number of messages were limited, a single
-//! client could exhaust the agent's memory by sending to a process or port that reads nothing.
+//! Clients choose the size of their messages. A limit on the number of messages would not be
+//! enough. A single client could then exhaust the agent's memory, by sending to a process or port
+//! that reads nothing.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// The number of bytes that is added to each item's payload size, to account for the memory that
-/// the queue needs to store the item.
+/// The number of bytes added to each item's payload size. It accounts for the memory that the queue
+/// needs to store the item.
 const ITEM_OVERHEAD_BYTES: usize = 256;
 
 /// An item that knows its size, so that the queue can count it against its capacity.

@@ -21,13 +21,13 @@ use crate::runtime::{Output, Result, Runtime, Session, Terminal};
 
 /// The number of output bytes that are buffered for the client while the process is running.
 const OUTPUT_BUFFER_BYTES: u32 = 256 << 10;
-/// The number of bytes by which the output buffer grows when the process has exited, so that the
-/// remaining output fits. This is more than Docker buffers.
+/// The output buffer grows by this many bytes when the process has exited, so that the remaining
+/// output fits. This is more than Docker buffers.
 const EXTRA_BUFFER_BYTES: usize = 4 << 20;
-/// How long the agent waits for Docker to report that a session's process has exited. After this
-/// time, the agent assumes that the process may have exited, and enlarges the output buffer. The
-/// reason is that Docker answers no requests about a process while it waits for that process's
-/// output to be read.
+/// The agent waits this long for Docker to report that a session's process has exited. After this
+/// time, the agent assumes that the process may have exited, and enlarges the output buffer. This
+/// is needed because Docker may be waiting for the process's output to be read. Meanwhile, Docker
+/// answers no requests about that process.
 const EXIT_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many times the runtime is polled for a command's exit code. The runtime knows the exit code
 /// only some time after the output has closed.
@@ -114,8 +114,8 @@ async fn forward_client_input(
 
 /// Sends the process's output to the client, as fast as the client reads it.
 ///
-/// Docker discards unread output two seconds after the process exits. So when the future `ended`
-/// reports the exit, this function enlarges its buffer, and reads the remaining output without
+/// Docker discards unread output two seconds after the process exits. So this function enlarges its
+/// buffer when the future `ended` reports the exit. It then reads the remaining output without
 /// waiting for a slow client.
 async fn forward_process_output(
     mut output: impl Stream<Item = Result<Output>> + Unpin,

@@ -108,7 +108,7 @@ async fn copy_stream_data(
         }
     };
     // Wait for all three tasks, so that no data is lost. Output may still be on its way after the
-    // process has exited, and input may still be on its way after the client has disconnected.
+    // process has exited. Input may still be on its way after the client has disconnected.
     tokio::join!(write_until_disconnect, read_stdin, read_resize);
 }
 

@@ -1,5 +1,5 @@
-//! Checks a request about a volume against the objects in this node's own cluster, before the agent
-//! acts on the request.
+//! Checks a request about a volume before the agent acts on it. The request is compared with the
+//! objects in this node's own cluster.
 //!
 //! It is not enough that the sender has a master's certificate. A master that was restored from a
 //! backup on a spare machine has the same keys, and knows the nodes' addresses.
@@ -31,9 +31,9 @@ pub(super) struct VolumeRequestVerifier {
 }
 
 impl VolumeRequestVerifier {
-    /// Returns the PersistentVolume `name` if its files may be deleted, and fails otherwise.
-    /// Deletion is allowed if the volume is released or failed and has the reclaim policy `Delete`,
-    /// or if it never became ready for a claim.
+    /// Returns the PersistentVolume `name` if its files may be deleted, and fails otherwise. A
+    /// released or failed volume may be deleted if it has the reclaim policy `Delete`. A volume
+    /// that never became ready for a claim may be deleted too.
     pub(super) async fn confirm_deletion(&self, name: &str) -> io::Result<PersistentVolume> {
         let volume = self.get_volume(name).await?;
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -73,9 +73,9 @@ impl VolumeRequestVerifier {
         Ok(volume)
     }
 
-    /// Checks that a request that assigns shared volumes to this node comes from the current
-    /// controller. That controller writes its id into an annotation of the Node, and `sender` must
-    /// be the same id.
+    /// Checks that the current controller sent a request to assign shared volumes to this node.
+    /// That controller writes its id into an annotation of the Node, and `sender` must be the same
+    /// id.
     ///
     /// A controller of an earlier Skiff release sends no id, and may leave the previous
     /// controller's id in the annotation. So if `sender` is `None`, the agent removes the

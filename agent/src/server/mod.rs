@@ -218,9 +218,9 @@ async fn serve_tls_connection(
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
     let caller = Caller::new(stream.get_ref().1.peer_certificates());
-    // Each IP address may have only a limited number of connections without a client certificate,
-    // and `slot` counts this connection as one of them. If the client has a certificate, drop
-    // `slot` now.
+    // Each IP address may have only a limited number of connections without a client certificate.
+    // `slot` counts this connection as one of them. If the client has a certificate, drop `slot`
+    // now.
     let _slot = (caller == Caller::Anonymous).then_some(slot);
     let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
     let router = router.layer(Extension(service_traffic::NodeAddress(local)));

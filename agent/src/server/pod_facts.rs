@@ -24,8 +24,8 @@ use crate::images::access::Access;
 use crate::runtime::image_name::canonical;
 use crate::runtime::{Container, State, labels};
 
-/// If an image is missing, other tags of the same repository are reported. This is their maximum
-/// number.
+/// The maximum number of other tags to report for a missing image. These tags are from the same
+/// repository.
 const MAX_OTHER_TAGS: usize = 5;
 
 #[derive(Deserialize)]

@@ -1,5 +1,5 @@
-//! Serves `/serviceTraffic`, which reports the state of the node's Service rules, the counted
-//! packets, and the requests that the node's gateway has served.
+//! Serves `/serviceTraffic`. It reports the state of the node's Service rules, the counted packets,
+//! and the requests that the node's gateway has served.
 
 use std::net::IpAddr;
 use std::time::Duration;

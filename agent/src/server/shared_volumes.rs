@@ -1,5 +1,5 @@
-//! The agent's HTTP handlers for the requests that the controllers send about volumes of the
-//! storage class `shared`.
+//! The agent's HTTP handlers for the controllers' requests about volumes of the storage class
+//! `shared`.
 
 use std::sync::Arc;
 
@@ -19,15 +19,15 @@ type ErrorResponse = (StatusCode, String);
 
 #[derive(Deserialize)]
 pub(super) struct Origin {
-    /// The id of the controller of shared volumes that sent this HTTP request. It is missing if
-    /// that controller belongs to an earlier Skiff release, which may be the leader during an
-    /// upgrade.
+    /// The id of the shared volume controller that sent this HTTP request. It is missing if that
+    /// controller belongs to an earlier Skiff release. Such a controller may be the leader during
+    /// an upgrade.
     sender: Option<String>,
 }
 
-/// Handles `PUT /sharedVolumes?sender=ID`. With this request, the controller tells the node which
-/// shared volumes it must serve, and how to reach the shared volumes that its pods use. The
-/// response describes the resulting state of the node's shared volumes.
+/// Handles `PUT /sharedVolumes?sender=ID`. The controller's request tells the node which shared
+/// volumes it must serve. It also tells the node how to reach the shared volumes that its pods use.
+/// The response describes the resulting state of the node's shared volumes.
 pub(super) async fn assign_shared_volumes_to_node(
     State(node): State<Arc<dyn Backend>>,
     master: Option<Extension<VolumeRequestVerifier>>,

@@ -24,7 +24,7 @@ use sha2::{Digest, Sha256};
 use skiff_client::Api;
 use tokio::time::Instant;
 
-/// The time for which the result of a token review is cached.
+/// The result of a token review is cached for this long.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of token review results in the cache.
 const MAX_CACHED_VERDICTS: usize = 256;
@@ -59,8 +59,8 @@ pub struct ApiReviewer {
 }
 
 impl ApiReviewer {
-    /// Creates an `ApiReviewer`, which asks the API server whether a bearer token may read data of
-    /// the node called `node`. `client` must authenticate as that node.
+    /// Creates an `ApiReviewer` for the node called `node`. It asks the API server whether a bearer
+    /// token may read that node's data. `client` must authenticate as that node.
     pub fn new(client: kube::Client, node: &str) -> Self {
         Self { client, node: node.to_owned(), cache: Mutex::default() }
     }
@@ -137,8 +137,8 @@ fn access_review_spec(user: UserInfo, node: &str, subresource: &str) -> SubjectA
     }
 }
 
-/// Returns the subresource of the Node that a client must be allowed to read for this URL path. The
-/// mapping is the same as in the kubelet.
+/// Returns the Node subresource for this URL path. A client must be allowed to read that
+/// subresource. The mapping is the same as in the kubelet.
 pub(super) fn node_subresource_for_url_path(path: &str) -> &'static str {
     match path {
         "/pods" | "/pods/" => "pods",

@@ -44,7 +44,7 @@ struct Asked {
     /// The caller announces each transfer of a volume's data in an annotation of the
     /// PersistentVolume. This is the value of that annotation.
     transfer: String,
-    /// The name of the volume into which another node wants to copy the data.
+    /// The name of the target volume. Another node wants to copy the data into it.
     target: String,
     overwrite: bool,
 }
@@ -72,8 +72,8 @@ async fn list_volumes(State(volumes): TransfersState) -> impl IntoResponse {
     names.map(Json).map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-/// Responds with the eviction threshold for the disk of each directory. The threshold is the number
-/// of free bytes below which pods are evicted.
+/// Responds with the eviction threshold for the disk of each directory. Pods are evicted when the
+/// number of free bytes falls below this threshold.
 async fn disk_eviction_thresholds(State(volumes): TransfersState) -> impl IntoResponse {
     let disks = volumes.space.disk_thresholds().await.into_iter();
     Json(serde_json::Value::from_iter(
@@ -120,8 +120,8 @@ async fn remove_volume_copy(State(volumes): TransfersState, Path(name): Path<Str
     progress_report_body(ReceivedBytes::default(), work)
 }
 
-/// Responds with a tar archive of the volume. Only the API server and the node to which the data is
-/// being transferred may request it.
+/// Responds with a tar archive of the volume. Only the API server and the transfer's target node
+/// may request it.
 async fn export_volume(
     State(volumes): TransfersState,
     Path(name): Path<String>,
@@ -177,8 +177,8 @@ async fn receive_archive(
             return;
         }
     }
-    // Wait before closing the connection. Closing a connection that has unread data resets it, and
-    // the client could then lose the last line, which has the result of the import.
+    // Wait before closing the connection. Closing a connection that has unread data resets it. The
+    // client could then lose the last line, which has the result of the import.
     tokio::time::sleep(CLOSE_DELAY).await;
 }
 

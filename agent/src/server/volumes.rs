@@ -1,4 +1,4 @@
-//! The agent's HTTP handlers with which the controllers resize and remove local volumes. Before the
+//! The agent's HTTP handlers that let the controllers resize and remove local volumes. Before the
 //! agent acts on a request, it checks the request against the objects in the API of its own
 //! cluster.
 
@@ -50,9 +50,9 @@ pub(super) async fn remove_volume(
         if let Some(master) = master
             && let Err(refusal) = master.confirm_deletion(&name).await
         {
-            // According to the API, this volume must not be deleted, or the API could not be asked.
-            // Return that error if the volume still exists on this node. If the volume is already
-            // gone, report success.
+            // Either the API says that this volume must not be deleted, or the API could not be
+            // asked. Return that error if the volume still exists on this node. If the volume is
+            // already gone, report success.
             return run_blocking(move || volume.find_and_mount())
                 .await?
                 .map_or(Ok(()), |_| Err(refusal));

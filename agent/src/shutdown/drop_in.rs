@@ -10,9 +10,9 @@ use std::time::Duration;
 /// Skiff's drop-in file in logind's configuration directory.
 pub struct DropIn {
     path: PathBuf,
-    /// The path at which early versions of Skiff wrote this file. That name does not work: the
-    /// package `unattended-upgrades` installs a file with the same logind setting, and that file's
-    /// name sorts later, so it overrides Skiff's file.
+    /// The path where early versions of Skiff wrote this file. That name does not work. The package
+    /// `unattended-upgrades` installs a file with the same logind setting. Its name sorts later, so
+    /// it overrides Skiff's file.
     old_path: PathBuf,
 }
 

@@ -68,8 +68,8 @@ pub struct Shutdown {
 
 impl Shutdown {
     /// Creates the handler that stops the pods of `workers` when the machine shuts down. The
-    /// handler publishes on the channel `begun_tx` whether a shutdown is in progress: `true` when a
-    /// shutdown starts, and `false` when the shutdown is cancelled.
+    /// handler publishes on the channel `begun_tx` whether a shutdown is in progress. It sends
+    /// `true` when a shutdown starts, and `false` when the shutdown is cancelled.
     pub fn new(
         config: &Config,
         workers: Arc<PodWorkers>,
@@ -231,8 +231,8 @@ impl Shutdown {
     }
 }
 
-/// Waits until logind signals a shutdown state that differs from `begun`, that is, until a shutdown
-/// starts or is cancelled.
+/// Waits until a shutdown starts or is cancelled. Logind then signals a shutdown state that differs
+/// from `begun`.
 async fn wait_for_state_change(notices: &mut Notices, begun: bool) -> anyhow::Result<()> {
     loop {
         if notices.next().await.context("the connection to the system bus is gone")?? != begun {

@@ -18,8 +18,8 @@ pub struct Turn<'a> {
     pub pods: Vec<&'a Pod>,
 }
 
-/// Divides `pods` into the groups in which they are stopped, with the lowest priority first.
-/// Finished pods and empty groups are left out.
+/// Divides `pods` into groups that are stopped together. The lowest priority comes first. Finished
+/// pods and empty groups are left out.
 pub(super) fn group_by_priority<'a, P: AsRef<Pod>>(
     periods: &GracePeriods,
     pods: &'a [P],

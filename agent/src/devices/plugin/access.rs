@@ -14,8 +14,8 @@ use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation, labels};
 const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 
 impl Access {
-    /// Translates the host paths of the mounts, in the same way as the `hostPath` volumes of the
-    /// plug-in's own pod are translated.
+    /// Translates the host paths of the mounts. The translation is the same as for the `hostPath`
+    /// volumes of the plug-in's own pod.
     pub(super) fn translate_host_paths(&mut self, layout: &Layout) {
         for mount in &mut self.mounts {
             mount.host_path = layout.on_host(&mount.host_path).to_string_lossy().into_owned();

@@ -68,7 +68,7 @@ pub(super) struct PreferredAllocationRequest {
     pub(super) containers: Vec<DeviceCandidates>,
 }
 
-/// The devices from which a plug-in may choose `size` devices for one container.
+/// The candidate devices for one container. A plug-in may choose `size` of them.
 #[derive(Message)]
 pub(super) struct DeviceCandidates {
     #[prost(string, repeated, tag = "1")]

@@ -54,8 +54,8 @@ pub(crate) struct DevicePlugins {
     /// The path of the file in which the state is saved. The lock is held while the file is
     /// written.
     file: Arc<Mutex<PathBuf>>,
-    /// The names of the extended resources that the node offers without a device plug-in: GPUs that
-    /// the agent detected itself, and resources from the agent's configuration.
+    /// The names of the extended resources that the node offers without a device plug-in. These are
+    /// the GPUs that the agent detected itself, and the resources from the agent's configuration.
     built_in: BTreeSet<String>,
     boot_id: String,
 }
@@ -178,8 +178,8 @@ impl DevicePlugins {
         Ok(assignment)
     }
 
-    /// Calls `get` on the current state of the device plug-ins, and again after each change, until
-    /// `get` succeeds or [`STATE_TIMEOUT`] has passed. Returns the latest result of `get`.
+    /// Calls `get` on the current state of the device plug-ins, and again after each change. Stops
+    /// when `get` succeeds or [`STATE_TIMEOUT`] has passed. Returns the latest result of `get`.
     async fn wait_for_state<T>(
         &self,
         get: impl Fn(&State) -> Result<T, AgentStepError>,
@@ -220,8 +220,7 @@ impl Devices {
         for (resource, count) in requested_device_counts(container).collect::<Vec<_>>() {
             let holders = self.built_in_devices_by_pod(&resource);
             // Skip the resource if no device plug-in manages it. Also skip it if the agent itself
-            // gave the pod these GPUs before the plug-in registered, because the pod keeps those
-            // GPUs.
+            // gave the pod these GPUs before the plug-in registered. The pod keeps those GPUs.
             if !self.plugins.manages_resource(&resource) || holders.contains_key(uid(pod)) {
                 continue;
             }

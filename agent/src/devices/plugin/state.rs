@@ -1,4 +1,4 @@
-//! Records the devices that device plug-ins offer, and the containers to which they are assigned.
+//! Records the devices that device plug-ins offer, and which containers have them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use super::register::Connection;
 use crate::devices::Short;
 use crate::error::AgentStepError;
 
-/// Time for which the devices of a disconnected plug-in still count in the node's capacity, as in
-/// the kubelet.
+/// A disconnected plug-in's devices still count in the node's capacity for this long, as in the
+/// kubelet.
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 /// The devices and assignments of all device plug-ins. This state is saved to disk.
@@ -39,8 +39,7 @@ pub(super) struct Resource {
     pub(super) healthy: BTreeSet<String>,
     #[serde(skip)]
     pub(super) plugin: Option<Arc<Connection>>,
-    /// If the plug-in has disconnected, the time at which its devices stop counting in the node's
-    /// capacity.
+    /// The time when a disconnected plug-in's devices stop counting in the node's capacity.
     #[serde(skip)]
     pub(super) expires: Option<Instant>,
 }
@@ -49,9 +48,9 @@ pub(super) struct Resource {
 pub(super) struct Assignment {
     pub(super) ids: Vec<String>,
     pub(super) access: Access,
-    /// The machine's boot ID at the time when the device plug-in returned the container's mounts,
-    /// device files and variables (the field `access`). It is `None` while the devices are only
-    /// reserved.
+    /// The machine's boot ID when the device plug-in returned `access`. That field has the
+    /// container's mounts, device files and variables. The boot ID is `None` while the devices are
+    /// only reserved.
     pub(super) boot_id: Option<String>,
 }
 
@@ -61,8 +60,8 @@ pub(super) struct ContainerDeviceRequest<'a> {
     pub(super) container: &'a str,
     pub(super) resource: &'a str,
     pub(super) count: usize,
-    /// The IDs of the GPUs that are already in use, because the agent assigned them to pods before
-    /// a device plug-in took over `resource`.
+    /// The IDs of the GPUs that are already in use. The agent assigned them to pods before a device
+    /// plug-in took over `resource`.
     pub(super) built_in: Vec<String>,
 }
 
@@ -96,9 +95,8 @@ impl State {
     /// Sets the capacity to zero for each resource whose device plug-in has not reconnected within
     /// the grace period. Returns whether anything changed.
     ///
-    /// `built_in` lists the resources that the node can also offer without a plug-in. The node
-    /// returns to that way of offering a resource once the grace period is over and no pod has
-    /// devices from the plug-in.
+    /// `built_in` lists the resources that the node can also offer without a plug-in. The node does
+    /// so again once the grace period is over and no pod has devices from the plug-in.
     pub(super) fn expire_disconnected_plugins(
         &mut self,
         now: Instant,
@@ -119,8 +117,8 @@ impl State {
         changed
     }
 
-    /// Returns the first resource of which `pod` requests more devices than the pods in `others`
-    /// leave free. Requests are counted in the same way as in the scheduler.
+    /// Returns the first resource that has too few free devices for `pod`. The devices of the pods
+    /// in `others` are not free. Requests are counted in the same way as in the scheduler.
     ///
     /// A resource without any healthy device is skipped, because its plug-in may be restarting. The
     /// pod then waits for the plug-in.
@@ -161,7 +159,7 @@ impl State {
         self.resources.get(request.resource)?.pods.get(uid(request.pod))?.get(request.container)
     }
 
-    /// Returns the devices from which the container's devices can be chosen.
+    /// Returns the devices that can be chosen for the container.
     ///
     /// The container must reuse the devices that it had before, and those of the pod's finished
     /// init containers. Otherwise the pod would have more devices than the scheduler counted for
@@ -210,9 +208,9 @@ impl State {
         Ok(DeviceCandidates { available, must_include, size: count.try_into().unwrap_or(i32::MAX) })
     }
 
-    /// Reserves devices for the container, and returns their IDs. Devices that this container or
-    /// one of the pod's finished init containers had before are taken first. Then come the
-    /// `preferred` devices, and then any other free devices.
+    /// Reserves devices for the container, and returns their IDs. First takes the earlier devices
+    /// of this container and of the pod's finished init containers. Then takes the `preferred`
+    /// devices, and then any other free devices.
     pub(super) fn reserve_devices(
         &mut self,
         request: &ContainerDeviceRequest<'_>,
@@ -235,7 +233,7 @@ impl State {
 }
 
 /// Returns whether two different containers of a pod can run at the same time. They cannot if the
-/// earlier one is an init container that is not a sidecar.
+/// earlier one is an init container, unless it is a sidecar.
 fn can_containers_run_concurrently(pod: &Pod, first: &str, second: &str) -> bool {
     let mut inits = spec(pod).init_containers.iter().flatten();
     first != second

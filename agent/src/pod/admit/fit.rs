@@ -6,8 +6,8 @@
 //! resources, labels, host ports and taints.
 //!
 //! The other pods are counted as in the scheduler. A pod frees its resources when it has
-//! terminated, was rejected or is missing from the API, even if its last container is still
-//! stopping. A terminating pod still counts. While a pod's resize is pending, the smaller of its
+//! terminated, was rejected or is missing from the API. Its last container may still be stopping
+//! then. A terminating pod still counts. While a pod's resize is pending, the smaller of its
 //! current and its requested resources counts.
 
 use std::collections::BTreeMap;
@@ -82,8 +82,8 @@ fn replaces_built_in_daemon(pod: &Pod, place: &Place<'_>) -> bool {
     daemon_name(pod).is_some() && place.active_pods().any(is_predecessor)
 }
 
-/// Returns a refusal if the node has reached its maximum number of pods, or if it has too little
-/// left of a resource that the pod requests.
+/// Returns a refusal if the node has reached its maximum number of pods, or has too little left of
+/// a requested resource.
 fn check_resources(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
     if replaces_built_in_daemon(pod, place) {
         return None;
@@ -159,9 +159,8 @@ fn check_taints(pod: &Pod, place: &Place<'_>) -> Option<Refusal> {
         .map(|_| refusal_for_failed_check(TAINT_TOLERATION, message))
 }
 
-/// Returns how much of a resource a pod has reserved on the node through its requests, in
-/// thousandths. During a resize, the requests in the pod's spec and in its status differ, and the
-/// smaller amount counts.
+/// Returns how much of a resource a pod's requests reserve on the node, in thousandths. During a
+/// resize, the requests in the pod's spec and in its status differ. The smaller amount then counts.
 fn amount_in_use(pod: &Pod, resource: &str) -> i64 {
     let amount = |status| requests(pod, status).get(resource).copied().unwrap_or_default();
     let requested = amount(None);

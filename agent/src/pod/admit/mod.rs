@@ -77,7 +77,7 @@ pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
 /// The label that specifies which operating system a pod needs.
 const OS_LABEL: &str = "kubernetes.io/os";
 
-/// The parts of the machine's state on which the admission of a pod depends.
+/// The parts of the machine's state that affect the admission of a pod.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host {
     /// Whether the kernel enforces AppArmor profiles.

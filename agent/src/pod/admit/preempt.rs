@@ -34,9 +34,9 @@ pub fn victims(pod: &Pod, place: &Place<'_>) -> Option<Vec<Arc<Pod>>> {
         return None;
     }
 
-    // Start with all evictable pods left out, and put them back into `kept_pods` one by one, the
-    // most important first. If the critical pod no longer fits after a pod is put back, that pod
-    // must be evicted.
+    // Start with all evictable pods left out. Put them back into `kept_pods` one by one, the most
+    // important first. If the critical pod no longer fits after a pod is put back, that pod must be
+    // evicted.
     candidates.sort_by_key(|other| importance_key(other));
     let mut victims = Vec::new();
     while let Some(candidate) = candidates.pop() {

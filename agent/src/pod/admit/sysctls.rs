@@ -65,7 +65,7 @@ pub(super) fn forbidden_sysctl_message(spec: &PodSpec, allowed: &[String]) -> Op
         let is_network_sysctl = name.starts_with(NETWORK_SYSCTL_PREFIX);
 
         // Reject a sysctl that is not on the list. Also reject an allowed sysctl if the pod uses
-        // the host's network or IPC namespace, because the sysctl would then change the host.
+        // the host's network or IPC namespace. The sysctl would then change the host.
         let reason = if !is_allowed {
             "not allowlisted"
         } else if is_network_sysctl && spec.host_network == Some(true) {

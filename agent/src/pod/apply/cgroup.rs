@@ -83,7 +83,7 @@ pub async fn resize(
     }
 }
 
-/// Returns an error unless the container uses less memory than its new limit. A limit below the
+/// Returns an error if the container's memory usage is not below its new limit. A limit below the
 /// current usage would make the kernel kill the container.
 async fn check_usage_fits_memory_limit(
     ctx: &Context,

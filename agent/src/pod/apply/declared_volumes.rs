@@ -24,15 +24,15 @@ use crate::volume::declared::{
     normalize_container_path, volume_name_at,
 };
 
-/// The reason of a warning Event. The Event says that the files in a directory that the image
-/// declares as `VOLUME` are not stored on the pod's persistent volume, and can be lost.
+/// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
+/// says that the directory's files are not stored on the pod's persistent volume, and can be lost.
 const NOT_ON_CLAIM: &str = "VolumeNotOnClaim";
 /// The reason of a warning Event. A directory of a persistent volume is mounted at a path where the
 /// image has files too. The Event says that the container therefore does not see the image's
 /// version of a file.
 const IMAGE_FILES_HIDDEN: &str = "ImageFilesHidden";
-/// The errors that show that a persistent volume does not let the agent write files as root. Some
-/// NFS exports forbid such writes.
+/// These errors mean that a persistent volume does not let the agent write files as root. Some NFS
+/// exports forbid such writes.
 const WRITE_REFUSED_ERRORS: [ErrorKind; 2] =
     [ErrorKind::ReadOnlyFilesystem, ErrorKind::PermissionDenied];
 
@@ -91,8 +91,8 @@ fn error_context(path: &Path) -> String {
     format!("cannot keep the image's VOLUME {path:?} on its claim")
 }
 
-/// A container that is about to be created. Its image declares directories as `VOLUME`, and their
-/// files must be stored on the pod's persistent volumes instead of in Docker's temporary volumes.
+/// A container that is about to be created. Its image declares directories as `VOLUME`. Their files
+/// must be stored on the pod's persistent volumes, not in Docker's temporary volumes.
 struct NewContainer<'a> {
     ctx: &'a Context,
     pod: &'a Pod,
@@ -103,9 +103,9 @@ struct NewContainer<'a> {
 }
 
 impl NewContainer<'_> {
-    /// The image declares `path` as a `VOLUME`. Returns the directory on the persistent volume that
-    /// stores the files at this path. If that directory is new, the files that the container would
-    /// have seen at `path` are copied into it.
+    /// Returns the directory on the persistent volume that stores the files at `path`. The image
+    /// declares `path` as a `VOLUME`. A new directory gets a copy of the files that the container
+    /// would have seen at `path`.
     ///
     /// Returns `None` if the container must use Docker's anonymous volume instead.
     async fn prepare_claim_dir_for_image_volume(
@@ -147,9 +147,9 @@ impl NewContainer<'_> {
         Ok(Some(directory))
     }
 
-    /// Fills a new directory on a persistent volume with its initial files. They are copied from
-    /// the Docker volume of an earlier container (`old_volume`) if there is one, and otherwise from
-    /// the image.
+    /// Fills a new directory on a persistent volume with its initial files. The files come from
+    /// `old_volume`, the Docker volume of an earlier container. If there is no such volume, they
+    /// come from the image.
     ///
     /// Returns `false` if the persistent volume cannot be written, or if a running container still
     /// uses the old volume.
@@ -188,8 +188,9 @@ impl NewContainer<'_> {
     }
 
     /// Warns the user about files that may get lost. The previous run of this container may have
-    /// stored its files at `path` in an anonymous Docker volume. If so, records a warning Event,
-    /// unless these files are known to have been copied to `directory` on the persistent volume.
+    /// stored its files at `path` in an anonymous Docker volume. If so, records a warning Event.
+    /// There is no Event if the files are known to have been copied to `directory` on the
+    /// persistent volume.
     async fn warn_of_files_not_copied_to_claim(
         &self,
         directory: Option<&ClaimDirectory>,
@@ -221,8 +222,8 @@ impl NewContainer<'_> {
         path: &Path,
     ) -> Result<()> {
         // To compare the image's files with those on the persistent volume, Docker must first copy
-        // them out of the image. Skip this work if the directory got its files from this image, or
-        // if the container only restarts with the same image.
+        // them out of the image. Skip this work if the directory got its files from this image.
+        // Also skip it if the container only restarts with the same image.
         if directory.is_from_image(self.image_id).await {
             return Ok(());
         }
@@ -235,9 +236,8 @@ impl NewContainer<'_> {
             return Ok(());
         }
 
-        // Search for a file of the image that the container will not see, because the persistent
-        // volume is mounted over it. Skip the subdirectories of `path` at which the container has
-        // other mounts.
+        // Search for a file of the image that the persistent volume's mount hides from the
+        // container. Skip the subdirectories of `path` where the container has other mounts.
         let image_dir = create_volume_from_image(self.ctx, self.start, self.spec, path).await?;
         let mut inner_mount_points = Vec::new();
         for mount in &self.spec.mounts {
@@ -268,9 +268,9 @@ impl NewContainer<'_> {
     }
 }
 
-/// Checks a pod that was already running when the agent started. Records a warning Event if a
-/// container stores files in a temporary Docker volume, although their path is inside one of the
-/// pod's persistent volumes. The containers keep running.
+/// Checks a pod that was already running when the agent started. A container may store files in a
+/// temporary Docker volume, although their path is inside one of the pod's persistent volumes. If
+/// so, records a warning Event. The containers keep running.
 pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     if !has_storage_volume(pod) {
         return;
@@ -282,8 +282,8 @@ pub(super) async fn check_volumes_of_adopted_pod(ctx: &Context, pod: &Pod) {
     }
 }
 
-/// Records a warning Event for each anonymous volume of the container that hides a part of one of
-/// the pod's storage volumes. Files that the container writes there are deleted with the container.
+/// Records a warning Event for each of the container's anonymous volumes that hides part of a
+/// storage volume of the pod. Files that the container writes there are deleted with the container.
 pub(super) async fn warn_of_anonymous_volumes(ctx: &Context, pod: &Pod, container: &Container) {
     if !has_storage_volume(pod) {
         return;
@@ -324,8 +324,8 @@ fn storage_volume_names(pod: &Pod) -> impl Iterator<Item = &String> {
 }
 
 /// Returns the names of the pod's containers that share the files at `path` with the container
-/// `desired`, because they mount the same PersistentVolumeClaim in the same way. Main containers
-/// come before init containers.
+/// `desired`. These containers mount the same PersistentVolumeClaim in the same way. Main
+/// containers come before init containers.
 fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -> Vec<&'a str> {
     // This closure describes how a container mounts the claim that contains `path`. Two containers
     // see the same files at `path` if their volume name, mount point, subpath and read-only flag
@@ -400,8 +400,8 @@ async fn create_volume_from_image(
     })
 }
 
-/// Returns the directory on the host of the anonymous volume that the container `id` has at `path`,
-/// or `None` if it has no such volume.
+/// Returns the host directory of the container `id`'s anonymous volume at `path`. Returns `None` if
+/// the container has no such volume.
 async fn anonymous_volume_dir(ctx: &Context, id: &str, path: &Path) -> Result<Option<PathBuf>> {
     for (mount_point, host_dir) in ctx.runtime.anonymous_volumes(id).await? {
         if normalize_container_path(&mount_point) == path {

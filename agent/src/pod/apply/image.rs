@@ -1,9 +1,9 @@
 //! Finds or pulls the image of a container or of an image volume.
 //!
-//! A container can start only if its image is on the node. The `imagePullPolicy` decides whether an
-//! image that is already there may be used, and whether a missing image may be pulled from its
-//! registry. A private image that another pod has pulled is used only if this pod's pull secrets
-//! also give access to it.
+//! A container can start only if its image is on the node. The `imagePullPolicy` decides whether a
+//! local image may be used, and whether a missing image may be pulled from its registry. Another
+//! pod may have pulled a private image. This pod uses that image only if its own pull secrets also
+//! give access to it.
 //!
 //! Each step is recorded as an Event, so that the user can see why a pod is waiting.
 
@@ -36,9 +36,9 @@ pub(super) async fn find_container_image(
     find_image(ctx, pod, Some(&container.name), requested, Policy::of(container)).await
 }
 
-/// Returns the image that the pod's spec calls `requested`, and pulls it if that is necessary and
-/// `policy` allows it. `container` is the name of the container that needs the image, or `None` for
-/// an image volume.
+/// Returns the image that the pod's spec calls `requested`. Pulls the image if necessary and
+/// allowed by `policy`. `container` is the name of the container that needs the image, or `None`
+/// for an image volume.
 pub(in crate::pod) async fn find_image(
     ctx: &Context,
     pod: &Pod,

@@ -187,7 +187,7 @@ async fn create_or_adopt(
     runtime.create(spec).await
 }
 
-/// Returns the path on the host of the file to which a container writes its termination message.
+/// Returns the host path of a container's termination message file.
 fn termination_message_path(ctx: &Context, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     ctx.config
         .pod_dir(uid(pod))

@@ -191,14 +191,14 @@ async fn attach_to_network(
     Ok(ips)
 }
 
-/// Wraps `cause` in a `Failed` with the reason `FailedCreatePodSandBox`, which Kubernetes reports
-/// if a pod's sandbox cannot be created.
+/// Wraps `cause` in a `Failed` with the reason `FailedCreatePodSandBox`. Kubernetes reports this
+/// reason if a pod's sandbox cannot be created.
 fn sandbox_failure(cause: impl ToString) -> Failed {
     Failed::new(reasons::FAILED_CREATE_POD_SANDBOX, cause)
 }
 
-/// Adds a Docker label to the container `spec`, which lists the devices (such as GPUs) that are
-/// assigned to the pod. Returns `spec` unchanged if the pod has no such devices.
+/// Adds a Docker label to the container `spec`. The label lists the pod's assigned devices, such as
+/// GPUs. Returns `spec` unchanged if the pod has no such devices.
 pub(super) fn with_devices_label(
     ctx: &Context,
     pod: &Pod,
@@ -238,9 +238,9 @@ async fn start_with_seccomp_filter(
     attempt: u32,
     shared: &Shared,
 ) -> Result<Container, RuntimeError> {
-    // Use Skiff's own, minimal seccomp filter only for the pod's first sandbox, because the filter
-    // may be the reason why an earlier sandbox died. The filter also lacks the system calls for
-    // other OCI runtimes and added capabilities.
+    // Use Skiff's own, minimal seccomp filter only for the pod's first sandbox. The filter may be
+    // the reason why an earlier sandbox died. It also lacks the system calls for other OCI runtimes
+    // and added capabilities.
     let fits_short_filter = attempt == 0 && spec.handler.is_none() && spec.cap_add.is_empty();
     if fits_short_filter && ctx.runtime.has_stock_seccomp().await.unwrap_or(false) {
         let mut short_filter_spec = spec.clone();
@@ -354,7 +354,7 @@ fn effective_hostname(ctx: &Context, pod: &Pod) -> std::io::Result<String> {
     }
 }
 
-/// The file in which systemd-resolved lists the DNS servers to which it forwards queries.
+/// The file where systemd-resolved lists the DNS servers that it forwards queries to.
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Removes the pod's [`ETC_FILES`]. A file that is already missing is not an error.
@@ -416,8 +416,8 @@ pub(super) async fn tear_down_volumes(ctx: &Context, pod: &Pod) -> Result<(), Ag
     result
 }
 
-/// Returns the values that the downward API offers to environment variables and volumes: the IP
-/// addresses of the node and of the pod, and the node's allocatable resources.
+/// Returns the values that the downward API offers to environment variables and volumes. These are
+/// the node's and the pod's IP addresses, and the node's allocatable resources.
 pub(super) fn downward_api_sources(ctx: &Context, pod: &Pod, ips: &[IpAddr]) -> Sources {
     let ips = if uses_host_network(pod) { &ctx.node_ips } else { ips };
     Sources {

@@ -33,8 +33,8 @@ use crate::runtime::{Container, ContainerSpec, Image, labels};
 use crate::selinux::{self, level};
 use crate::volume::{self, Volumes};
 
-/// The maximum size of a file from which environment variables are read. The size needs a limit,
-/// because containers write these files.
+/// The maximum size of a file that provides environment variables. The size needs a limit, because
+/// containers write these files.
 const MAX_ENV_FILE_BYTES: usize = 1 << 20;
 
 /// A call that creates or starts a container is considered to hang after this time. The call then
@@ -120,8 +120,8 @@ async fn free_start_slot_if_call_hangs<T>(
     call.await
 }
 
-/// Computes the parameters with which the runtime creates the container `desired`. Reads all
-/// objects that the container refers to, and prepares its devices and mounts on the node.
+/// Computes the runtime's parameters for creating the container `desired`. Reads all objects that
+/// the container refers to, and prepares its devices and mounts on the node.
 async fn build_container_spec(
     ctx: &Context,
     pod: &Pod,
@@ -245,8 +245,8 @@ async fn read_image_users_if_needed(
 }
 
 /// Returns a failure with the reason `CreateContainerConfigError`. It means that the agent cannot
-/// gather the container's settings, for example because a ConfigMap for its environment variables
-/// is missing.
+/// gather the container's settings. For example, a ConfigMap for its environment variables may be
+/// missing.
 fn config_error(cause: impl ToString) -> Failed {
     Failed::new("CreateContainerConfigError", cause)
 }
@@ -345,8 +345,8 @@ async fn resolve_env(
     Ok(variables)
 }
 
-/// Reads the Services, ConfigMaps and Secrets from which the container's environment variables get
-/// their values.
+/// Reads the Services, ConfigMaps and Secrets that provide the values of the container's
+/// environment variables.
 async fn read_env_sources(
     ctx: &Context,
     pod: &Pod,

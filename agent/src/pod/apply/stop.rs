@@ -39,8 +39,8 @@ const MAX_LOG_MESSAGE_BYTES: usize = 2048;
 /// The maximum number of lines in a termination message that is taken from the container's log.
 const MAX_LOG_MESSAGE_LINES: i64 = 80;
 
-/// A container gets at least this time between the stop signal and the kill, even if its `preStop`
-/// hook has used up the grace period. The kubelet does the same.
+/// The minimum time between a container's stop signal and the kill. It applies even if the
+/// `preStop` hook has used up the grace period. The kubelet does the same.
 const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
 /// A killed container needs CPU time to exit, so its CPU limit can make the exit very slow. If the
@@ -155,8 +155,8 @@ pub struct Stop {
     pub message: String,
     /// The pod's IP addresses, to which an HTTP `preStop` hook is sent.
     pub ips: Vec<IpAddr>,
-    /// Tells when it is this container's turn to get the stop signal, which is after the containers
-    /// that must stop first have exited.
+    /// Tells when this container may get the stop signal. Its turn comes after the containers that
+    /// must stop first have exited.
     pub turn: Turn,
 }
 
@@ -227,8 +227,8 @@ async fn run_pre_stop_hook(
 /// is killed, this calls `remove_cpu_limit`.
 ///
 /// A killed process needs CPU time to exit, and that time counts towards its container's CPU limit.
-/// If a fork bomb has reached the container's memory limit, the kernel spends all of this time on
-/// reclaiming memory. With the CPU limit in force, the kill could then take minutes.
+/// A fork bomb may have reached the container's memory limit. The kernel then spends all of this
+/// time on reclaiming memory. With the CPU limit in force, the kill could take minutes.
 async fn stop_even_if_throttled(
     runtime: &dyn Runtime,
     id: &str,

@@ -1,4 +1,4 @@
-//! Computes the parameters with which the container runtime creates a pod's sandbox and containers.
+//! Computes the container runtime's parameters for creating a pod's sandbox and containers.
 //!
 //! The functions here have no side effects. The caller passes all data from files and from the API
 //! in [`Inputs`].
@@ -66,7 +66,7 @@ pub struct Inputs<'a> {
     pub volumes: Vec<Mount>,
     /// The directory on the host that contains the pod's files.
     pub pod_dir: &'a Path,
-    /// The path on the host of the file to which the container writes its termination message.
+    /// The host path of the file where the container writes its termination message.
     pub termination_log: &'a Path,
     /// The text of the container's seccomp profile, if the profile has the type `Localhost`.
     pub seccomp: Option<String>,
@@ -184,12 +184,12 @@ pub fn sandbox(
     }
 }
 
-/// The path inside the sandbox at which the node's network namespace is mounted, so that the
-/// sandbox's process can join it.
+/// The mount point of the node's network namespace inside the sandbox. The sandbox's process uses
+/// it to join the namespace.
 const SANDBOX_NETNS_PATH: &str = "/netns";
 
-/// Returns the parameters with which the runtime creates one container of a pod. Returns an error
-/// if the container cannot run as its spec describes.
+/// Returns the runtime's parameters for creating one container of a pod. Returns an error if the
+/// container cannot run as its spec describes.
 pub fn container(
     owner: &Owner<'_>,
     container: &Container,
@@ -347,8 +347,8 @@ fn resolve_user_and_groups(
     Ok((user, groups))
 }
 
-/// Enforces `runAsNonRoot`. Returns an error unless it is certain that the container will not run
-/// as root. Without `run_as_user`, the image's user is checked.
+/// Enforces `runAsNonRoot`. Returns an error if the container could run as root. Without
+/// `run_as_user`, the image's user is checked.
 fn verify_non_root(
     pod: &Pod,
     container: &Container,
@@ -374,8 +374,8 @@ fn verify_non_root(
     Err(ConfigError(message))
 }
 
-/// Whether the agent must read the image's `/etc/passwd` and `/etc/group`, because Docker alone
-/// would not give the container the right groups.
+/// Whether the agent must read the image's `/etc/passwd` and `/etc/group`. This is needed if Docker
+/// alone would not give the container the right groups.
 pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> bool {
     let context = container.security_context.clone().unwrap_or_default();
     let requested = RequestedUser::new(pod, &context, image);
@@ -385,7 +385,7 @@ pub fn needs_image_users(pod: &Pod, container: &Container, image: &Image) -> boo
     requested.is_strict != requested.has_explicit_group
 }
 
-/// The user as which a container is to run. It comes from the security context, or else from the
+/// The user that a container should run as. It comes from the security context, or else from the
 /// image.
 struct RequestedUser {
     /// The user's name or numeric ID.
@@ -414,8 +414,8 @@ impl RequestedUser {
             None if image_user.is_empty() => "0".to_owned(),
             None => image_user.to_owned(),
         };
-        // The container runs with the group that the image specifies only if it also runs as the
-        // image's user. `runAsUser` overrides both.
+        // The container uses the image's group only if it also runs as the image's user.
+        // `runAsUser` overrides both.
         let uses_image_group = run_as_user.is_none() && !image_group.is_empty();
 
         Self {
@@ -490,8 +490,8 @@ fn docker_security_options(
 /// Whether the name can only refer to a loaded AppArmor profile, and so cannot switch AppArmor off.
 ///
 /// Docker and the kernel reserve the name `unconfined` for running without a profile. The kernel
-/// also reaches `unconfined` through a namespace (`:NAME:`), through a stack of profiles (`&`), or
-/// if a NUL byte cuts the name short.
+/// also reaches `unconfined` in three other ways: a namespace (`:NAME:`), a stack of profiles
+/// (`&`), or a NUL byte that cuts the name short.
 fn is_safe_app_armor_profile_name(name: &str) -> bool {
     let is_plain = |part: &str| {
         part != "unconfined"

@@ -75,8 +75,8 @@ impl Disruption {
     }
 
     /// Whether the pod is evicted because it has exceeded one of its own disk limits. Such a pod
-    /// gets no `DisruptionTarget` condition, because a Job that ignores disruptions would run the
-    /// pod again forever.
+    /// gets no `DisruptionTarget` condition. Otherwise, a Job that ignores disruptions would run
+    /// the pod again forever.
     pub(crate) fn is_caused_by_disk_limit(&self) -> bool {
         messages::is_over_disk_limit(self.message())
     }

@@ -35,7 +35,7 @@ pub use disruption::{Disruption, EVICTED, PREEMPTED, TERMINATED};
 /// The `status.reason` of a pod that has run for longer than its `activeDeadlineSeconds`.
 pub const DEADLINE_EXCEEDED: &str = reasons::DEADLINE_EXCEEDED;
 
-/// The reason that is recorded when a container is killed because its postStart hook has failed.
+/// The recorded reason when a container is killed after a failed postStart hook.
 pub(super) const FAILED_HOOK: &str = reasons::FAILED_POST_START_HOOK;
 
 /// The exit code of a process that was killed by `SIGKILL`: 128 plus the signal's number 9.
@@ -57,17 +57,17 @@ pub struct Observed {
     pub setup_failure: Option<Failure>,
     /// The results of probes and postStart hooks, by container id.
     pub health: BTreeMap<String, Health>,
-    /// The reason why the node has refused to admit the pod, if it has.
+    /// The reason why the node has refused to admit the pod, if any.
     pub refused: Option<Refusal>,
-    /// The reason why the node is stopping the pod, such as an eviction, if there is such a reason.
+    /// The reason why the node is stopping the pod, if any. An example is an eviction.
     pub disruption: Option<Disruption>,
-    /// The reason why a requested resize of the pod cannot happen now, if there is such a resize.
+    /// The reason why a requested resize of the pod cannot happen now, if any.
     pub resize_pending: Option<Pending>,
     /// The last failure to change the resource limits of each container, by container name.
     pub resize_failures: BTreeMap<String, Failure>,
-    /// The operation that is in progress for each container, such as a start or a stop, by
-    /// container name. An operation on the sandbox, the volumes, the network or the whole pod has
-    /// the key [`labels::SANDBOX`].
+    /// The operation in progress for each container, by container name. Examples are a start and a
+    /// stop. The key [`labels::SANDBOX`] is for an operation on the sandbox, the volumes, the
+    /// network or the whole pod.
     pub busy: BTreeMap<String, Work>,
     /// The time at which this node noticed that the pod is terminating.
     pub ending_since: Option<Timestamp>,
@@ -137,7 +137,7 @@ pub const BACK_OFF_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// status shows the back-off.
 pub const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(3);
 
-/// The time for which a container without a probe must run before it counts as ready.
+/// A container without a probe must run for this long before it counts as ready.
 ///
 /// The kubelet has no such setting, but it polls containers only once a second. So it reports
 /// `Ready` up to a second after the start, and hardly ever for a container that exits at once.
@@ -160,9 +160,9 @@ impl BackOffRules {
     /// The default rules for the delay before a crashed container restarts. They are the same as in
     /// Kubernetes.
     const KUBERNETES: Self = Self { reset_after: QUIET, delay_doubles: true, kill_is_crash: true };
-    /// The rules for the restart delay of a container that must restart quickly, such as the mesh
-    /// proxy. The delay stays steady instead of doubling. A container selects these rules with the
-    /// label value [`labels::STEADY`].
+    /// The restart delay rules for a container that must restart quickly, such as the mesh proxy.
+    /// The delay stays steady instead of doubling. A container selects these rules with the label
+    /// value [`labels::STEADY`].
     const STEADY: Self = Self {
         reset_after: SignedDuration::from_secs(1),
         delay_doubles: false,
@@ -181,8 +181,8 @@ pub fn back_off(count: u32) -> SignedDuration {
     delay.min(BACK_OFF_MAX)
 }
 
-/// Returns the end of a delay of length `wait` that started at `since`, or `None` if the delay is
-/// over.
+/// Returns the end of a delay that started at `since` and lasts for `wait`. Returns `None` if the
+/// delay is over.
 ///
 /// If `since` is in the future, the clock was set back. The delay then counts as over, because
 /// waiting for the clock to catch up could take days.
@@ -204,8 +204,8 @@ impl Failure {
         )
     }
 
-    /// Returns the time at which the failed operation, such as an image pull or a container's
-    /// start, may be retried. Returns `None` if it may be retried now.
+    /// Returns the time when the failed operation may be retried, or `None` if it may be retried
+    /// now. Examples are an image pull and a container's start.
     ///
     /// Image pulls use the full back-off. Other operations are retried at least every 20 seconds,
     /// because a change in the API or on the node may remove the cause.
@@ -262,9 +262,9 @@ impl Attempt {
         self.container.is_running()
     }
 
-    /// Returns whether `other` is an outdated view of the same container: this value shows that the
-    /// container has exited, but `other` still shows it running. This happens if the runtime's
-    /// event about the exit arrives before the response to an earlier request.
+    /// Returns whether `other` is an outdated view of the same container. It is outdated if it
+    /// shows the container as running, while this value shows an exit. This happens if the
+    /// runtime's event about the exit arrives before the response to an earlier request.
     fn is_newer_than(&self, other: &Self) -> bool {
         match (&self.container.state, &other.container.state) {
             (State::Exited { finished, .. }, State::Running { started, .. }) => {
@@ -291,8 +291,8 @@ impl Attempt {
     }
 
     /// Returns whether this run of the container resets the restart delay, so that earlier crashes
-    /// no longer count. That is the case if the container ran for long enough. If the container's
-    /// back-off rules do not treat `SIGKILL` as a crash, such a kill resets the delay too.
+    /// no longer count. A long enough run does so. A `SIGKILL` does so too, unless the container's
+    /// back-off rules treat it as a crash.
     fn resets_back_off(&self) -> bool {
         let rules = self.restart_delay_rules();
         let State::Exited { exit_code, oom_killed, started, finished, .. } = self.container.state
@@ -337,8 +337,8 @@ impl Attempt {
         self.crashes + 1
     }
 
-    /// Returns the time until which this exited container must wait before it restarts with the
-    /// spec `next`. Returns `None` if it need not wait, or if it has not exited.
+    /// Returns the time when this exited container may restart with the spec `next`. Returns `None`
+    /// if it need not wait, or if it has not exited.
     pub fn successor_waits_until(&self, next: &ContainerSpec, now: Timestamp) -> Option<Timestamp> {
         let State::Exited { finished, .. } = self.container.state else { return None };
         if !self.is_made_from(next) {
@@ -352,7 +352,7 @@ impl Attempt {
 
 impl Observed {
     /// Creates the observed state from a pod's Docker containers. They are grouped by their name in
-    /// the pod's spec, and each group is sorted from the oldest run to the newest.
+    /// the pod's spec. Each group is sorted from the oldest run to the newest.
     pub fn new(containers: impl IntoIterator<Item = Container>) -> Self {
         let mut observed = Self::default();
         for container in containers {
@@ -472,8 +472,8 @@ impl Observed {
         self.sandbox.as_ref().filter(|sandbox| sandbox.is_running())
     }
 
-    /// Returns the newest attempt of the container `name`, but only if that attempt was started in
-    /// the sandbox that is running now.
+    /// Returns the newest attempt of the container `name`, if it was started in the currently
+    /// running sandbox.
     pub fn current(&self, name: &str) -> Option<&Attempt> {
         let sandbox = self.live_sandbox()?;
         self.latest(name).filter(|attempt| attempt.sandbox == sandbox.number)
@@ -585,9 +585,8 @@ pub fn known_restarts(pod: &Pod, name: &str) -> Option<(u32, ContainerState)> {
     Some((restart_count, terminated))
 }
 
-/// Returns a hash that changes whenever a change of the container's spec requires a restart. The
-/// hash covers the container's name, its image, and the resources that cannot be resized without a
-/// restart.
+/// Returns a hash of the parts of the container's spec whose change requires a restart. These are
+/// the container's name, its image, and the resources that cannot be resized without a restart.
 pub fn spec_hash(container: &ContainerSpec) -> String {
     use sha2::{Digest, Sha256};
     let mut hash = Sha256::new();

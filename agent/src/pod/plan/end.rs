@@ -23,11 +23,11 @@ const SHORT_GRACE: Duration = Duration::from_secs(1);
 /// The grace period of a pod whose spec has no `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
-/// The time for which a deleted pod keeps running if it is ready and a Service selects it.
+/// A deleted pod keeps running for this long if it is ready and a Service selects it.
 ///
 /// Every node must first remove the pod's address from its Service rules. Otherwise new connections
 /// would reach a server that has already exited, and would be refused. This time is long enough to
-/// update the EndpointSlice, the watches and the rules on a busy machine, but it is short compared
+/// update the EndpointSlice, the watches and the rules on a busy machine. But it is short compared
 /// with any grace period.
 pub const SETTLE: SignedDuration = SignedDuration::from_millis(500);
 
@@ -110,8 +110,8 @@ pub(super) fn plan_for_finished_pod(
 
 /// Plans a stop for every running container of the pod.
 ///
-/// All preStop hooks start at once. Sidecars get their stop signal after the other containers have
-/// exited, and in reverse order, so that the other containers can use the sidecars until the end.
+/// All preStop hooks start at once. Sidecars get their stop signal in reverse order, after the
+/// other containers have exited. So the other containers can use the sidecars until the end.
 pub(super) fn stop_all(
     pod: &Pod,
     grace: Duration,
@@ -165,8 +165,8 @@ fn stop_order(name: &str, sidecars: &[&Container]) -> usize {
 }
 
 /// Returns whether the agent must now begin to stop the running container `name`, so that it exits
-/// by `deadline`. The result is `false` if the container is already being stopped in time, or if
-/// another operation on it is in progress.
+/// by `deadline`. Returns `false` if the container is already being stopped in time. Also returns
+/// `false` if another operation on it is in progress.
 fn needs_stop_job(name: &str, deadline: Timestamp, observed: &Observed) -> bool {
     match observed.busy.get(name) {
         None => true,

@@ -288,8 +288,8 @@ fn plan_for_active_pod(input: PodPlanningInput<'_>) -> Plan {
 fn plan_sandbox(input: PodPlanningInput<'_>, plan: &mut Plan) -> bool {
     let PodPlanningInput { pod, observed, now, restart_grace } = input;
 
-    // If the agent is already setting up or removing the sandbox, or updating the pod's volumes,
-    // wait until that has finished.
+    // Wait if the agent is already setting up the sandbox, removing it, or updating the pod's
+    // volumes.
     if observed.busy.contains_key(labels::SANDBOX) {
         return false;
     }
@@ -339,8 +339,8 @@ fn delays_later_containers(pod: &Pod, container: &Container, observed: &Observed
         return false;
     }
 
-    // If the container already exists in the current sandbox, the later containers must wait until
-    // it has started and its postStart hook has finished.
+    // The container may already exist in the current sandbox. The later containers must then wait
+    // until it has started and its postStart hook has finished.
     if let Some(attempt) = observed.current(&container.name) {
         let is_starting = observed.busy.get(&container.name) == Some(&Work::Starting);
         let health = observed.health.get(attempt.id());
@@ -404,9 +404,9 @@ fn plan_sidecar(input: PodPlanningInput<'_>, container: &Container, plan: &mut P
     attempt.is_some_and(|attempt| input.observed.is_started(attempt))
 }
 
-/// Adds the next action for an init container that is not a sidecar to `plan`, such as starting it.
-/// Returns `true` if the container has exited successfully since the pod's current sandbox was
-/// created. The next container may then start.
+/// Adds the next action for an init container to `plan`, such as starting it. The container is not
+/// a sidecar. Returns `true` if the container has exited successfully since the pod's current
+/// sandbox was created. The next container may then start.
 fn plan_init_container(
     input: PodPlanningInput<'_>,
     container: &Container,
@@ -414,8 +414,8 @@ fn plan_init_container(
 ) -> bool {
     let observed = input.observed;
 
-    // An init container runs again in every new sandbox, regardless of its restart policy,
-    // because the results of its earlier run may be lost.
+    // An init container runs again in every new sandbox, regardless of its restart policy. The
+    // results of its earlier run may be lost.
     let Some(attempt) = observed.current(&container.name) else {
         if !observed.busy.contains_key(&container.name) {
             plan.plan_container_start(input, container, observed.latest(&container.name));
@@ -441,7 +441,7 @@ struct PodPlanningInput<'a> {
     pod: &'a Pod,
     /// The pod's containers on this node, and the operations on them that are in progress.
     observed: &'a Observed,
-    /// The current time, with which back-offs and deadlines are compared.
+    /// The current time, for checking back-offs and deadlines.
     now: Timestamp,
     /// The grace period of a container that is stopped in order to be restarted.
     restart_grace: Duration,
@@ -557,8 +557,8 @@ impl Plan {
         self.actions.push(Action::Start { container: name.clone(), attempt, crashes });
     }
 
-    /// Plans the next step for a running container. The container is stopped if a probe or hook has
-    /// failed, or if its spec has changed. It is resized if only its resource limits differ.
+    /// Plans the next step for a running container. The container is stopped after a failed probe
+    /// or hook, or after a change of its spec. It is resized if only its resource limits differ.
     fn plan_stop_or_resize(
         &mut self,
         input: PodPlanningInput<'_>,
@@ -633,8 +633,8 @@ impl Plan {
             // in that order. Skip the newest run, which is never removed.
             for (age, attempt) in attempts.iter().rev().enumerate().skip(1) {
                 // Remove all runs except the two most recent. Also remove the previous run if a
-                // user has started it again with `docker restart`, because it would share ports and
-                // volumes with the newest run.
+                // user has started it again with `docker restart`. It would share ports and volumes
+                // with the newest run.
                 if age > 1 || attempt.is_running() {
                     ids.push(attempt.id().to_owned());
                 }

@@ -89,8 +89,8 @@ pub(super) fn max_termination_message_bytes(pod: &Pod) -> usize {
 }
 
 /// Returns the `imageID` for the container's status, which is stored in a label of the container.
-/// Containers that early versions of Skiff created lack this label, so the runtime's local image ID
-/// is used for them.
+/// Containers from early versions of Skiff lack this label. For them, the runtime's local image ID
+/// is used.
 pub(super) fn image_id(attempt: &Attempt) -> String {
     let label_value = attempt.container.label(labels::IMAGE);
     if label_value.is_empty() {

@@ -109,7 +109,7 @@ pub fn compute(pod: &Pod, observed: &Observed, node_ips: &[IpAddr], now: Timesta
     }
 }
 
-/// The inputs from which the parts of a pod's status are computed.
+/// The inputs for computing the parts of a pod's status.
 struct StatusBuilder<'a> {
     pod: &'a Pod,
     observed: &'a Observed,
@@ -141,9 +141,9 @@ impl StatusBuilder<'_> {
         // can run again.
         let is_final = is_terminal(self.pod) && mirrored_uid(self.pod).is_none();
 
-        // Unless the API already shows a terminal phase, the pod reaches such a phase only when
-        // none of its containers is running. Operations that only stop or remove containers may
-        // still be in progress.
+        // The pod reaches a terminal phase only when none of its containers is running, unless the
+        // API already shows such a phase. Operations that only stop or remove containers may still
+        // be in progress.
         let has_running_container = self.observed.running().next().is_some();
         let is_teardown = |work: &Work| matches!(work, Work::Stopping(_) | Work::Clearing);
         let has_stopped = !has_running_container && self.observed.busy.values().all(is_teardown);
@@ -460,8 +460,8 @@ impl StatusBuilder<'_> {
             return status;
         }
 
-        // If a user has removed the container from Docker but it will run again, take its restart
-        // count and last state from the pod's status in the API.
+        // A user may have removed a container from Docker that will run again. In that case, take
+        // its restart count and last state from the pod's status in the API.
         let (removed_restart_count, removed_last_state) =
             known_restarts(self.pod, &container.name).filter(|_| latest.is_none()).unzip();
 
@@ -543,8 +543,8 @@ impl StatusBuilder<'_> {
     }
 
     /// Marks the containers of a finished pod as terminated, so that a container without a result
-    /// counts as failed. Containers that were not yet due to start, because an earlier init
-    /// container did not complete, are left unchanged.
+    /// counts as failed. Some containers may not have been due to start, because an earlier init
+    /// container did not complete. These are left unchanged.
     fn mark_finished_pod_containers_terminated(
         &self,
         init_statuses: &mut [ContainerStatus],
@@ -552,8 +552,8 @@ impl StatusBuilder<'_> {
     ) {
         let init_containers = spec(self.pod).init_containers.as_deref().unwrap_or_default();
         let completed = init_containers.iter().take_while(|init| self.is_initialized(init)).count();
-        // Mark the completed init containers, and also the first incomplete one, because the pod
-        // ended while it was that container's turn to run.
+        // Mark the completed init containers, and also the first incomplete one. It was that
+        // container's turn to run when the pod ended.
         for status in init_statuses.iter_mut().take(completed + 1) {
             mark_as_terminated(status);
         }
@@ -607,8 +607,8 @@ impl StatusBuilder<'_> {
     }
 
     /// Returns the `waiting` state that explains why an exited container has not restarted yet.
-    /// Returns `None` if the container must show as terminated instead, because it will not
-    /// restart, or because it restarts at once.
+    /// Returns `None` if the container must show as terminated instead. That is the case if it will
+    /// not restart, or restarts at once.
     fn state_before_restart(
         &self,
         container: &Container,
@@ -623,7 +623,7 @@ impl StatusBuilder<'_> {
         if !should_restart_after_exit(self.pod, container, attempt, self.observed) {
             return None;
         }
-        // The container is no longer in its back-off if the delay has passed, or if the agent is
+        // The container's back-off is over if the delay has passed. It is also over if the agent is
         // already working on the container, for example to restart it.
         let is_job_running = self.observed.busy.contains_key(&container.name);
         let back_off_end = attempt.successor_waits_until(container, self.now);

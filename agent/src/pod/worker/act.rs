@@ -78,7 +78,7 @@ impl Worker {
         self.ensure_volumes(plan, now)
     }
 
-    /// Has the volume drivers tear down the volumes of a pod that no longer needs them.
+    /// Tells the volume drivers to tear down the volumes of a pod that no longer needs them.
     ///
     /// Normally this happens when the pod's sandbox is removed. This function handles a pod that
     /// has finished without a sandbox.
@@ -153,8 +153,8 @@ impl Worker {
         !self.reporting.is_writing && !self.reporting.retry.is_waiting(now)
     }
 
-    /// Spawns the job that deletes the Pod object from the API, unless the object is already
-    /// deleted or another job must finish first.
+    /// Spawns the job that deletes the Pod object from the API. Does nothing if the object is
+    /// already deleted, or if another job must finish first.
     fn spawn_object_deletion(&mut self) {
         let is_busy = self.reporting.is_writing || self.observed.busy.contains_key(labels::SANDBOX);
         if self.removal.has_deleted_object || is_busy {

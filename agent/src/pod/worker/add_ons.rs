@@ -41,9 +41,9 @@ impl Worker {
             Some(attempt) if !observed.cleaned => Some(&attempt.container),
             _ => None,
         };
-        // If the pod was already running before the agent started, its addresses are unknown until
-        // the agent has repeated its set-up. That may wait a long time for volumes. Until then, use
-        // the addresses in the pod's status.
+        // A pod may have been running before the agent started. Its addresses are then unknown
+        // until the agent has repeated its set-up. The set-up may wait a long time for volumes.
+        // Until then, use the addresses in the pod's status.
         let is_adopted = has_begun && observed.ips.is_empty();
         let sandbox = Sandbox {
             pid: live_sandbox.and_then(|container| match container.state {

@@ -43,8 +43,8 @@ enum MirrorPodState {
 }
 
 impl MirrorTracker {
-    /// Creates the state with which a new pod worker tracks whether `pod` has a mirror pod in the
-    /// API.
+    /// Creates the state for a new pod worker. The state tracks whether `pod` has a mirror pod in
+    /// the API.
     pub(super) fn new(pod: &Pod) -> Self {
         let state =
             if is_static(pod) { MirrorPodState::Unknown } else { MirrorPodState::NotNeeded };

@@ -126,12 +126,12 @@ pub(super) struct AddOnState {
     /// One observer for each optional feature, such as the service mesh, that needs to know this
     /// pod's state. The worker calls the observers each time before it decides on its next actions.
     pub(super) observers: Vec<Box<dyn PodObserver>>,
-    /// What the pod's observers last asked the worker to do, combined into one value. An example is
-    /// not to start containers until the pod has joined the mesh.
+    /// The latest requests of the pod's observers to the worker, combined into one value. An
+    /// example is not to start containers until the pod has joined the mesh.
     requests: PodObserverRequests,
 }
 
-/// The state from which `pod/report.rs` decides whether and when to write the pod's status.
+/// The state that `pod/report.rs` uses to decide whether and when to write the pod's status.
 #[derive(Default)]
 pub(super) struct StatusReporting {
     /// The last status of the pod that the API server has accepted.
@@ -140,7 +140,7 @@ pub(super) struct StatusReporting {
     pub(super) is_writing: bool,
     /// The back-off after a failed write of the pod's status.
     pub(super) retry: Retry,
-    /// The time until which a new status is delayed, so that one write can include more changes.
+    /// A new status is delayed until this time, so that one write can include more changes.
     pub(super) deferred_until: Option<Timestamp>,
     /// The time at which the worker was created. It becomes `None` when the duration of the pod's
     /// start has been recorded in a metric.
@@ -196,9 +196,9 @@ impl Worker {
             ctx.recorder.pod(&pod, None, Severity::Warning, reason, message.clone());
         }
 
-        // If the pod was already running before this agent started, the tokens, ConfigMaps and
-        // Secrets in its volumes may be outdated. Normally the agent repeats the pod's set-up to
-        // learn its address, which also updates the volumes. It skips that set-up for a pod with
+        // A pod may have been running before this agent started. The tokens, ConfigMaps and Secrets
+        // in its volumes may then be outdated. Normally the agent repeats the pod's set-up to learn
+        // its address, which also updates the volumes. It skips that set-up for a pod with
         // `hostNetwork`, so mark the volumes of such a pod as stale.
         let are_volumes_stale =
             observed.live_sandbox().is_some() && spec(&pod).host_network == Some(true);
@@ -326,8 +326,8 @@ impl Worker {
     fn on_clock_set_back(&mut self, jump: SignedDuration) {
         self.observed.shift_stop_deadlines(jump);
 
-        // The clock was set back, so the pod's service account tokens may seem to be issued in the
-        // future, and thus not valid yet. Renew the tokens at once.
+        // The clock was set back. So the pod's service account tokens may seem to be issued in the
+        // future, and not valid yet. Renew the tokens at once.
         let mut tokens = self.jobs.shared.tokens.lock().unwrap_or_else(PoisonError::into_inner);
         for token in tokens.values_mut() {
             token.renew_at = Timestamp::MIN;
@@ -379,8 +379,8 @@ impl Worker {
     }
 
     /// Releases the pod's devices, such as GPUs, if no container can use them any more. This must
-    /// happen before the worker writes the final status or deletes the Pod object, because the next
-    /// pod may then need the devices.
+    /// happen before the worker writes the final status or deletes the Pod object. After that, the
+    /// next pod may need the devices.
     fn release_unused_devices(&self, now: Timestamp) {
         let has_finished = self.is_idle() && outcome(&self.pod, &self.observed, now).is_some();
         if has_finished || self.observed.cleaned {
@@ -411,8 +411,9 @@ impl Worker {
         }
     }
 
-    /// Reads the IP addresses of a deleted or finished pod from its status in the API, if the agent
-    /// does not know them. This happens if the pod was started before the agent restarted.
+    /// Reads the IP addresses of a deleted or finished pod from its status in the API. This is done
+    /// only if the agent does not know them, because the pod was started before the agent
+    /// restarted.
     ///
     /// The agent normally learns the addresses by setting up the sandbox again. It skips the set-up
     /// for such a pod, but the preStop hooks and the final status still need the addresses.
@@ -437,7 +438,7 @@ impl Worker {
     }
 
     /// Whether the pod has stopped because its machine is shutting down. The write of the pod's
-    /// status must have finished too, but it may have failed if the API server is unavailable.
+    /// status must have finished too. That write may have failed if the API server is unavailable.
     fn has_shut_down(&self) -> bool {
         let is_shutdown = matches!(self.observed.disruption, Some(Disruption::Shutdown { .. }));
         is_shutdown && self.is_idle() && !self.reporting.is_writing

@@ -63,7 +63,7 @@ impl Worker {
             self.observe_probe_results(id, health);
         }
 
-        // Handle a change of an object that a volume or an environment variable refers to.
+        // Handle a change in the source object of a volume or an environment variable.
         if messages.objects_changed {
             self.on_referenced_object_changed();
         }
@@ -235,9 +235,9 @@ impl Worker {
         self.read_container_users().await;
     }
 
-    /// Finds out as which Linux user each container was started. The user is read only once for
-    /// each run of a container, because a later reading could show another user to which the
-    /// process has switched.
+    /// Finds out which Linux user each container was started as. The user is read only once for
+    /// each run of a container. A later reading could show another user, because the process may
+    /// have switched.
     async fn read_container_users(&mut self) {
         let reported_status =
             self.reporting.last_accepted.as_ref().map(|last_write| &last_write.status);
@@ -295,9 +295,9 @@ impl Worker {
         let old_sandbox_state = self.state_of_started_sandbox(&container.id);
         self.observed.insert(container);
 
-        // If the sandbox had been started before, and is now running with a changed state, somebody
-        // has used `docker restart` on it. The sandbox then has new, empty namespaces. Kill the
-        // sandbox, so that the worker replaces it like any lost sandbox.
+        // A sandbox that was started before may now be running with a changed state. That means
+        // that somebody has used `docker restart` on it. The sandbox then has new, empty
+        // namespaces. Kill the sandbox, so that the worker replaces it like any lost sandbox.
         if let Some(old_state) = old_sandbox_state
             && let Some(live) = self.observed.live_sandbox()
             && live.container.state != old_state

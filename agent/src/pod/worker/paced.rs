@@ -31,12 +31,12 @@ pub(super) enum NodeChangingJob<'a> {
     CleanUp,
 }
 
-/// Delays one background task of a pod worker until the student lets it continue, as the teaching
-/// mode "slow motion" requires. It contains `None` if the task need not wait.
+/// Delays one background task of a pod worker until the student lets it continue. The teaching mode
+/// "slow motion" requires this. It contains `None` if the task need not wait.
 pub(super) struct StudentApprovalGate(Option<Announcement>);
 
-/// The request with which a pod worker asks the student for permission to change the node. It is
-/// used in the teaching mode "slow motion".
+/// A pod worker's request to the student for permission to change the node. It is used in the
+/// teaching mode "slow motion".
 struct Announcement {
     /// The client that sends the request to the API server.
     client: kube::Client,
@@ -133,9 +133,9 @@ impl Worker {
     }
 }
 
-/// Describes the result of a pod worker's background task for a student who follows the cluster
-/// step by step. The description is either the task's error, or the task's changes to the node as
-/// the lines of a diff.
+/// Describes the result of a pod worker's background task. The description is for a student who
+/// follows the cluster step by step. It is either the task's error, or the task's changes to the
+/// node as the lines of a diff.
 fn describe_job_result(result: &JobResult) -> PodActionOutcome {
     match result {
         JobResult::SetUp(Err(failed)) | JobResult::Start { result: Err(failed), .. } => {

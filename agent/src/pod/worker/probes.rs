@@ -100,7 +100,7 @@ impl Worker {
         self.ctx.probes.watch(Target { about, container, id, host, known: health, age }).await;
     }
 
-    /// Returns the address to which a container's probes connect, or `None` if it is not known yet.
+    /// Returns the address that a container's probes connect to, or `None` if it is not known yet.
     fn address_for_probes(&self, api_status: Option<&ContainerStatus>) -> Option<IpAddr> {
         if spec(&self.pod).host_network == Some(true) {
             return self.ctx.node_ips.first().copied();
@@ -108,8 +108,8 @@ impl Worker {
         if let Some(address) = self.observed.ips.first() {
             return Some(*address);
         }
-        // Use the pod's address from the API only if the status in the API describes the container
-        // that is running now, and not an earlier run of that container.
+        // Use the pod's address from the API only if the API's status describes the container's
+        // current run, not an earlier run.
         if api_status.is_some() { self.addresses_in_api().first().copied() } else { None }
     }
 

@@ -100,8 +100,8 @@ impl Worker {
         let new_worker = Self::new(ctx, inbox, pod, gone, containers, None);
         let old_worker = std::mem::replace(self, new_worker);
 
-        // Copy what the previous worker was told only once: whether the node has refused the pod,
-        // whether the node wants to stop the pod, and the state of the mirror pod.
+        // Copy the facts that the previous worker was told only once. These are the node's refusal
+        // of the pod, the node's wish to stop the pod, and the state of the mirror pod.
         self.observed.refused = old_worker.observed.refused;
         if let Some(disruption) = old_worker.observed.disruption {
             self.observed.disruption = Some(disruption);

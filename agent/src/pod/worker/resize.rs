@@ -1,9 +1,9 @@
 //! Decides whether a running pod gets the new resources that its spec requests.
 //!
 //! A user can change the CPU and memory of a running pod, which is called an in-place resize. The
-//! node may not have enough free resources for that. So the task that manages the pod (the pod
-//! worker) checks whether a requested resize fits, each time before it chooses its next steps. If
-//! the resize does not fit, the pod keeps its old resources.
+//! node may not have enough free resources for that. So the pod worker, the task that manages the
+//! pod, checks whether a requested resize fits. It does so each time before it chooses its next
+//! steps. If the resize does not fit, the pod keeps its old resources.
 //!
 //! The calculations are in `pod/resize.rs`.
 
@@ -19,8 +19,8 @@ impl Worker {
     /// the requested resources if they fit on the node, and the old resources otherwise.
     pub(super) fn admit_resize(&mut self) {
         // The pod's status shows its current CPU and memory, and its spec shows the requested
-        // amounts. If they differ, and the node has not allowed that resize yet, the node must
-        // decide whether the resize fits.
+        // amounts. If they differ, the node must decide whether the resize fits, unless it has
+        // already allowed that resize.
         let status = self.newest_status();
         let needs_decision = status.is_some_and(|status| resize::is_asked(&self.pod, status))
             && !self.inbox.is_resize_allowed(&self.pod);

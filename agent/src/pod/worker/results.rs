@@ -1,9 +1,9 @@
 //! Handles the results of a pod worker's background tasks, which are called jobs.
 //!
 //! A job runs in a separate task, so it must not change the worker's state. Instead it returns a
-//! `JobResult`. The handlers in this file record what the job has achieved or why it has failed,
-//! and remove the job from the map of running jobs (`observed.busy`). The worker then decides in a
-//! separate step how to continue, and whether to retry.
+//! `JobResult`. The handlers in this file record what the job has achieved or why it has failed.
+//! They also remove the job from the map of running jobs (`observed.busy`). The worker then decides
+//! in a separate step how to continue, and whether to retry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::runtime::{Container, RuntimeError, labels};
 use crate::volume::Volumes;
 
 /// The result of a pod worker's background task (a job). In the variants, `name` is the name of a
-/// container in the pod's spec, and `id` is the id of that container in the container runtime.
+/// container in the pod's spec. `id` is the id of that container in the container runtime.
 pub(in crate::pod) enum JobResult {
     /// The result of setting up the pod's volumes, sandbox and network.
     SetUp(Result<Ready, Failed>),

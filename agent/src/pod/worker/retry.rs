@@ -1,4 +1,4 @@
-//! The back-off with which a pod worker retries its own failed steps.
+//! The back-off for retrying a pod worker's own failed steps.
 //!
 //! Steps such as a status write or a clean-up can fail while some component is restarting. An
 //! immediate retry would only fail again, so the worker waits longer after each failure. The delays

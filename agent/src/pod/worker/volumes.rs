@@ -24,8 +24,8 @@ const REFRESH_JOB_KEY: &str = "/volumes";
 pub(super) struct VolumeState {
     /// The prepared volumes, or `None` if this worker still has to prepare them.
     pub(super) prepared: Option<Volumes>,
-    /// Whether data from which the volumes are filled, such as a ConfigMap or a Secret, may have
-    /// changed since the volumes were last updated.
+    /// Whether the volumes' source data may have changed since their last update. Examples are a
+    /// ConfigMap and a Secret.
     pub(super) is_stale: bool,
     /// The back-off after a failure to update the contents of the pod's volumes.
     retry: Retry,

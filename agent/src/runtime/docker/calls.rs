@@ -1,9 +1,9 @@
 //! Translates each method of [`Runtime`] into requests to Docker's API.
 //!
-//! Most methods have the same three steps: get the client, send one request, and convert Docker's
-//! response or error into the agent's own types. The trait documents what each method does, so the
-//! comments here explain only what is special about Docker. Longer methods, such as `pull` and
-//! `logs`, have their details in the other files of this directory.
+//! Most methods have the same three steps. They get the client, send one request, and convert
+//! Docker's response or error into the agent's own types. The trait documents what each method
+//! does, so the comments here explain only what is special about Docker. Longer methods, such as
+//! `pull` and `logs`, have their details in the other files of this directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -62,8 +62,8 @@ impl Runtime for Docker {
     }
 
     async fn has_stock_seccomp(&self) -> Result<bool> {
-        // Only the first call asks Docker about its seccomp profile. The answer is cached in a
-        // `OnceCell`, from which later calls read it.
+        // Only the first call asks Docker about its seccomp profile. Later calls read the cached
+        // answer from a `OnceCell`.
         let cell = self.stock_seccomp.lock().clone();
         let client = self.client().await?;
         let query_docker = || async {

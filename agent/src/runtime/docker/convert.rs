@@ -46,15 +46,15 @@ pub(super) fn create_container_body(
     labels.entry(POD_UID.into()).or_default();
     let stop_seconds = spec.labels.get(STOP_TIMEOUT).and_then(|text| text.parse::<i64>().ok());
     // As in Kubernetes, the image provides the user, command, working directory and stop signal if
-    // the spec sets none, and it adds its own environment variables. Docker also adds `PATH`,
+    // the spec sets none. The image also adds its own environment variables. Docker adds `PATH`,
     // `HOSTNAME` and, with a terminal, `TERM`.
     ContainerCreateBody {
         // A container that joins a sandbox gets the sandbox's host name and domain name instead.
         hostname: spec.hostname.clone(),
         domainname: spec.domainname.clone(),
         // Even with networking disabled, the container gets a network namespace with a loopback
-        // interface. Docker only skips its own network set-up, which takes half of a container's
-        // start time up to Docker 27.
+        // interface. Docker only skips its own network set-up. Up to Docker 27, that set-up takes
+        // half of a container's start time.
         network_disabled: (spec.network == "none").then_some(true),
         user: spec.user.clone(),
         tty: Some(spec.tty),
@@ -316,8 +316,7 @@ fn convert_container_state(state: bollard::models::ContainerState, created: Time
     State::Exited {
         exit_code,
         // Decide whether the container has exited for lack of memory. Docker's `OOMKilled` is not
-        // enough, because Docker sets it if any process in the container was ever killed for that
-        // reason.
+        // enough. Docker sets it if any process in the container was ever killed for that reason.
         //
         // So also check the exit code. These codes show another cause: 0 (success), 129 to 192 (a
         // signal other than SIGKILL), and 255 (a power cut). Any other failure may be the result of

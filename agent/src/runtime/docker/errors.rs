@@ -1,7 +1,7 @@
 //! Converts the errors of Docker's client library into a [`RuntimeError`].
 //!
-//! The library has many kinds of errors, but the agent reacts to only four: something does not
-//! exist, there is a conflict, Docker has rejected the request, or Docker is unavailable.
+//! The library has many kinds of errors, but the agent reacts to only four. Either something does
+//! not exist, there is a conflict, Docker has rejected the request, or Docker is unavailable.
 
 use bollard::errors::Error;
 

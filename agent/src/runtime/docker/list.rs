@@ -16,8 +16,8 @@ use tracing::warn;
 use super::{Docker, convert, errors::to_runtime_error};
 use crate::runtime::{Container, Result, Runtime, RuntimeError, labels};
 
-/// While the agent lists containers, it waits at most this long for Docker to inspect a container
-/// that is still starting.
+/// Docker may have to inspect a container that is still starting. The agent waits at most this long
+/// for that while it lists containers.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A container that mounts files from its pod's directory, which is `pods/UID` in a data directory.
@@ -53,8 +53,8 @@ impl Docker {
     }
 
     /// Inspects one container from Docker's list, and returns its details. Returns `None` if the
-    /// caller must skip the container. That is the case if the container was removed in the
-    /// meantime, if its start hangs, or if Docker cannot inspect it.
+    /// caller must skip the container. There are three such cases: the container was removed in the
+    /// meantime, its start hangs, or Docker cannot inspect it.
     pub(super) async fn inspect_listed_container(
         &self,
         summary: ContainerSummary,

@@ -53,8 +53,8 @@ pub struct Docker {
     /// negotiates a version.
     connection: Mutex<Option<(bollard::Docker, ApiVersion)>>,
     /// The cached answer to whether Docker uses runc with its built-in seccomp filter (see
-    /// `has_stock_seccomp`). Docker is asked only once after each of its starts, because it runs
-    /// three other binaries to answer the `info` request.
+    /// `has_stock_seccomp`). Docker runs three other binaries to answer the `info` request. So it
+    /// is asked only once after each of its starts.
     stock_seccomp: Mutex<Arc<tokio::sync::OnceCell<bool>>>,
     /// The cache of the node's containers, which exists if this client belongs to a node's agent.
     container_cache: Option<ContainerCache>,
@@ -164,7 +164,7 @@ impl Docker {
     }
 
     /// Pauses or resumes all processes of a container. Succeeds without a change if the container
-    /// has exited, has been removed, or is already in the requested state.
+    /// has exited, was removed, or already has the requested state.
     pub async fn set_paused(&self, id: &str, paused: bool) -> Result<()> {
         let client = self.client().await?;
         let result = if paused {

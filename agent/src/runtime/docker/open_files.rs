@@ -4,9 +4,9 @@
 //! hosts that limit is 1,024, which is too low for a server. On other hosts it is a billion, and
 //! some applications then allocate a table of that size.
 //!
-//! runc refuses to start a container if runc is not permitted to set the requested limit. So the
-//! agent needs to know the highest permitted limit, and whether the user has set `default-ulimits`
-//! in Docker. Docker's `info` shows neither.
+//! runc refuses to start a container if it may not set the requested limit. So the agent needs to
+//! know the highest permitted limit, and whether the user has set `default-ulimits` in Docker.
+//! Docker's `info` shows neither.
 //!
 //! The agent learns both from the pod's sandbox container, which is created without a limit of its
 //! own. The sandbox's process has the inherited limit. And when the agent inspects the sandbox,
@@ -48,7 +48,7 @@ pub(super) async fn open_files_ulimit(
 ///
 /// `sandbox` describes the pod's sandbox container, whose process shows which limit containers
 /// inherit. `read` returns the text of a file below `/proc`. Returns `None` if the user has
-/// configured a default limit in Docker, or if the sandbox's limit cannot be read.
+/// configured a default limit in Docker. Also returns `None` if the sandbox's limit cannot be read.
 fn choose_open_files_limit(
     sandbox: ContainerInspectResponse,
     engine: Option<i32>,

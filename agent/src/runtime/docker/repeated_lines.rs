@@ -1,9 +1,8 @@
 //! Removes log lines that Docker sends twice.
 //!
 //! While a client follows a log, Docker may repeat the first lines of a log file. Docker releases
-//! before 23 do this when they notice late that the log was rotated, and reopen the file. Docker
-//! gives each line its own timestamp, so a timestamp that was already seen identifies a repeated
-//! line.
+//! before 23 do this when they notice a log rotation late and reopen the file. Docker gives each
+//! line its own timestamp. So a line is repeated if its timestamp was already seen.
 //!
 //! Two cases are not handled. One is the output of a terminal, which Docker does not split into
 //! lines. The other is a log file that begins in the middle of a split line, because all parts of

@@ -18,8 +18,8 @@ use crate::runtime::{
 
 /// The interval at which Docker is polled until an exec command has started.
 const EXEC_START_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time to wait for buffered output from Docker if a container has already exited when a client
-/// attaches.
+/// A container may have already exited when a client attaches. This is the time to wait for
+/// Docker's buffered output in that case.
 const BUFFERED_OUTPUT_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) async fn open_log_stream(
@@ -121,9 +121,9 @@ pub(super) async fn wait_for_exec_pid(
 /// exited.
 ///
 /// When a container exits, Docker closes the attach streams that exist at that moment. A stream
-/// that is opened later stays open without output, waiting for the container's next start. If any
-/// output arrives, or if the container still runs, then Docker will close the stream. Otherwise
-/// this function closes it.
+/// that is opened later stays open without output, waiting for the container's next start. Docker
+/// will close the stream if any output arrives or the container still runs. Otherwise this function
+/// closes it.
 pub(super) async fn attach_until_exit(
     docker: &Docker,
     id: &str,

@@ -1,8 +1,8 @@
 //! Opens the log, exec and attach streams of processes that have a terminal.
 //!
 //! With a terminal, Docker sends the raw bytes, without the frames that separate stdout from
-//! stderr. The Docker client library tries to guess the format: it treats the bytes 0, 1 and 2 as
-//! the start of a frame, and it buffers a log until the end of a line. So this module sends these
+//! stderr. The Docker client library tries to guess the format. It treats the bytes 0, 1 and 2 as
+//! the start of a frame. It also buffers a log until the end of a line. So this module sends these
 //! requests without the library.
 
 use std::path::Path;
@@ -23,8 +23,7 @@ use crate::runtime::{
     ApiVersion, AttachOptions, LogOptions, Output, Result, RuntimeError, Session,
 };
 
-/// The key sequence with which a user detaches from a session. It is chosen so that nobody types
-/// it.
+/// The key sequence that detaches a user from a session. It is chosen so that nobody types it.
 ///
 /// Docker always needs such a sequence, and it delays the sequence's first key until the next key
 /// is pressed. Docker's default begins with Ctrl-P, which shells need.

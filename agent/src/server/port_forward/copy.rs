@@ -15,8 +15,8 @@ use tokio::{
 use crate::server::byte_queue::Receiver;
 
 const READ_SIZE: usize = 32 << 10;
-/// The time that a pod gets to close the connection after a disconnected client's last byte, as
-/// with containerd. If the pod sends more data after this time, its connection is reset.
+/// After a disconnected client's last byte, a pod gets this long to close the connection, as with
+/// containerd. If the pod sends more data after this time, its connection is reset.
 const POD_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The client's side of a forwarded connection.

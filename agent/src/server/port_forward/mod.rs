@@ -48,7 +48,7 @@ const MAX_UNPAIRED_STREAMS: usize = 1024;
 mod channels;
 mod copy;
 
-/// The pod to which connections are forwarded.
+/// The pod that receives the forwarded connections.
 struct TargetPod {
     namespace: String,
     pod: String,

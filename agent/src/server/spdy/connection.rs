@@ -97,8 +97,7 @@ impl StreamWriter {
 enum WriterCommand {
     Frame(Frame),
     /// Sends the reply that accepts the stream with this id. The writing task compresses the
-    /// reply's headers itself, because header blocks must be compressed in the order in which they
-    /// are sent.
+    /// reply's headers itself, because header blocks must be compressed in sending order.
     Reply(u32),
 }
 
@@ -184,8 +183,8 @@ async fn read_frames<R: AsyncRead + Unpin>(
                             streams.insert(id, incoming_tx);
                         }
                         let (wanted_tx, wanted_rx) = watch::channel(());
-                        // Clean up the map `wanted`: forget each SPDY stream for which no
-                        // `StreamWriter` exists any more.
+                        // Clean up the map `wanted`: forget each SPDY stream that no longer has a
+                        // `StreamWriter`.
                         wanted.retain(|_, wanted_rx| wanted_rx.has_changed().is_ok());
                         wanted.insert(id, wanted_rx);
                         let outgoing = StreamWriter { id, frames: frames.clone(), wanted_tx };
@@ -247,9 +246,9 @@ async fn read_frames<R: AsyncRead + Unpin>(
                 let _ = frames.send(reply).await;
             }
         }
-        // Wait for more data from the client. But stop if the caller no longer accepts new streams,
-        // which it shows by dropping the receiver of the channel `accepted`. That can happen while
-        // the client sends nothing.
+        // Wait for more data from the client, but stop if the caller no longer accepts new streams.
+        // The caller shows this by dropping the receiver of the channel `accepted`. That can happen
+        // while the client sends nothing.
         tokio::select! {
             read_frames = reader.read_buf(&mut buffer) => if read_frames? == 0 { return Ok(()) },
             () = accepted.closed() => return Ok(()),

@@ -108,7 +108,7 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, SpdyError> {
     let length = u32::from_be_bytes([0, buffer[5], buffer[6], buffer[7]]) as usize;
     let first = u16::from_be_bytes([buffer[0], buffer[1]]);
     let is_control = first & CONTROL != 0;
-    // Check the header before the payload has arrived, so that a false length cannot make the
+    // Check the header before the payload has arrived. Otherwise, a false length could make the
     // server allocate much memory.
     if is_control && first & !CONTROL != VERSION {
         return Err(SpdyError::Protocol(

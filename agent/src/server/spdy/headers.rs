@@ -197,8 +197,8 @@ fn parse_header_block(plain: &mut &[u8]) -> Option<Headers> {
         String::from_utf8(bytes).ok()
     };
     let count = plain.try_get_u32().ok()?;
-    // Each header takes at least eight bytes for its two lengths, so a count that the remaining
-    // bytes cannot hold is invalid.
+    // Each header takes at least eight bytes for its two lengths. So the count is invalid if the
+    // remaining bytes cannot hold that many headers.
     if count as usize > plain.len() / 8 {
         return None;
     }
