@@ -51,7 +51,8 @@ pub(crate) fn lesson_command(dir: &Path, verb: &str) -> Option<String> {
     })
 }
 
-/// Returns the error message for a `KUBECONFIG` variable whose only file does not exist.
+/// Returns the error message for the case that `KUBECONFIG` names a single file, and that file does
+/// not exist.
 pub(crate) fn stale_kubeconfig_message(file: &Path) -> String {
     format!(
         "KUBECONFIG names {}, which does not exist; correct it, or run `unset KUBECONFIG`",

@@ -2,8 +2,8 @@
 //! early, as in `skiffctl get pods | head`.
 //!
 //! SIGPIPE remains ignored, because the signal would also terminate the process when a network
-//! connection is reset. With SIGPIPE ignored, the standard printing macros panic on a closed pipe,
-//! so the macros of this module replace them in the whole crate. If standard output is closed, the
+//! connection is reset. With SIGPIPE ignored, the standard printing macros panic on a closed pipe.
+//! So this module's macros replace them in the whole crate. If standard output is closed, the
 //! process exits without a message. If standard error is closed, messages are dropped.
 //!
 //! A message on standard error may contain commands in backticks. These commands are completed, for
@@ -58,15 +58,15 @@ pub(crate) fn print_advice(line: &str) {
     }
 }
 
-/// Repeats a message of [`print_advice`] on standard error if standard output is not a terminal,
-/// because the user has not seen the message in that case.
+/// Repeats a message of [`print_advice`] on standard error if standard output is not a terminal. In
+/// that case, the user has not seen the message.
 pub(crate) fn report_if_piped(message: &str) {
     if !io::stdout().is_terminal() {
         write_error(&format!("skiff: {message}\n"));
     }
 }
 
-/// Writes a message to standard error. If the message suggests a command in backticks, `sudo` and
+/// Writes a message to standard error. The message may suggest a command in backticks. `sudo` and
 /// flags such as `--data-dir` are added where needed, so that the user can paste the command.
 pub(crate) fn write_error(message: &str) {
     write_error_verbatim(&skiff_advice::complete(message));

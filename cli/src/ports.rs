@@ -15,8 +15,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-/// The time-out for one request to a lab's front proxy, which is the process that forwards ports of
-/// the host into the lab's cluster.
+/// The time-out for one request to a lab's front proxy. The front proxy is the process that
+/// forwards ports of the host into the lab's cluster.
 pub(crate) const FRONT_PROXY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The usual port names of protocols that a browser cannot use.
@@ -28,15 +28,14 @@ const NON_HTTP_PORT_NUMBERS: [u64; 26] = [
     5432, 5672, 6379, 9042, 9092, 11211, 27017, 50051,
 ];
 
-/// The Service port in a lab to which a loopback port of the host is forwarded.
+/// A Service port in a lab. A loopback port of the host is forwarded to it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) namespace: String,
     pub(crate) service: String,
     pub(crate) port: u16,
-    /// The host name under which an Ingress or Gateway receives the HTTP requests that arrive at
-    /// the loopback port. If this is `None`, the port's TCP traffic is forwarded to the Service
-    /// unchanged.
+    /// HTTP requests to the loopback port reach an Ingress or Gateway under this host name. If this
+    /// is `None`, the port's TCP traffic is forwarded to the Service unchanged.
     pub(crate) site: Option<Site>,
 }
 
@@ -56,17 +55,17 @@ pub(crate) enum Request {
     Open(Target, Option<u16>),
     /// Closes all loopback ports that `Open` has opened.
     Close,
-    /// Tells the process that forwards API connections to the lab's masters to read the list of
-    /// masters again.
+    /// Makes the proxy read the list of masters again. The proxy is the process that forwards API
+    /// connections to the lab's masters.
     Reload,
 }
 
 /// The front proxy's response: a port number or an error message.
 pub(crate) type FrontProxyResponse = Result<u16, String>;
 
-/// A client of the front proxy, which is the process that forwards ports of the host into a lab (a
-/// test cluster on one computer). The field is the loopback port on which that proxy serves the
-/// Kubernetes API.
+/// A client of the front proxy. The front proxy is the process that forwards ports of the host into
+/// a lab, which is a test cluster on one computer. The proxy serves the Kubernetes API on the
+/// loopback port in the field.
 #[derive(Clone, Copy)]
 pub(crate) struct FrontProxyClient(pub(crate) u16);
 

@@ -27,8 +27,8 @@ pub(crate) fn container_name() -> Option<String> {
     Some(nix::unistd::gethostname().ok()?.to_string_lossy().into_owned())
 }
 
-/// Returns the port of the host that Docker forwards to this port of the node, or `None` if the
-/// port is not published.
+/// Returns the host port that Docker forwards to the node's `port`, or `None` if `port` is not
+/// published.
 pub(crate) fn host_port_for(port: u16) -> Option<u16> {
     find_host_port(&node_ports()?, port)
 }

@@ -18,8 +18,8 @@ const IPV6_PREFIX: [u16; 3] = [0xfd00, 0x172, 0x29];
 pub const MAX_MASTERS: u32 = 5;
 /// The maximum number of nodes. It is limited by the IP addresses that are available for nodes.
 pub const MAX_NODES: u32 = 250;
-/// The maximum number of hollow nodes, which are simulated nodes that run no containers. The limit
-/// comes from the number of IP addresses that are available for their pods.
+/// The maximum number of hollow nodes, which are simulated nodes that run no containers. It is
+/// limited by the IP addresses available for their pods.
 pub const MAX_HOLLOW: u32 = 16_384;
 
 /// Docker socket of the host, which nodes share by default.
@@ -233,8 +233,9 @@ impl Plan {
         }
     }
 
-    /// Returns the IP addresses of the bridge that connects the lab's machines. The proxy that
-    /// forwards API connections from the host to the masters uses them as its source addresses.
+    /// Returns the IP addresses of the bridge that connects the lab's machines. A proxy forwards
+    /// API connections from the host to the masters, and uses these addresses as its source
+    /// addresses.
     pub fn switch_ips(&self) -> Vec<IpAddr> {
         let families = self.machines.iter().take(1).flat_map(|first| first.ips().families());
         families.map(|family| lab_address(family, [255, 1])).collect()

@@ -48,8 +48,7 @@ pub fn start(mut command: Command, log: &Path, pid_file: &Path) -> io::Result<u3
     Ok(pid)
 }
 
-/// Returns the id of the process that `pid_file` refers to, or `None` if that process is not
-/// running.
+/// Returns the process id in `pid_file`, or `None` if that process is not running.
 pub fn running(pid_file: &Path) -> Option<u32> {
     let content = fs::read_to_string(pid_file).ok()?;
     let (pid, started) = content.trim().split_once(' ')?;
@@ -130,7 +129,7 @@ fn reap_child(pid: u32) {
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
 }
 
-/// Returns the start time of a running process in clock ticks since boot, which is field 22 of
+/// Returns the start time of a running process, in clock ticks since boot. This is field 22 of
 /// `/proc/PID/stat` (see proc(5)). Returns `None` if the process has exited, even if it is still a
 /// zombie.
 ///

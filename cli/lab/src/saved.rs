@@ -25,8 +25,8 @@ use crate::lab::{
 use crate::plan::Plan;
 use crate::removal::remove_with_error_context;
 
-/// The paths in a machine's data directory that `skiff lab save` does not copy, because they
-/// describe running pods and the kernel's state.
+/// `skiff lab save` does not copy these paths in a machine's data directory, because they describe
+/// running pods and the kernel's state.
 const TRANSIENT_PATHS: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
 /// The name of the staging directory. No saved state can have this name, because it starts with a
 /// dot.
@@ -66,8 +66,8 @@ impl<'a> States<'a> {
         self.copy_to_staging(&self.lab.plan.dir, &self.lab.plan)
     }
 
-    /// Finishes saving the lab: renames the temporary copy that [`States::stage`] made, so that it
-    /// becomes the saved state `name`. An older state with that name is replaced.
+    /// Finishes saving the lab. The temporary copy from [`States::stage`] is renamed, and becomes
+    /// the saved state `name`. It replaces any older state with that name.
     pub fn commit(&self, name: &str) -> Result<(), LabError> {
         check_name(name).or_else(|why| refuse_with_reason(format!("save {name:?}"), why))?;
         let staging = self.state_dir(STAGING_NAME);
@@ -197,7 +197,7 @@ impl<'a> States<'a> {
         with_io_context(format!("copy {}", source.display()), copied)
     }
 
-    /// Copies `files` into the temporary directory in which a save or a reset prepares its data.
+    /// Copies `files` into the temporary directory where a save or a reset prepares its data.
     /// `within` is the path of the files' directory, relative to `source`. The copies get the same
     /// relative path in the temporary directory.
     fn stage_files_of_dir(

@@ -1,5 +1,4 @@
-//! The virtual switch of a lab. It is a Linux bridge, to which each machine is connected by a veth
-//! pair.
+//! The virtual switch of a lab. It is a Linux bridge, and a veth pair connects each machine to it.
 //!
 //! A network partition is a second bridge. Ports that are moved to the second bridge reach only
 //! each other, and healing the partition moves them back. If a machine is powered off, its port is
@@ -126,9 +125,8 @@ pub(crate) fn set_power(plan: &Plan, machine: &Machine, on: bool) -> io::Result<
     })
 }
 
-/// Attaches the interface `name` to the bridge that connects the lab's machines. The interface
-/// belongs to the router that gives the lab access to outside networks. Returns false if the
-/// interface does not exist.
+/// Attaches a router's interface `name` to the bridge that connects the lab's machines. This router
+/// gives the lab access to outside networks. Returns false if the interface does not exist.
 ///
 /// The router receives only the frames that are addressed to `macs`. A bridge normally floods the
 /// frames for an unreachable machine to all ports, and the router would then respond in that
@@ -177,8 +175,8 @@ pub(crate) fn set_default_route(machine: &Machine, via: Ipv4Addr, on: bool) -> i
     })
 }
 
-/// Removes a machine's network namespace. A running process may keep the namespace alive, so the
-/// machine is first disconnected by setting its link to the lab's bridge down.
+/// Removes a machine's network namespace. A running process may keep the namespace alive. So this
+/// function first disconnects the machine: it sets down the machine's link to the lab's bridge.
 pub(crate) fn remove_machine(plan: &Plan, machine: &Machine) -> io::Result<()> {
     set_power(plan, machine, false)?;
     netns::remove(&machine.namespace)

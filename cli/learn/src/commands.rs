@@ -37,8 +37,8 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
     skiff_advice::declare(vec![Scope::new(&["skiff learn"], true, flags)]);
     let progress = Progress::read(&runner.dir)?;
     let mut session = LearnSession { runner, progress, images, lock: None };
-    // Scripts run in their own process group, so a signal does not reach them. They are killed when
-    // a signal makes `select!` drop the session's future.
+    // Scripts run in their own process group, so a signal does not reach them. Instead, the signal
+    // makes `select!` drop the session's future, and this kills the scripts.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut term = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -289,9 +289,9 @@ impl<I: Images> LearnSession<I> {
             return catalog::find_lesson(&wanted);
         }
         let id = self.progress.require_running_lesson()?.id.clone();
-        // A lesson that is not built in has the path of its folder as its id. That folder may be
-        // gone, for example because it was on a memory stick. In that case, use the copy of the
-        // folder that was made when the lesson was set up.
+        // If a lesson is not built in, its id is the path of its folder. That folder may be gone,
+        // for example because it was on a memory stick. In that case, use the copy that was made
+        // when the lesson was set up.
         if id.starts_with('/') && !Path::new(&id).exists() && self.runner.lesson_copy_dir().exists()
         {
             return Ok(Lesson { id, ..catalog::read_lesson(&self.runner.lesson_copy_dir())? });

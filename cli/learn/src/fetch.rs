@@ -42,8 +42,8 @@ impl HttpFetchArgs {
                 format!("{error:#}")
             });
             *answers.entry(text).or_default() += 1;
-            // Send no more requests if a request has failed and the latest request took a second or
-            // longer. Waiting for many time-outs would give the user no new information.
+            // Stop if a request has failed and the latest request took a second or longer. Waiting
+            // for many time-outs would give the user no new information.
             if code == ExitCode::FAILURE && begun.elapsed() >= Duration::from_secs(1) {
                 break;
             }

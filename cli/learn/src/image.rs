@@ -32,8 +32,8 @@ pub trait Images {
     fn remove(&self) -> impl Future<Output = anyhow::Result<()>>;
 }
 
-/// Returns the files to put into the container images that the lessons use, apart from the binary
-/// `/skiff`. The keys are the files' paths inside an image.
+/// Returns the files for the lessons' container images, except the binary `/skiff`. The keys are
+/// the files' paths inside an image.
 pub fn files() -> io::Result<BTreeMap<PathBuf, File>> {
     let mut files = BTreeMap::new();
     let find =

@@ -107,8 +107,8 @@ impl Lesson {
         self.files.get(Path::new(file)).is_some_and(|content| !content.is_empty())
     }
 
-    /// Fails if a program that the lesson needs is in no directory of `search_path`. The error
-    /// includes the lesson's advice on how to install the program.
+    /// Fails if the lesson needs a program that is not found in `search_path`. The error includes
+    /// the lesson's advice on how to install the program.
     pub(crate) fn require_programs(&self, search_path: &[PathBuf]) -> anyhow::Result<()> {
         for (program, advice) in &self.settings.needs {
             ensure!(

@@ -26,8 +26,8 @@ pub(crate) struct Progress {
 #[serde(default)]
 pub(crate) struct Attempt {
     pub id: String,
-    /// The kernel's boot id at the time when the set-up finished, or `None` if the set-up has not
-    /// finished. A lesson's lab does not survive a reboot.
+    /// The kernel's boot id at the end of the set-up, or `None` if the set-up has not finished. A
+    /// lesson's lab does not survive a reboot.
     pub boot: Option<String>,
     pub hints: usize,
     pub is_solution_applied: bool,

@@ -77,8 +77,8 @@ impl LessonRunner {
         self.dir.join("run/lesson")
     }
 
-    /// Returns the directory with the learner's copy of the files that a lesson provides for
-    /// editing. The directory has the lesson's name. If another lesson of the same name already
+    /// A lesson may provide files for editing. Returns the directory with the learner's copy of
+    /// these files. The directory has the lesson's name. If another lesson of the same name already
     /// uses `NAME`, this lesson gets `NAME-2`, and so on. A lesson from a folder is identified by
     /// its path, so a moved folder counts as another lesson.
     pub(crate) fn learner_files_dir(&self, lesson: &Lesson) -> PathBuf {
@@ -195,9 +195,8 @@ impl LessonRunner {
         bail!("cannot run {}: {error}", program.display())
     }
 
-    /// Writes the files and programs that the lesson's scripts use. Also writes the files that the
-    /// learner is meant to edit, but only if they are missing, so that the learner's edits are
-    /// kept.
+    /// Writes the files and programs that the lesson's scripts use. Also writes the files for the
+    /// learner to edit, but only if they are missing. This keeps the learner's edits.
     fn write_lesson_files(&self, lesson: &Lesson) -> anyhow::Result<()> {
         for (path, content) in &lesson.files {
             ensure_file(&self.lesson_copy_dir().join(path), content)?;
@@ -255,9 +254,9 @@ impl LessonRunner {
     }
 }
 
-/// `files` is a directory with the files that the learner edits in one lesson. Returns the path of
-/// the file that stores the id of that lesson. This file is outside `files`, so that it is kept if
-/// the learner deletes that directory.
+/// Returns the path of the file that stores a lesson's id. `files` is the directory with the files
+/// that the learner edits in this lesson. The id file is outside `files`, so it is kept if the
+/// learner deletes that directory.
 fn lesson_id_file_path(files: &Path) -> PathBuf {
     files.with_file_name(".lessons").join(files.file_name().unwrap_or_default())
 }

@@ -25,10 +25,10 @@ pub(super) fn sudo_prefix_preserving_env_vars(
     format!("sudo{} ", Vec::from_iter(kept).concat())
 }
 
-/// Detects a `skiffctl` command that was given to `skiff`, or the reverse, and returns a message
-/// that suggests the right program. The right program is the one that recognizes more of the
-/// leading `words` as commands. `program` is the program that the user ran. The prefix `sudo` is
-/// put before a suggested `skiff` command.
+/// Returns a message that suggests the right program if the user gave a `skiffctl` command to
+/// `skiff`, or the reverse. The right program is the one that recognizes more of the leading
+/// `words` as commands. `program` is the program that the user ran. The prefix `sudo` is put before
+/// a suggested `skiff` command.
 pub(super) fn suggest_other_program(
     program: &str,
     words: &[OsString],

@@ -120,8 +120,8 @@ fn render_flags(command: Command, entry: &ExtraCommandHelp, length: HelpPageLeng
             command.term_width(WIDTH).mut_args(|flag| prepare_flag_for_short_help(flag, entry))
         }
         HelpPageLength::Long => {
-            // Number the flags, so that the help shows them in the order in which clap stores them:
-            // first the command's own flags, then the global flags.
+            // Number the flags, so that the help shows them in clap's storage order. The command's
+            // own flags come first, then the global flags.
             let mut position = 0;
             let command = entry.apply_headings(command).max_term_width(100).mut_args(|flag| {
                 position += 1;

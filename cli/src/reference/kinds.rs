@@ -1,4 +1,4 @@
-//! Generates `kinds.md`, the manual's page that lists the kinds of objects that the API server
+//! Generates the manual's page `kinds.md`, which lists the kinds of objects that the API server
 //! serves. The page is made from the list of built-in resources and from the CRDs that come with
 //! Skiff.
 

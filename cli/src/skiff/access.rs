@@ -1,4 +1,4 @@
-//! Finds the credentials with which commands such as `skiff status` connect to a cluster. The
+//! Finds the credentials that commands such as `skiff status` use to connect to a cluster. The
 //! cluster is identified by a directory: either a master's data directory or a lab's directory.
 //!
 //! The credentials come from the master's keys and not from `admin.kubeconfig`. That file belongs

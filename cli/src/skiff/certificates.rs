@@ -1,5 +1,5 @@
-//! Reads the TLS certificates of a master or node from its data directory, and returns the time at
-//! which each certificate expires.
+//! Reads the TLS certificates of a master or node from its data directory, and returns their expiry
+//! times.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Chooses the cluster on which a command acts if the user gives no `--data-dir`.
+//! Chooses a command's cluster if the user gives no `--data-dir`.
 //!
 //! The first choice is this machine's master. The second is the cluster that the shell's
 //! environment variables select, and the third is the default lab.
@@ -75,7 +75,7 @@ pub(super) fn find_cluster_dir_preferring_env() -> PathBuf {
 /// this machine, also prints a note that says which directory is used.
 fn print_cluster_dir_if_ambiguous(chosen: PathBuf) -> PathBuf {
     if let Some(other) = find_other_cluster_dir(&chosen) {
-        // The line starts with `#`, so that it is a YAML comment if a script captures both output
+        // Start the line with `#`, which makes it a YAML comment. A script may capture both output
         // streams of `skiff kubeconfig`.
         eprintln!(
             "# Using the cluster in {}; use --data-dir to choose another cluster, such as {}.",

@@ -29,8 +29,8 @@ use super::commands::agent::server_addresses;
 use super::preflight::{overlaps, reachability};
 use super::supervise::Supervisor;
 
-/// Limits the number of terminated pods that the cluster keeps, so that they do not fill a small
-/// store. The limit is the store's quota in bytes, divided by this value.
+/// Limits the number of terminated pods, so that they do not fill a small store. The limit is the
+/// store's quota in bytes, divided by this value.
 const QUOTA_PER_TERMINATED_POD: u64 = 64 << 10;
 
 /// A running control plane.
@@ -45,7 +45,7 @@ pub(crate) struct ControlPlane {
     options: MasterOptions,
 }
 
-/// The name and the address by which the other masters know this master.
+/// The name and the address that identify this master to the other masters.
 pub(crate) struct MasterIdentity {
     pub(crate) name: String,
     pub(crate) address: IpAddr,
@@ -54,9 +54,9 @@ pub(crate) struct MasterIdentity {
 }
 
 impl ControlPlane {
-    /// Opens the store and serves the API. Requests may fail until the store has a quorum, for
-    /// which [`ControlPlane::bootstrap_and_lead`] waits. Returns `None` if a stop signal arrives
-    /// first.
+    /// Opens the store and serves the API. Requests may fail until the store has a quorum.
+    /// [`ControlPlane::bootstrap_and_lead`] waits for that quorum. Returns `None` if a stop signal
+    /// arrives first.
     pub(crate) async fn start(
         data_dir: &Path,
         identity: MasterIdentity,
@@ -78,9 +78,9 @@ impl ControlPlane {
         let Opened { api: mut config, pki, store, info, .. } = opened;
         if runs_node && disk::has_joined(data_dir) {
             // Fail if the cluster's pod or Service address ranges overlap a network that this
-            // machine uses. Check this before the API is served. Once the API is up, a leader that
-            // runs an earlier Skiff release would immediately make this master a voter, and the
-            // quorum would then count a master that cannot start.
+            // machine uses. Check this before the API is served. Once the API is up, a leader with
+            // an earlier Skiff release would immediately make this master a voter. The quorum would
+            // then count a master that cannot start.
             overlaps::check_new_node_ranges(data_dir, Ranges::of(&info), &settings.used)
                 .map_err(|error| note_in_error_if_not_yet_voter(&store, error))?;
         } else {
@@ -180,8 +180,7 @@ impl ControlPlane {
         Ok(Some(()))
     }
 
-    /// Returns a function that issues the serving certificates for the node that runs in this
-    /// master's process.
+    /// Returns a function that issues serving certificates for the node in this master's process.
     pub(crate) fn node_certificate_issuer(&self) -> skiff_agent::server::Issuer {
         let pki = self.api.pki().clone();
         let name = self.name.clone();
@@ -221,16 +220,16 @@ impl ControlPlane {
             }
         }
         if !self.store.is_etcd() {
-            // Update `store.json`, from which the next start can detect an outdated store. Ignore a
-            // failure to write this file, because the version that was written when this master
-            // started gives such protection, too.
+            // Update `store.json`, which lets the next start detect an outdated store. Ignore a
+            // failed write. This master also wrote the file when it started, and that version gives
+            // such protection too.
             let _ = start::record(&self.data_dir, &self.store);
         }
         stopped.and(self.store.close().await.context("the store did not close cleanly"))
     }
 }
 
-/// Converts the master's flags into the settings with which the store and the API server start.
+/// Converts the master's flags into the start-up settings of the store and the API server.
 async fn build_startup_settings_from_flags(
     data_dir: &Path,
     identity: &MasterIdentity,

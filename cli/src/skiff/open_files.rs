@@ -1,13 +1,13 @@
 //! Raises the daemon's soft limit of open files.
 //!
-//! A shell usually sets that limit to 1,024, which is too low for a node: each connection, log
-//! stream and DNS query takes an open file, and each pod in the mesh takes up to nine.
+//! A shell usually sets that limit to 1,024, which is too low for a node. Each connection, log
+//! stream and DNS query takes an open file. Each pod in the mesh takes up to nine.
 //!
 //! Child processes such as `nft` and `mount` inherit the limit. Some programs do work for every
-//! possible file descriptor, and a hard limit can be a billion, so the soft limit is raised only to
+//! possible file descriptor, and a hard limit can be a billion. So the soft limit is raised only to
 //! the value that the installed service has. Containers are children of Docker and are not
-//! affected. Neither are the programs that `lab exec` and `learn` start for the user, because
-//! those commands are not daemons.
+//! affected. Neither are the programs that `lab exec` and `learn` start for the user, because those
+//! commands are not daemons.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -1,4 +1,4 @@
-//! Records the credentials that `skiff user` and `skiff token` have revoked, so that they remain
+//! Records the credentials that `skiff user` and `skiff token` have revoked. This keeps them
 //! revoked after a backup is restored.
 //!
 //! The record is stored in the cluster. A lab also has a copy in a file, because resetting a lab
@@ -12,8 +12,8 @@ use kube::Client;
 use skiff_files::Access;
 use skiff_lifecycle::access::{Record, Revocation};
 
-/// The file in a lab's directory that lists the credentials that `skiff user` and `skiff token`
-/// have revoked. It is a copy of the list that is stored in the cluster.
+/// This file in a lab's directory lists the credentials that `skiff user` and `skiff token` have
+/// revoked. It is a copy of the list in the cluster.
 const LAB_REVOCATIONS_FILE: &str = "revoked-accounts";
 
 /// Records revocations in the cluster of `dir`. Call this before the revoked objects are deleted.

@@ -1,6 +1,7 @@
-//! Skiff's messages often suggest another command to run. If that command must use the same
-//! directory as the running command, a flag such as `--data-dir DIR` is added to the suggestion.
-//! This module declares which suggested commands get which flags. Each such rule is a `Scope`.
+//! Skiff's messages often suggest another command to run. That command may have to use the same
+//! directory as the running command. A flag such as `--data-dir DIR` is then added to the
+//! suggestion. This module declares which suggested commands get which flags. Each such rule is a
+//! `Scope`.
 //!
 //! For example, a message of `skiff agent --data-dir DIR` adds this flag to `skiff down`. It does
 //! not add the flag to `skiff token create`, which must run on a master. `skiff learn` declares its

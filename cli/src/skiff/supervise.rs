@@ -31,8 +31,8 @@ const EXIT_INTERRUPTED: i32 = 1;
 pub(super) enum ExitOrRestart {
     /// Exit, because a signal has asked the daemon to stop.
     Exit,
-    /// Restart, because the machine has a new IP address, and too many components use the old
-    /// address to update them all.
+    /// Restart, because the machine has a new IP address. Too many components use the old address
+    /// to update them all.
     StartAgain,
 }
 

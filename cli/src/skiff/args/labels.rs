@@ -1,4 +1,4 @@
-//! Validates the labels in `--node-labels`, so that a label that the API server would reject is
+//! Validates the labels in `--node-labels`. If the API server would reject a label, the label is
 //! reported at the start.
 
 use anyhow::bail;

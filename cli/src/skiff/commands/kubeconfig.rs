@@ -89,8 +89,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         }
     }
     let (_, expires) = pki::ca::lifetime(&identity.certificate_pem)?;
-    // Print the notes as YAML comments, so that a script that captures both stdout and stderr still
-    // gets a valid kubeconfig.
+    // Print the notes as YAML comments. A script then gets a valid kubeconfig even if it captures
+    // both stdout and stderr.
     eprintln!(
         "# This access ends on {}; run the same command again to renew it.",
         expires.strftime("%F")

@@ -78,10 +78,9 @@ pub(crate) async fn check_addresses(
         Some(given) => given.get(family).map_or(given, |first| Ips::from(first).with(given.iter())),
         None => match skiff_agent::address::own_in(family) {
             Ok(ip) if runs_node && ip.is_loopback() => family.offline().into(),
-            // The machine has no address of this IP family, so use the fixed address that Skiff has
-            // for machines without a network. Do this only if the data directory already uses this
-            // family. If a new cluster requests a family that the machine lacks, that is more
-            // likely a mistake.
+            // The machine has no address of this IP family, so use Skiff's fixed address for
+            // machines without a network. Do this only if the data directory already uses this
+            // family. For a new cluster, a request for a missing family is more likely a mistake.
             Err(_) if runs_node && disk::family(&args.common.data_dir) == family => {
                 family.offline().into()
             }

@@ -103,8 +103,8 @@ fn invalidates_existing_token(token: &JoinToken, purpose: Purpose, existing: &Se
     !has_same_secret || loses_groups
 }
 
-/// Rewords a failed connection to the master as a helpful message. An error to which the command
-/// has already added context is returned unchanged.
+/// Rewords a failed connection to the master as a helpful message. If the command has already added
+/// context to the error, the error is returned unchanged.
 pub(crate) fn explain_connection_error(error: anyhow::Error) -> anyhow::Error {
     match error.chain().next().and_then(|outermost| outermost.downcast_ref()) {
         Some(kube::Error::Service(_)) => anyhow::anyhow!(

@@ -20,9 +20,8 @@ use crate::skiff::preflight;
 use crate::skiff::supervise::{ExitOrRestart, Supervisor};
 
 /// A new master normally gets its vote in the Raft group only after its own node is ready. In a lab
-/// (a test cluster), it gets the vote after this delay at the latest. There the node may stay
-/// unready for long, because the user may have paused the cluster, or may assign the nodes' pod
-/// CIDRs by hand.
+/// (a test cluster), it gets the vote after this delay at the latest. A lab's node may stay unready
+/// for long: the user may have paused the cluster, or may assign the nodes' pod CIDRs by hand.
 const LAB_VOTE_DELAY: Duration = Duration::from_secs(15);
 
 /// Runs a master and a node until the process is stopped. The pods keep running after that, and the
@@ -61,8 +60,8 @@ async fn run_master_and_node(
     let data_dir = preflight::LockedDataDir::create_and_lock(&args.common.data_dir)?;
     skiff_agent::instance::keep(&data_dir.path, &node.docker_socket).await?;
     // Add Skiff's fixed fallback IP address to this machine. A machine without a network uses it as
-    // its own address. With IPv6 it is always added, because it gives the host's connections to DNS
-    // and to the API server a source address that never changes.
+    // its own address. With IPv6, the address is always added. The host's connections to DNS and to
+    // the API server then have a source address that never changes.
     if address == known_ips.family().offline() || address.is_ipv6() {
         let added = skiff_pod_network::add_offline_address(known_ips.family()).await;
         added.context("cannot give this machine an address; connect it to a network")?;
@@ -97,8 +96,8 @@ async fn run_master_and_node(
         info: control_plane.info.clone(),
     };
     // This master may have joined its cluster while its node still had pods of a previous cluster.
-    // So make the node's API client check which cluster answers its requests, and restart if the
-    // node is moved to another cluster.
+    // So make the node's API client check which cluster answers its requests. Restart if the node
+    // is moved to another cluster.
     if let Some(node_cluster) = node_cluster {
         cluster.client = node_cluster.limit_client_to_own_cluster(cluster.client, &cluster.ca_pem);
         node_cluster.restart_when_node_changes_cluster(&mut supervisor);

@@ -1,6 +1,6 @@
 //! Parses the filter of `--log`. A filter selects log lines by the path of their Rust module.
-//! Modules move between releases, so this file makes a filter with an old path also select the
-//! module's new path.
+//! Modules move between releases. So if a filter has a module's old path, this file makes it select
+//! the new path too.
 
 use tracing::Level;
 use tracing::level_filters::LevelFilter;

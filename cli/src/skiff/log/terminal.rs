@@ -38,12 +38,12 @@ const MODULES_WITH_ROUTINE_WARNINGS: &[&str] = &[
     "skiff_store::stats",
 ];
 
-/// The modules whose warnings are normal while Skiff starts, and are therefore hidden at first.
-/// After the start, their warnings are shown, because they then report a lost quorum or a
-/// certificate that is not renewed.
+/// The modules whose warnings are normal while Skiff starts. These warnings are hidden at first.
+/// After the start they are shown, because they then report a lost quorum or a certificate that is
+/// not renewed.
 const MODULES_ROUTINE_AT_START: &[&str] = &["skiff_agent::server", "skiff_apiserver::error"];
 
-/// The state of the terminal log. It is set only if `ProblemsLayer` is installed.
+/// The state of the terminal log. It is set only if `TerminalWarningsLayer` is installed.
 static TERMINAL_LOG: OnceLock<Mutex<TerminalLog>> = OnceLock::new();
 
 /// The tracing layer that prints problems to standard error. It expects to receive only warnings
@@ -92,8 +92,8 @@ pub(crate) fn record_waiting_for(what: &'static str) {
     }
 }
 
-/// Records that `skiff up` is ready. Harmless warnings were collected during its start, to be
-/// printed if the start failed. They are now discarded.
+/// Records that `skiff up` is ready, and discards the harmless warnings of its start. These
+/// warnings were collected to be printed if the start failed.
 pub(crate) fn record_start_succeeded() {
     if let Some(log) = TERMINAL_LOG.get() {
         log.lock().enter_phase(StartPhase::Ready);

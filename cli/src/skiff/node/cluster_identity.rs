@@ -4,8 +4,8 @@
 //! A node removes the pods that its master does not know. It must therefore not follow a new
 //! cluster that was bootstrapped with the same keys. The node remembers the cluster's
 //! [id](cluster_id) from its first response, and sends that id in every request. To the rest of the
-//! node, a master of another cluster looks like a master that has failed: the pods keep running,
-//! and the load balancer tries the other masters.
+//! node, a master of another cluster looks like a failed master. The pods keep running, and the
+//! load balancer tries the other masters.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;

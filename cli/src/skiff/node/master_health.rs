@@ -15,8 +15,8 @@ use super::cluster_identity::NodeClusterMembership;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Creates the load balancer through which a node reaches the masters. It checks each master with
-/// the node's credentials.
+/// Creates the load balancer that connects a node to the masters. It checks each master with the
+/// node's credentials.
 pub(crate) fn master_load_balancer(
     given: Vec<SocketAddr>,
     token: Option<&str>,
@@ -52,7 +52,7 @@ async fn request_readyz(
 ) -> anyhow::Result<()> {
     // Connect through a local proxy on a loopback address, as the node's other requests do. The
     // master's certificate is valid for the loopback address. Behind NAT, it is not valid for the
-    // address at which this node reaches the master.
+    // address that this node uses to reach the master.
     let frontend = LoadBalancer::new(vec![master]).listen().await?;
     let url = format!("https://{}", frontend.address);
     let ask = async {

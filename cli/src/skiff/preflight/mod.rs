@@ -31,7 +31,7 @@ pub(super) fn require_root(command: &str) -> anyhow::Result<()> {
     bail!("{command} changes network interfaces and rules, which needs root; run `{again}`")
 }
 
-/// Fails unless the program `nft` is installed, which loads the firewall rules for Services.
+/// Fails unless the program `nft` is installed. This program loads the firewall rules for Services.
 pub(super) fn require_nft() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|dir| dir.join("nft").is_file()) {
@@ -164,9 +164,9 @@ impl LockedDataDir {
 
 /// Adds the path of the running binary to the lock file, unless the file already lists it.
 ///
-/// The Makefile's `make down` reads this list so that it does not erase a real cluster. It erases a
-/// cluster only if no binary other than the one that the Makefile builds for its demo cluster has
-/// run it.
+/// The Makefile's `make down` reads this list so that it does not erase a real cluster. The
+/// Makefile builds a binary for its demo cluster. `make down` erases a cluster only if no other
+/// binary has run it.
 fn record_binary_path(mut lock: &File) -> io::Result<()> {
     let binary_path = std::env::current_exe()?.display().to_string();
     let mut content = Vec::new();

@@ -16,8 +16,7 @@ use tracing::warn;
 
 use crate::skiff::args::ClusterArgs;
 
-/// One of the cluster's address ranges that overlaps a network or an address that this machine
-/// uses.
+/// An address range of the cluster that overlaps a network or an address used by this machine.
 #[derive(Debug)]
 pub(crate) struct AddressRangeOverlap<'a> {
     /// The flag that sets the cluster's overlapping address range: `--cluster-cidr` or

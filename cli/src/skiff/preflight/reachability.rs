@@ -103,7 +103,7 @@ pub(crate) async fn describe_unreachable_masters(masters: &[SocketAddr]) -> Stri
 pub(crate) const FIX_FOR_POD_API_ACCESS: &str =
     "start the master with a --node-ip that all nodes reach";
 
-/// Describes the problem if this node reaches a master at a `given` address, but none at an
+/// Describes the problem if this node reaches a master at a `given` address, but no master at an
 /// `advertised` address. The node then works, but its pods cannot use the API, because pods connect
 /// to the advertised addresses.
 pub(crate) async fn explain_if_pods_cannot_reach_api(

@@ -11,7 +11,7 @@ use skiff_observability::slow::{Mode, PATH};
 use crate::skiffctl::shared::connect::Session;
 
 /// The timeout for asking the API server whether `skiff lab pause` has paused any components. It is
-/// short, because the answer is only used for a hint, and a busy server should not delay the actual
+/// short, because the answer is only used for a hint. A busy server should not delay the actual
 /// command.
 const TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -92,8 +92,7 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
     let trace = diagnosis.trace;
     if printer.output.is_none() {
         // The trace's last line summarizes the object's state. Start it with a note if any step has
-        // failed, because the line may report ready pods although the network path to them is
-        // broken.
+        // failed. The line may report ready pods although the network path to them is broken.
         let verdict = if trace.state == State::Failed { "A step has failed. " } else { "" };
         println!("\n{verdict}{}", escape_controls(&trace.summary));
     }

@@ -97,9 +97,9 @@ pub(crate) async fn run(session: &Session, args: PatchArgs) -> anyhow::Result<()
                 }
             })?
         };
-        // Find out whether the patch has changed anything. It has not if the object is the same as
-        // before. If the patch was really stored (no dry run, `--local` or subresource), an
-        // unchanged `resourceVersion` means the same.
+        // Find out whether the patch has changed anything. Nothing has changed if the object is the
+        // same as before. An unchanged `resourceVersion` shows this too, but only if the patch was
+        // really stored: no dry run, `--local` or subresource.
         let was_written =
             args.subresource.is_none() && args.write.dry_run == DryRun::None && !args.local;
         let has_same_version = !after["metadata"]["resourceVersion"].is_null()

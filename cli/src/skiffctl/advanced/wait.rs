@@ -389,8 +389,8 @@ fn meets_goal(object: &Value, goal: &WaitGoal) -> anyhow::Result<bool> {
         WaitGoal::Condition(name, value) => {
             let lower_case = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
             let generation = object["metadata"]["generation"].as_i64();
-            // Ignore a condition that was observed for an earlier generation of the object,
-            // because it may not be true for the current spec.
+            // Ignore a condition from an earlier generation of the object, because it may not be
+            // true for the current spec.
             let is_outdated = |condition: &Value| {
                 let observed_generation = condition["observedGeneration"]
                     .as_i64()

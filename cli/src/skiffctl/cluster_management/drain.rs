@@ -254,8 +254,8 @@ async fn evict_pod_and_wait(
     if args.dry_run != DryRun::None {
         return Ok(());
     }
-    // Read the pod again, because the eviction has set its `deletionTimestamp`, from which the time
-    // limit for the wait is computed.
+    // Read the pod again, because the eviction has set its `deletionTimestamp`. The time limit for
+    // the wait is computed from this field.
     let limit = match session.get(&path).await {
         Ok(pod) => remaining_deletion_wait(args, &pod, Timestamp::now()),
         Err(error) if is_not_found(&error) => None,

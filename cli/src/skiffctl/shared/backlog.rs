@@ -71,7 +71,7 @@ impl<'a> OutputBacklog<'a> {
         } else if !missed.is_empty() && !self.fetch_log("&stream=Stdout").await?.starts_with(&log) {
             // Print the log of standard error only if it is not a copy of the log of standard
             // output. Kubernetes' kubelet ignores the query parameter `stream` and always returns
-            // both streams, so the same output would be printed twice.
+            // both streams. Without this check, the same output would be printed twice.
             write_and_flush(&mut stderr(), missed).await?;
         }
         Ok(())

@@ -23,8 +23,8 @@ use crate::skiffctl::args::{DryRun, GlobalArgs};
 /// with a `Retry-After` header.
 const MAX_RETRIES: usize = 10;
 /// The `User-Agent` header, which identifies `skiffctl` in traces and audit logs. The session adds
-/// it to each request. The shared client must not add it, because `skiffctl`'s proxies use the same
-/// client for the requests of other clients.
+/// it to each request. The shared client must not add it, because `skiffctl`'s proxies also send
+/// other programs' requests through that client.
 const SKIFFCTL_USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("skiffctl/v", env!("CARGO_PKG_VERSION")));
 
@@ -144,7 +144,7 @@ impl Session {
 
     /// Returns the resource type of an object. If `local` is set, the server is not contacted, and
     /// only built-in types are known. Otherwise the session also remembers each CRD that it sees
-    /// here, so that later objects can have the kind that the CRD defines.
+    /// here. Later objects can then have the CRD's kind.
     pub(crate) async fn kind_of(&self, object: &Value, local: bool) -> anyhow::Result<Kind> {
         if !local {
             let served = self.kinds().await?;

@@ -27,9 +27,8 @@ pub(crate) struct Kind {
     pub(crate) namespaced: bool,
     pub(crate) subresources: Vec<String>,
     pub(crate) verbs: Vec<String>,
-    /// Whether `skiffctl api-resources` lists this type. So that old manifests still work, the
-    /// server supports some API versions that Kubernetes has removed. These versions are not
-    /// listed.
+    /// Whether `skiffctl api-resources` lists this type. The server supports some API versions that
+    /// Kubernetes has removed, so that old manifests still work. These versions are not listed.
     pub(crate) is_listed: bool,
 }
 
@@ -139,7 +138,7 @@ impl Kind {
         format!("{}/{}", self.path(Some(namespace)), percent_encode(name))
     }
 
-    /// Returns the URL path that lists the objects in `namespace` that match a label selector.
+    /// Returns the URL path for listing the objects in `namespace` that match a label selector.
     pub(crate) fn selector_path(&self, namespace: &str, selector: &str) -> String {
         format!("{}?labelSelector={}", self.path(Some(namespace)), percent_encode(selector))
     }
@@ -176,9 +175,8 @@ impl Kinds {
         Ok(Self(kinds))
     }
 
-    /// Finds a type by any of its names: plural, singular, short or kind,
-    /// optionally with group and version (`deploy`, `deployments.apps`,
-    /// `deployments.v1.apps`).
+    /// Finds a type by its plural, singular, short name or kind. The name may include the group and
+    /// version. Examples are `deploy`, `deployments.apps` and `deployments.v1.apps`.
     pub(crate) fn find(&self, word: &str) -> anyhow::Result<&Kind> {
         let word = word.to_lowercase();
         let trimmed = word.trim_end_matches('.');

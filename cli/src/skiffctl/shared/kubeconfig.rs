@@ -172,8 +172,9 @@ fn non_empty(flag: &Option<String>) -> Option<String> {
     flag.clone().filter(|text| !text.is_empty())
 }
 
-/// Checks that the kubeconfig contains the user from `--user`. If the kubeconfig has no current
-/// context, but `--server` or `--cluster` is set, adds an empty context so that the flag is enough.
+/// Checks that the kubeconfig contains the user from `--user`. Also adds an empty context if
+/// `--server` or `--cluster` is set and the kubeconfig has no current context. The flag alone is
+/// then enough.
 fn validate_and_complete_kubeconfig(
     mut file: Kubeconfig,
     global: &GlobalArgs,
@@ -225,8 +226,8 @@ fn override_config(config: &mut kube::Config, global: &GlobalArgs) -> anyhow::Re
         global.insecure_skip_tls_verify.unwrap_or(config.accept_invalid_certs);
     config.tls_server_name = non_empty(&global.tls_server_name).or(config.tls_server_name.take());
     let user = &mut config.auth_info;
-    // The `kube` library would send the line break at the end of a token file as part of the token,
-    // so remove the line break here.
+    // Remove the line break at the end of a token file. The `kube` library would send it as part of
+    // the token.
     if let Some(Ok(text)) = user.token_file.as_ref().map(std::fs::read_to_string)
         && text.ends_with('\n')
     {
@@ -335,7 +336,7 @@ pub(crate) fn load(global: &GlobalArgs) -> anyhow::Result<Option<Kubeconfig>> {
 }
 
 /// Looks for the reason why no kubeconfig was found. Fails if the user may not read one of the
-/// paths, or if `KUBECONFIG` is set but refers to no existing file.
+/// paths. Also fails if `KUBECONFIG` is set but refers to no existing file.
 fn diagnose_missing_kubeconfig(global: &GlobalArgs) -> anyhow::Result<()> {
     // A file seems to be missing if the user may not enter its directory, so check the permissions
     // first.
@@ -369,8 +370,8 @@ fn check_read_permission(path: &Path, global: &GlobalArgs) -> anyhow::Result<()>
 }
 
 /// Returns advice for a user who may not read the kubeconfig at `path`. `--kubeconfig` and
-/// `KUBECONFIG` take precedence over a new `~/.kube/config`, so the advice says to remove them if
-/// they are set.
+/// `KUBECONFIG` take precedence over a new `~/.kube/config`. So if they are set, the advice says to
+/// remove them.
 fn unreadable_kubeconfig_advice(path: &Path, has_flag: bool, has_variable: bool) -> String {
     let path = std::path::absolute(path).unwrap_or_default();
     let Some(dir) = path.parent().filter(|_| path.ends_with(ADMIN_FILE)) else {

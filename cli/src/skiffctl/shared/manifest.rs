@@ -16,7 +16,7 @@ use super::origin::{ManifestLocation, ManifestText, add_yaml_hint_to_error};
 use crate::skiffctl::advanced::kustomize;
 use crate::skiffctl::args::FileArgs;
 
-/// The extensions of the files that are read as manifests when `-f` refers to a directory.
+/// If `-f` refers to a directory, the files with these extensions are read as manifests.
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// An object and the file that it comes from.
@@ -282,7 +282,7 @@ pub(crate) fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Converts the parsed `documents` of `source` into manifests that know their position in the text.
-/// Skips each document for which `should_read` returns `false`.
+/// Skips a document if `should_read` returns `false` for it.
 pub(crate) fn manifests_from_documents(
     source: &ManifestText,
     documents: Vec<Value>,

@@ -1,8 +1,8 @@
 //! Remembers where an object is in its manifest file, and adds that position and a suggested fix to
 //! errors.
 //!
-//! The server's message is never changed. Only after a failure, [`skiff_yaml::mistakes`] reads the
-//! manifest again to look for the cause. This module tells it which fields to examine.
+//! The server's message is never changed. [`skiff_yaml::mistakes`] reads the manifest again to look
+//! for the cause, but only after a failure. This module tells it which fields to examine.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -97,9 +97,9 @@ impl ManifestText {
 /// Records where an object was defined, so that errors can name the file and the line.
 ///
 /// There is one entry for the object's manifest, and one for each patch of the object. An entry
-/// contains the file's text, the index of the YAML document in that file, and the object's index if
-/// the document is a `List`. An object that was generated, not read from a file, has no entry for a
-/// manifest.
+/// contains the file's text and the index of the YAML document in that file. If the document is a
+/// `List`, the entry also contains the object's index. A generated object was not read from a file,
+/// so it has no entry for a manifest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ManifestLocation(Vec<(ManifestText, usize, usize)>);
 
@@ -289,9 +289,9 @@ fn suggest_known_kind(object: &Value, served: &[Kind]) -> (&'static str, String)
     let version = text(&object["apiVersion"]);
     let name = text(&object["kind"]);
     let group = version.split_once('/').map_or("", |(group, _)| group);
-    // Check whether the object's API group seems to belong to another project, because the server
-    // has no group with this or a similar name. In that case, the error must not suggest one of the
-    // server's kinds, because custom kinds often have the same name as a built-in kind.
+    // Check whether the object's API group seems to belong to another project. That is the case if
+    // the server has no group with this or a similar name. The error must then not suggest one of
+    // the server's kinds, because custom kinds often have the same name as a built-in kind.
     let is_custom = group.contains('.')
         && served.iter().all(|kind| kind.group != group)
         && nearest(group, served.iter().map(|kind| kind.group.as_str())).is_none();

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// Returns the path of a field that the two patches set to different values, or `None` if the
+/// Returns the path of a field that the two patches set to different values. Returns `None` if the
 /// patches do not conflict.
 pub(crate) fn find_conflicting_field(our_patch: &Value, their_patch: &Value) -> Option<String> {
     let Some((our_fields, their_fields)) = our_patch.as_object().zip(their_patch.as_object())

@@ -1,10 +1,10 @@
 //! Forwards one TCP connection to a pod's port. The data travels over a WebSocket, in messages
 //! whose first byte is a channel number.
 //!
-//! The port forwarder of the `kube` library is not used, because it drops the pod's response as
-//! soon as the client has finished sending. Skiff's agent supports a half-close, in which only the
-//! direction from the client to the pod is closed. With any other server, both directions close
-//! when the client has finished sending.
+//! The port forwarder of the `kube` library is not used. It drops the pod's response as soon as the
+//! client has finished sending. Skiff's agent supports a half-close, which closes only the
+//! direction from the client to the pod. With any other server, both directions close when the
+//! client has finished sending.
 
 use std::{pin::pin, time::Duration};
 

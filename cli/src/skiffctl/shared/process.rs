@@ -1,5 +1,5 @@
-//! Connects to a process in a container. The connection is a WebSocket, and the first byte of each
-//! message is a channel number, such as that of standard input.
+//! Connects to a process in a container over a WebSocket. The first byte of each message is a
+//! channel number, such as the number of standard input.
 //!
 //! Sending and receiving run concurrently. This is necessary because a filter such as `gzip` reads
 //! its input only while its output is being read. The `AttachedProcess` of the `kube` library is

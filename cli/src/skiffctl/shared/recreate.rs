@@ -45,8 +45,8 @@ pub(crate) async fn delete_and_recreate_object(
 /// created. `earlier` lists the objects that the same command will create before this one.
 ///
 /// The dry run changes nothing, so the server may reject a new object that it would accept in the
-/// real run. Such a rejection is ignored if it happens because the old object still exists, or
-/// because an object in `earlier` was not created yet.
+/// real run. Such a rejection is ignored if it has one of two causes: the old object still exists,
+/// or an object in `earlier` was not created yet.
 pub(crate) async fn check_with_dry_run(
     session: &Session,
     replacement: &ObjectToRecreate,
@@ -182,9 +182,9 @@ async fn create_without_version_and_uid(
     session.request_json(Method::POST, &path, Some(&object)).await
 }
 
-/// Returns `true` if the server may have rejected a new object only because the object that it
-/// replaces still exists. The old object may still use the name, a part of a quota, an IP address
-/// or a node port. It may also still be marked as the default, as a PriorityClass can be.
+/// Returns `true` if the server may have rejected a new object only because the old object still
+/// exists. The old object may still use the name, a part of a quota, an IP address or a node port.
+/// It may also still be marked as the default, as a PriorityClass can be.
 fn may_be_caused_by_old_object(rejection: &kube::core::Status) -> bool {
     const PHRASES: [&str; 3] = ["exceeded quota", "already allocated", "already marked as default"];
     rejection.reason == "AlreadyExists"
@@ -197,10 +197,9 @@ fn reports_missing_object(message: &str, name: &str) -> bool {
         || message.contains(&format!("with name {name} was found"))
 }
 
-/// Returns `true` if the `new` PersistentVolumeClaim may exceed a quota even after the `old` claim,
-/// which it replaces, is deleted. `message` is the server's error from a dry run. The result is
-/// `true` if that error reports an exceeded quota, and the new claim is larger or has another
-/// storage class.
+/// Returns `true` if the `new` PersistentVolumeClaim may exceed a quota even after it has replaced
+/// the `old` claim. `message` is the server's error from a dry run. The result is `true` if that
+/// error reports an exceeded quota, and the new claim is larger or has another storage class.
 fn new_claim_exceeds_quota(message: &str, old: &Value, new: &Value) -> bool {
     if new["kind"] != "PersistentVolumeClaim" || !message.contains("exceeded quota") {
         return false;

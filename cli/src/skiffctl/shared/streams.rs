@@ -18,7 +18,7 @@ use super::backlog::OutputBacklog;
 use super::connect::Session;
 use super::process::ContainerProcess;
 
-/// The pod annotation that specifies which container to use if a command does not specify one.
+/// This pod annotation specifies the container to use if a command does not specify one.
 const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
 pub(crate) fn pod_api(session: &Session, namespace: &str) -> anyhow::Result<Api<Pod>> {

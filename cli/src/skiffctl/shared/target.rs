@@ -182,16 +182,14 @@ pub(crate) async fn parse_targets(
     Ok(targets)
 }
 
-/// The purpose for which a command needs a pod. The purpose influences which of a workload's pods
-/// is chosen.
+/// The reason why a command needs a pod. It influences which of a workload's pods is chosen.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum PodPurpose {
     /// The command reads logs. It prefers the pod with the most restarts, whose log is the most
     /// interesting.
     Logs,
-    /// The pod is needed for an open connection, as in `skiffctl exec`. Among the pods of a
-    /// workload, the pod that has run the longest is preferred, because it is the most likely to
-    /// keep running.
+    /// The pod is needed for an open connection, as in `skiffctl exec`. The workload's
+    /// longest-running pod is preferred, because it is the most likely to keep running.
     Stream,
 }
 

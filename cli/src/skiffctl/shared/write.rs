@@ -112,8 +112,8 @@ pub(crate) fn remove_field(mapping: &mut Value, field: &str) {
 
 /// Creates an object that a command has generated.
 ///
-/// In a client dry run, nothing is sent. The object is returned with the empty fields that kubectl
-/// also prints, such as `resources: {}`, because courses tell students to fill in these fields.
+/// In a client dry run, nothing is sent. The returned object has the empty fields that kubectl also
+/// prints, such as `resources: {}`. Courses tell students to fill in these fields.
 pub(crate) async fn create(
     session: &Session,
     write: &WriteObjectArgs,
@@ -162,8 +162,8 @@ pub(crate) async fn update(
 /// Sends a patch that [`patch_between`] has computed from `found`.
 ///
 /// If two items of a list have the same merge key, such as the same `name`, the patch has to
-/// replace the whole list. That could overwrite a change by another client. So before it sends such
-/// a patch, the function reads the object again, and fails if another client has changed one of the
+/// replace the whole list. That could overwrite a change by another client. So the function reads
+/// the object again before it sends such a patch. It fails if another client has changed one of the
 /// patched fields.
 pub(crate) async fn send_patch(
     session: &Session,

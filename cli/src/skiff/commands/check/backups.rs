@@ -1,5 +1,5 @@
-//! Checks the scheduled backups. Reports backups that are missing, that have failed, or that do not
-//! use the one recovery key that all masters should share.
+//! Checks the scheduled backups, and reports missing and failed backups. All masters should share
+//! one recovery key, so backups that do not use this key are reported too.
 
 use std::path::Path;
 
@@ -157,9 +157,9 @@ fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Opt
     Some(Finding::warning(SUBJECT, problem, fix))
 }
 
-/// Creates the error that `skiff check` shows if the master that is installed on this machine is
-/// not running, and so makes no backups. The error names the newest backup. A stopped master cannot
-/// be asked for it, so it is looked up in the backup directory.
+/// Creates the error that `skiff check` shows if this machine's installed master is not running.
+/// Such a master makes no backups. The error names the newest backup. A stopped master cannot
+/// answer requests, so that backup is looked up in the backup directory.
 fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
     let backups = install::master_setting("backup-dir")?;

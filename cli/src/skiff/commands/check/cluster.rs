@@ -15,15 +15,15 @@ use skiff_pod_network::internal_ips;
 use super::finding::{Finding, Level};
 use crate::skiff::certificates::{Certificate, format_time_between};
 
-/// If the renewal time in a node's Lease differs from this machine's clock by more than this many
-/// seconds, the node's clock is reported as wrong. A node renews its Lease every 10 seconds by
-/// default, so the limit must be larger than that.
+/// The maximum difference in seconds between this machine's clock and the renewal time in a node's
+/// Lease. Above this limit, the node's clock is reported as wrong. A node renews its Lease every 10
+/// seconds by default, so the limit must be larger than that.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 20;
 
 /// A pod with a problem counts as stuck only if it is older than this number of seconds.
 const STUCK_AFTER_SECONDS: i64 = 30;
 
-/// A certificate should have been renewed at the latest this many seconds before it expires.
+/// A certificate should be renewed at least this many seconds before it expires.
 const RENEWAL_MARGIN_SECONDS: i64 = 30 * 86400;
 
 /// If a durable write takes more microseconds than this, the disk slows the cluster down.
@@ -243,7 +243,7 @@ fn duplicate_address_findings(nodes: &[Node]) -> Vec<Finding> {
     findings.collect()
 }
 
-/// The reasons for which a container can be waiting, each with its severity and a suggested fix.
+/// The reasons why a container can be waiting, each with its severity and a suggested fix.
 const WAITING_REASON_FIXES: [(&str, Level, &str); 9] = [
     (
         "ErrImagePull",
@@ -314,8 +314,8 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
 /// Describes a container that keeps crashing, but is not in `CrashLoopBackOff` at this moment.
 /// Returns `None` for any other container.
 ///
-/// The container's previous run must have failed soon after its start. Its current run must either
-/// have failed too, or be so young that it may still fail in the same way.
+/// The container's previous run must have failed soon after its start. Its current run must have
+/// failed too, or be young enough to still fail in the same way.
 fn describe_crash_loop(container: &ContainerStatus, now: Timestamp) -> Option<String> {
     /// The number of seconds that may pass before a container's exit appears in the pod's status.
     const STATUS_DELAY_SECONDS: i64 = 5;

@@ -159,8 +159,8 @@ fn nearest_existing_dir(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
 }
 
-/// Returns how much is free, in percent, on the disk that contains or will contain `dir`. This is
-/// the share of free space or of free inodes, whichever is smaller.
+/// Returns the free percentage of the disk that contains or will contain `dir`. This is the share
+/// of free space or of free inodes, whichever is smaller.
 fn free_disk_percent(dir: &Path) -> Option<u64> {
     let disk = nix::sys::statvfs::statvfs(nearest_existing_dir(dir)).ok()?;
     let parts = [(disk.blocks_available(), disk.blocks()), (disk.files_available(), disk.files())];

@@ -49,7 +49,8 @@ pub(super) struct ObservedMachineState {
     /// Whether AppArmor is enabled in the kernel, but `apparmor_parser`, which Docker needs, is
     /// missing.
     pub(super) lacks_apparmor_parser: bool,
-    /// The ports that Skiff needs but that are already in use, each with what Skiff needs it for.
+    /// The ports that Skiff needs but that are already in use. Each comes with its purpose in
+    /// Skiff.
     pub(super) taken_ports: Vec<(String, &'static str)>,
     /// Whether something other than Skiff uses the port of the VXLAN tunnel. The agent starts even
     /// then.
@@ -69,8 +70,8 @@ pub(super) struct ObservedMachineState {
     pub(super) free_disk_percent: Option<u64>,
 }
 
-/// Decides whether the machine that `machine` describes can run Skiff. Returns one result (ok,
-/// warning or error) for each check, such as the checks of the kernel, Docker and the clock.
+/// Decides whether `machine` can run Skiff. Checks the kernel, Docker, the clock and more, and
+/// returns one result for each check: ok, warning or error.
 pub(super) fn check_machine_requirements(machine: &ObservedMachineState) -> Vec<Finding> {
     let mut findings = vec![check_kernel(machine), check_docker(machine)];
     findings.extend(check_cgroups(machine));

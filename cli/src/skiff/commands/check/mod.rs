@@ -188,8 +188,8 @@ async fn list_nodes_as_agent(dir: &Path, masters: &[SocketAddr]) -> Option<Vec<N
     join_all(lists).await.into_iter().flatten().next()
 }
 
-/// Checks that the ports of the masters are reachable. `joined_urls` are the URLs through which a
-/// running agent has joined, which may differ from the addresses in `masters`.
+/// Checks that the ports of the masters are reachable. `joined_urls` are the URLs that a running
+/// agent used to join. They may differ from the addresses in `masters`.
 async fn check_masters_are_reachable(
     masters: &[SocketAddr],
     joined_urls: Option<String>,
@@ -280,8 +280,8 @@ fn describe_machine_network(
     }
 }
 
-/// Checks whether the machine's networks overlap the IP ranges of its cluster, or those that a new
-/// cluster would get. Returns the pod IP ranges and the findings.
+/// Checks whether the machine's networks overlap the IP ranges of its cluster, or the ranges that a
+/// new cluster would get. Returns the pod IP ranges and the findings.
 async fn check_ip_ranges(
     args: &CheckArgs,
     family: Family,
@@ -318,8 +318,8 @@ async fn check_ip_ranges(
     Ok((ranges.cluster, warnings.collect()))
 }
 
-/// Checks that the join token matches the master's certificate, that the master accepts the token,
-/// and that the master's clock agrees with this machine's clock.
+/// Checks that the join token matches the master's certificate, and that the master accepts the
+/// token. Also checks that the master's clock agrees with this machine's clock.
 async fn check_token_and_clock(url: &str, token: &str) -> Vec<Finding> {
     let client = match skiff_agent::token_client(url, token).await {
         Ok(client) => client,

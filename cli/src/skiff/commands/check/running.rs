@@ -1,5 +1,5 @@
-//! Reads the flags of the Skiff process that runs on this machine, so that `skiff check` tests the
-//! address and ports that this process really uses.
+//! Reads the flags of the Skiff process on this machine. With them, `skiff check` tests the address
+//! and ports that this process really uses.
 
 use std::path::Path;
 use std::str::FromStr;

@@ -244,8 +244,8 @@ pub(super) fn has_list_of_installed_paths(prefix: &Path) -> bool {
 /// it created, if they are empty. Returns the number of removed files.
 pub(super) fn remove_files(prefix: &Path) -> anyhow::Result<usize> {
     let paths = read_list_of_installed_paths(prefix)?;
-    // Remove the file that lists the installed paths, and the `skiff` binary, last. Both are needed
-    // to repeat an interrupted removal.
+    // Remove the list of installed paths and the `skiff` binary last. Both files are needed to
+    // repeat an interrupted removal.
     let last = [prefix.join(RECORD_FILE), prefix.join("bin/skiff")];
     let (dirs, files): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.is_dir());
     let files = files.iter().filter(|path| !last.contains(path)).chain(&last);

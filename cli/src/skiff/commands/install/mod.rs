@@ -203,9 +203,9 @@ async fn check_service_requirements(command: &ServiceCommand) -> anyhow::Result<
             (&args.common, &args.cluster)
         }
         ServiceCommand::Server(args) if args.join.is_none() => (&args.common, &args.cluster),
-        // Skip the check that the cluster's pod and Service IP ranges do not overlap this machine's
-        // networks. A machine that joins an existing cluster learns those ranges only when it
-        // joins.
+        // Skip the check for overlaps between this machine's networks and the cluster's pod and
+        // Service IP ranges. A machine that joins an existing cluster learns those ranges only when
+        // it joins.
         _ => return Ok(()),
     };
     // If the service is already installed, its settings file may specify a different data directory

@@ -13,9 +13,9 @@ use super::{
 use crate::skiff::commands::down;
 use crate::skiff::preflight::LockedDataDir;
 
-/// When a node becomes a master, the systemd service for `skiff up` replaces the service for
-/// `skiff agent`. If `wanted` is the service for `skiff up` and an agent's service is installed,
-/// returns the agent's current settings and state.
+/// Returns the installed agent's current settings and state, if there is such an agent and `wanted`
+/// is the service for `skiff up`. When a node becomes a master, the systemd service for `skiff up`
+/// replaces the service for `skiff agent`.
 pub(super) async fn agent_to_replace(
     wanted: Service,
 ) -> anyhow::Result<Option<ServiceBeforeInstall>> {
@@ -31,8 +31,8 @@ pub(super) async fn agent_to_replace(
 }
 
 /// Prepares a node to become a master. Copies the settings of the systemd service for `skiff agent`
-/// to the service for `skiff up`, and then stops and disables the agent's service. The node's pods
-/// keep running.
+/// to the service for `skiff up`. Then stops and disables the agent's service. The node's pods keep
+/// running.
 pub(super) async fn copy_agent_settings_and_stop_agent(
     agent: &ServiceBeforeInstall,
     given: &[settings::Variable],

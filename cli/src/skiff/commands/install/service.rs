@@ -65,8 +65,8 @@ impl Service {
     /// Explains why this service cannot be added to the `installed` services, and suggests a fix.
     /// Returns `None` if there is no conflict.
     ///
-    /// `skiff up` may replace an installed agent if `has_cluster` is true, which means that there
-    /// is a cluster to join or to resume.
+    /// `skiff up` may replace an installed agent if `has_cluster` is true. This means that there is
+    /// a cluster to join or to resume.
     pub(super) fn conflict_with_installed_services(
         self,
         installed: &[Self],

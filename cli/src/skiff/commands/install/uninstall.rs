@@ -2,8 +2,8 @@
 //! installed files.
 //!
 //! A machine may have two installations of Skiff, such as one from `make install` and one from a
-//! package. If the user removes only one of them, the services are kept if they can run the other
-//! installation.
+//! package. The user may remove only one of them. The services are then kept if they can run the
+//! other installation.
 
 use std::path::Path;
 
@@ -21,8 +21,8 @@ use crate::skiff::preflight;
 /// Removes the services and the installed files. If the removal is interrupted, it can be repeated.
 pub(crate) async fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let prefix = choose_installation_prefix(args.prefix.clone(), &current_binary()?);
-    // Do not remove files below `/usr`, because they belong to a package. The exception is if
-    // `skiff install` has put them there, in which case it has also left a list of the installed
+    // Do not remove files below `/usr`, because they belong to a package. The exception is files
+    // that `skiff install` has put there. In that case, it has also left a list of the installed
     // paths.
     let prefix = prefix.filter(|dir| {
         !is_same_place(dir, Path::new(PACKAGE_PREFIX)) || files::has_list_of_installed_paths(dir)

@@ -7,8 +7,8 @@
 //! - If the path is known, the user is repeating an earlier command, and the key is kept.
 //! - If the path is new, the user wants a new key, which replaces the current key.
 //!
-//! The paths of earlier keys are remembered too, so that an old setup script that runs again does
-//! not replace a newer key.
+//! The paths of earlier keys are remembered too. So an old setup script does not replace a newer
+//! key when it runs again.
 
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
@@ -51,9 +51,8 @@ impl Paths {
         path_spellings(file).iter().any(|spelling| self.paths.contains(spelling))
     }
 
-    /// Returns whether Skiff knows the path of the file in which the user got the recovery key
-    /// `key`. The path is unknown if the key was set by an earlier release of Skiff, or by a
-    /// restore.
+    /// Returns whether Skiff knows the path of the file that gave the user the recovery key `key`.
+    /// The path is unknown if the key was set by an earlier release of Skiff, or by a restore.
     pub(super) fn is_key_file_path_known(&self, key: &RecoveryKey) -> bool {
         self.key == key.id()
     }

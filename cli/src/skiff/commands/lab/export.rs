@@ -1,5 +1,5 @@
-//! `skiff lab export vagrant`: writes a running lab into a folder, from which Vagrant creates the
-//! same cluster on virtual machines.
+//! `skiff lab export vagrant`: writes a running lab into a folder. Vagrant uses this folder to
+//! create the same cluster on virtual machines.
 //!
 //! The folder contains the `skiff` binary, the list of machines with their labels, and the objects
 //! that users created. Objects that controllers or the API server created are left out, because the
@@ -26,8 +26,8 @@ const PROVISION_SCRIPT: &str = include_str!("../../../../../packaging/provision"
 
 const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// The API paths from which `skiff lab export` reads the objects that users have created. The
-/// cluster that Vagrant builds from the export creates the objects in this order.
+/// `skiff lab export` reads the objects that users have created from these API paths. Vagrant
+/// builds a cluster from the export, and that cluster creates the objects in this order.
 const USER_COLLECTION_PATHS: [&str; 34] = [
     "/api/v1/namespaces",
     CRDS_PATH,
@@ -195,8 +195,7 @@ fn is_generated_key(key: &str) -> bool {
     GENERATED_KEY_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Returns whether a node label was chosen by the user, and is one that the node's agent is allowed
-/// to set.
+/// Returns whether the user chose this node label, and the node's agent is allowed to set it.
 fn is_user_node_label(key: &str) -> bool {
     let domain = format!(".{}", key.split('/').next().unwrap_or_default());
     domain == ".topology.kubernetes.io"

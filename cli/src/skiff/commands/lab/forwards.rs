@@ -37,8 +37,8 @@ pub(super) fn plan_port_forwards_for_ingress(ingress: &Value) -> Vec<PortForward
     unique_hosts_or_fallback(hosts, "").into_iter().map(forward).collect()
 }
 
-/// Lists the addresses of a Gateway's listeners to which loopback ports of the host should be
-/// forwarded. `routes` are the HTTPRoutes of all namespaces.
+/// Lists the addresses of a Gateway's listeners that should each get a forwarded loopback port of
+/// the host. `routes` are the HTTPRoutes of all namespaces.
 pub(super) fn plan_port_forwards_for_gateway(
     gateway: &Value,
     routes: &[Value],

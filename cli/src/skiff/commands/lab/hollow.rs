@@ -22,8 +22,8 @@ const TEMPORARY_TAINTS: [&str; 2] =
 /// Runs the lab's hollow nodes, which are simulated nodes that run no containers. They use the
 /// administrator's credentials.
 ///
-/// This process runs in its own network namespace, from which the lab's API port on the host is not
-/// reachable. So the nodes reach the masters through a load balancer inside that namespace.
+/// This process runs in its own network namespace, and cannot reach the lab's API port on the host.
+/// So the nodes reach the masters through a load balancer inside that namespace.
 pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
     let frontend = master_load_balancer(lab.plan.dir.clone(), lab.servers()).listen().await?;
     let server = format!("https://{}", frontend.address);

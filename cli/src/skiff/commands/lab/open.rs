@@ -1,5 +1,5 @@
-//! `skiff lab open` and `close`: make a lab's Services, Ingresses, Gateways and dashboard reachable
-//! on loopback ports of the host, and close these ports again.
+//! `skiff lab open` and `close`. The first makes a lab's Services, Ingresses, Gateways and
+//! dashboard reachable on loopback ports of the host. The second closes these ports again.
 
 use std::time::{Duration, Instant};
 

@@ -43,8 +43,8 @@ pub(super) async fn cut_power(lab: &Lab, machines: &[Machine]) -> anyhow::Result
     machines.iter().try_for_each(|machine| lab.set_power(machine, false))?;
     machines.iter().try_for_each(|machine| lab.kill(machine))?;
     for node in machines.iter().filter(|machine| lab.is_node(machine)) {
-        // The agent may have asked Docker to start a container just before the agent was killed,
-        // and Docker still starts that container. So keep killing containers until none is running.
+        // Just before it was killed, the agent may have asked Docker to start a container. Docker
+        // still starts that container. So keep killing containers until none is running.
         loop {
             let killed = for_each_running_container(lab, node, async |docker, container| {
                 docker.kill(&container.id, "SIGKILL").await

@@ -179,9 +179,10 @@ async fn removable_member_id(lab: &Lab, master: &Machine) -> anyhow::Result<Opti
     Ok(Some(member.id))
 }
 
-/// Makes two of the lab's helper processes use the current list of masters: the proxy that forwards
-/// API connections from the host, and the process that simulates nodes without containers. Neither
-/// notices a change of `lab.json` by itself. Then waits until the masters have a leader.
+/// Makes two of the lab's helper processes use the current list of masters. One is the proxy that
+/// forwards API connections from the host, and the other simulates nodes without containers.
+/// Neither notices a change of `lab.json` by itself. Afterwards, this function waits until the
+/// masters have a leader.
 async fn propagate_master_list(lab: &Lab) -> anyhow::Result<()> {
     front::ensure_running(lab).await?;
     if let Some(hollow) = lab.plan.machine("hollow").filter(|hollow| lab.pid(hollow).is_some()) {

@@ -18,9 +18,9 @@ use super::masters::STATUS_TIMEOUT;
 use super::step_text::ActionPrintOptions;
 use crate::skiff::access;
 
-/// The time-out for one request of `skiff lab pause`, `step` or `resume`. It is long, because
-/// `step` waits until a paused component wants to do something, and then until the component has
-/// done it.
+/// The time-out for one request of `skiff lab pause`, `step` or `resume`. It is long because `step`
+/// waits twice: until a paused component wants to do something, and until the component has done
+/// it.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// After `skiff lab step`, the scheduler, controllers and agents get this long to react to the
 /// change. Then the command lists what they want to do next.
@@ -41,8 +41,9 @@ pub(super) async fn pause_or_resume(
     Ok(())
 }
 
-/// Lets the components that `skiff lab pause` has paused run up to `count` actions, such as
-/// creating a pod. Prints an explanation of each action. Stops early if no action is waiting.
+/// Lets the paused components run up to `count` actions, such as creating a pod. These are the
+/// components that `skiff lab pause` has paused. Prints an explanation of each action. Stops early
+/// if no action is waiting.
 pub(super) async fn run_next_paused_actions(
     lab: &Lab,
     count: u32,
@@ -84,8 +85,8 @@ pub(super) async fn run_next_paused_actions(
     Ok(())
 }
 
-/// Asks a master which components (scheduler, controllers or agents) `skiff lab pause` has paused.
-/// If no master responds, the result says that none is paused.
+/// Asks a master which components are paused by `skiff lab pause`: the scheduler, the controllers
+/// or the agents. If no master responds, the result says that none is paused.
 pub(super) async fn fetch_slow_motion_mode(lab: &Lab) -> Mode {
     let ask = async {
         let request = http::Request::get(PATH).body(Vec::new()).ok()?;

@@ -28,8 +28,8 @@ use crate::skiff::certificates::format_time_between;
 use crate::skiff::revocations;
 use crate::skiffctl::shared::output::align_columns;
 
-/// How long `skiff lab reset` waits for the restarted nodes to send a heartbeat, and for the pods
-/// that were ready in the saved state to become ready again.
+/// `skiff lab reset` waits this long for nodes and pods. The restarted nodes must send a heartbeat,
+/// and the pods that were ready in the saved state must become ready again.
 const PODS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn save(lab: &Lab, lock: &File, args: &SaveArgs) -> anyhow::Result<()> {
@@ -93,9 +93,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     states.finish_reset()?;
     let restarted = Timestamp::now();
     if lab.plan.masters().any(|master| lab.is_node(master)) {
-        // During a reset, the masters are first started without their node agents, so that no agent
-        // sees the pods before they are Pending again. That is done now, so restart the masters
-        // with their agents.
+        // During a reset, the masters first start without their node agents. This keeps the agents
+        // from seeing the pods before the pods are Pending again. The pods are Pending now, so
+        // restart the masters with their agents.
         lab.plan.masters().try_for_each(|master| lab.stop(master))?;
         client = up::start_masters(lab, &lab.plan.machines).await?;
     }

@@ -47,11 +47,11 @@ struct DiffLine<'a> {
     text: &'a str,
     /// The path of the keys that enclose this line, joined by dots, such as `spec.template`.
     parent: String,
-    /// The top-level key to which this line belongs, such as `spec`.
+    /// The top-level key that contains this line, such as `spec`.
     section: &'a str,
     key: &'a str,
     value: &'a str,
-    /// Identifies the YAML list item to which this line belongs. The number increases at each line
+    /// Identifies the YAML list item that contains this line. The number increases at each line
     /// that starts with `- `, so all lines of one item have the same number.
     item: usize,
 }
@@ -107,9 +107,9 @@ pub(super) fn shorten(diff: &[String], room: usize) -> Vec<String> {
     let mut lines = parse_diff_lines(diff);
     let mut short = summarize_new_object(&lines);
     if short.is_empty() {
-        // Only the first lines of the diff will be printed. If an existing object was changed, move
-        // the metadata lines to the end, so that its annotations and generation do not take the
-        // place of the important change.
+        // Only the first lines of the diff will be printed. So if an existing object was changed,
+        // move the metadata lines to the end. Otherwise its annotations and generation could take
+        // the place of the important change.
         let is_change = lines.iter().all(|line| line.section != "kind");
         lines.sort_by_key(|line| is_change && line.section == "metadata");
         short = lines.iter().map(|line| line.text.to_owned()).collect();
@@ -155,7 +155,7 @@ fn summarize_new_object(lines: &[DiffLine<'_>]) -> Vec<String> {
 }
 
 fn parse_diff_lines(diff: &[String]) -> Vec<DiffLine<'_>> {
-    // The keys that enclose the current line, each with the column at which it starts.
+    // The keys that enclose the current line, each with its start column.
     let mut enclosing_keys: Vec<(usize, &str)> = Vec::new();
     let mut lines = Vec::new();
     let mut item = 0;

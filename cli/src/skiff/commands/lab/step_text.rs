@@ -1,6 +1,6 @@
-//! Formats the output of `skiff lab step` so that it fits on one screen. The output explains the
-//! action that a paused component has just run (a step), and lists the actions that are still
-//! waiting to run.
+//! Formats the output of `skiff lab step` so that it fits on one screen. A step is one action of a
+//! paused component. The output explains the step that has just run, and lists the actions that are
+//! still waiting.
 
 use skiff_observability::slow::{Progress, SCHEDULER, Step};
 
@@ -10,13 +10,13 @@ use super::step_diff;
 const SCREEN_WIDTH: usize = 80;
 /// The height of the screen in lines, without the lines of the typed command and the next prompt.
 const SCREEN_HEIGHT: usize = 22;
-/// The maximum number of lines in which `skiff lab step` explains the action that has just run. The
-/// rest of the screen lists the actions that come next.
+/// The maximum number of lines that `skiff lab step` uses to explain the latest action. The rest of
+/// the screen lists the actions that come next.
 const MAX_STEP_LINES: usize = 17;
 /// The maximum number of lines for the `saw` section, which shows the state that a component
 /// observed.
 const MAX_SAW_LINES: usize = 6;
-/// The maximum number of lines in which `skiff lab step` shows the diff of a changed object.
+/// The maximum number of lines for a changed object's diff in `skiff lab step`.
 const MAX_DIFF_LINES: usize = 9;
 /// The width of the left column in the output of `skiff lab step`, including its indentation. This
 /// column has the sections' labels, such as `rule` and `diff`.

@@ -27,8 +27,8 @@ const DEFAULT_NODES: u32 = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the lab's join tokens are valid. They are needed only while the machines start.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// How long to wait for the master to create a join token, if all nodes have joined before. The
-/// wait is short, because these nodes need a token only if their certificates no longer work.
+/// The time to wait for the master to create a join token, if all nodes have joined before. These
+/// nodes need a token only if their certificates no longer work, so the wait is short.
 const SPARE_TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(
@@ -165,7 +165,7 @@ pub(super) async fn start_masters(lab: &Lab, machines: &[Machine]) -> anyhow::Re
     known.iter().try_for_each(|master| lab.start(master, None))?;
     let serve = async {
         if is_in_use && new.is_empty() {
-            // Ask the proxy that forwards API connections from the host to reload its list of
+            // The front proxy forwards API connections from the host. Ask it to reload its list of
             // masters. Ignore an error, because a proxy of an older release does not support this.
             // Replacing that proxy would break the API requests that are in progress.
             let _ = FrontProxyClient(lab.plan.port).send_request(&Request::Reload).await;
@@ -212,7 +212,7 @@ pub(super) async fn start_nodes(
         && with(Role::Node).all(|node| lab.has_joined(node));
     let all = async {
         // Creating a join token means creating a Secret, which an admission webhook may have to
-        // approve. If the webhook's pods run on the nodes that are not started yet, that approval
+        // approve. The webhook's pods may run on nodes that are not started yet. That approval then
         // never comes. So if all nodes have joined before, wait only briefly, and then start them
         // without a token.
         let token = create_join_token(lab, client, Purpose::Node);
@@ -230,8 +230,8 @@ pub(super) async fn start_nodes(
         let without = crate::skiff::args::without::omitted_in_lab(lab)?;
         let keeps_taints = lab.plan.hollow > 0 && without.controller("node-lifecycle");
         if without.controller("node-ipam") || keeps_taints {
-            // Do not wait. The built-in controller is disabled, so new nodes wait for the user's
-            // own controller to assign a pod CIDR or to remove their taint.
+            // Do not wait, because the built-in controller is disabled. New nodes wait for the
+            // user's own controller to assign a pod CIDR or to remove their taint.
             return Ok(());
         }
         let nodes = machines.iter().filter(|machine| lab.is_node(machine));
@@ -246,9 +246,9 @@ pub(super) async fn start_nodes(
     })?
 }
 
-/// Waits until a master of the test cluster `lab` has written its CA and the administrator's
-/// certificate, and answers API requests. Returns an API client with the administrator's
-/// credentials.
+/// Waits until a master of the test cluster `lab` answers API requests. The master must also have
+/// written its CA and the administrator's certificate. Returns an API client with the
+/// administrator's credentials.
 async fn wait_for_first_response(lab: &Lab, started: &[&Machine]) -> anyhow::Result<Client> {
     loop {
         need_masters_running(lab, started)?;

@@ -49,8 +49,8 @@ pub(super) async fn check_name_is_available(client: &Client, user: &str) -> anyh
     Ok(true)
 }
 
-/// Creates the objects that all accounts from `skiff user add` share, unless they exist: the
-/// namespace for their ServiceAccounts, and a read-only ClusterRole with its binding.
+/// Creates the objects that all accounts from `skiff user add` share, unless they exist. These are
+/// the namespace for their ServiceAccounts, and a read-only ClusterRole with its binding.
 pub(super) async fn ensure_objects_shared_by_users(client: &Client) -> anyhow::Result<()> {
     for object in &objects::objects_shared_by_all_users() {
         create_if_missing(client, object).await?;
@@ -81,7 +81,8 @@ pub(super) async fn create_or_update_user(
     }
     hard.extend(changes.hard.clone());
     // A quota on disk space counts only pods that have a disk limit. So add a default disk limit to
-    // the user's LimitRange, which lacks one if an earlier release of Skiff has created the user.
+    // the user's LimitRange. The LimitRange has no such limit if an earlier release of Skiff
+    // created the user.
     if changes.hard.contains_key(objects::DISK_QUOTA_RESOURCE) {
         let ranges = Api::<LimitRange>::namespaced(client.clone(), user);
         let limits = json!(ranges.get(OBJECT_NAME).await?.spec.map(|spec| spec.limits));

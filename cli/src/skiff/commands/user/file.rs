@@ -19,8 +19,8 @@ pub(super) struct UserKubeconfig<'a> {
 }
 
 impl<'a> UserKubeconfig<'a> {
-    /// Chooses the path `USER.kubeconfig` in `dir`. The file will be given to the user, so this
-    /// fails if the path contains anything other than an earlier kubeconfig of the same user.
+    /// Chooses the path `USER.kubeconfig` in `dir`. Fails if the path contains anything other than
+    /// an earlier kubeconfig of the same user, because the file will be given to that user.
     pub(super) fn choose_path(dir: &Path, user: &'a str, ca_pem: &'a str) -> anyhow::Result<Self> {
         let path = dir.join(format!("{user}.kubeconfig"));
         let is_earlier = |file: Value| match CONTEXTS.entries(&file) {

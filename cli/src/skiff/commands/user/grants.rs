@@ -29,8 +29,8 @@ pub(super) struct UserInRoleBindings<'a> {
 
 impl UserInRoleBindings<'_> {
     /// Returns whether the `subject` of `binding` is this user, or a ServiceAccount in the user's
-    /// namespace. Bindings inside that namespace never match, because `skiff user remove` deletes
-    /// all their subjects in a separate step.
+    /// namespace. Bindings inside that namespace never match. `skiff user remove` deletes all their
+    /// subjects in a separate step.
     fn matches_subject(self, binding: &Binding, subject: &Subject) -> bool {
         let is_account = binding.is_account(subject, self.user);
         if !self.owns_namespace {
@@ -57,8 +57,8 @@ impl AllRoleBindings {
         Ok(Self(bindings))
     }
 
-    /// Prints a warning for each existing binding that already refers to the name of a user who is
-    /// being added. Such a binding gives the user more rights than `skiff user add` grants.
+    /// Prints a warning for each existing binding that already refers to a new user's name. Such a
+    /// binding gives the user more rights than `skiff user add` grants.
     pub(super) fn warn_of_extra_roles_of_new_user(&self, user: &str) {
         for (subject, binding) in
             self.describe_matching_subjects(UserInRoleBindings { user, owns_namespace: true })

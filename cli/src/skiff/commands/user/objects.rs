@@ -16,15 +16,15 @@ pub(super) const LISTED_QUOTA_RESOURCES: [&str; 4] =
 /// column in `skiff user list`.
 pub(super) const DISK_QUOTA_RESOURCE: &str = "limits.ephemeral-storage";
 
-/// The default ephemeral storage of a container in a user's namespace, as fields of a LimitRange: a
-/// limit of 1Gi and a request of zero. With a request of zero, the pods of many students can be
+/// The LimitRange fields for a container's default ephemeral storage in a user's namespace. The
+/// limit is 1Gi and the request is zero. With a request of zero, the pods of many students can be
 /// scheduled on a node with a small disk.
 const DISK_DEFAULTS: [(&str, &str); 2] = [("default", "1Gi"), ("defaultRequest", "0")];
 
 /// The number of pods that the quota of a new user allows.
 const DEFAULT_POD_LIMIT: u32 = 16;
 /// The limits on object counts for a user who may run [`DEFAULT_POD_LIMIT`] pods. Each entry has an
-/// API group, the limit, and the resources to which it applies.
+/// API group, the limit, and the limited resources.
 ///
 /// The limits cover everything that the role `admin` may create, except Events. Events expire
 /// anyway, and a full quota would block the Events that explain the problem.
@@ -55,8 +55,8 @@ const OBJECT_COUNT_LIMITS: [(&str, u64, &str); 15] = [
 
 const RBAC_API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
-/// Builds the objects that all users share: the namespace of their ServiceAccounts, and a role that
-/// lets them read nodes, namespaces and classes such as StorageClasses.
+/// Builds the objects that all users share: the namespace of their ServiceAccounts, and a role. The
+/// role lets users read nodes, namespaces and classes such as StorageClasses.
 pub(super) fn objects_shared_by_all_users() -> [Value; 3] {
     let read = |group: &str, resources: &[&str]| {
         let verbs = ["get", "list", "watch"];
@@ -134,8 +134,8 @@ pub(super) fn with_disk_defaults(mut limits: Value) -> Value {
     limits
 }
 
-/// Returns the limits of the `observed` quota that must be raised, with their new values, so that
-/// the user can run `pods` pods.
+/// Decides which limits of the `observed` quota must be raised so that the user can run `pods`
+/// pods. Returns these limits with their new values.
 pub(super) fn plan_raised_limits(observed: &Value, pods: u32) -> Map<String, Value> {
     let observed = quota::parse(observed);
     let mut desired = quota::parse(&limits_for_pod_count(pods).into());

@@ -1,6 +1,6 @@
-//! Some buttons of the dashboard need code that runs in `skiffctl` and not in the API server, such
-//! as computing a patch. The web page asks for such work with `POST /skiffctl` and an [`Action`],
-//! and this module does it.
+//! Some buttons of the dashboard need code that runs in `skiffctl` and not in the API server, for
+//! example to compute a patch. The web page requests such work with `POST /skiffctl` and an
+//! [`Action`]. This module does the work.
 //!
 //! The actions run the code of `apply`, `edit`, `rollout undo` and `port-forward`. So the page
 //! accepts the same manifests and writes the same patches as the command line.
@@ -20,7 +20,7 @@ use crate::skiffctl::shared::target::{self, FoundObject};
 use crate::skiffctl::shared::{errors, manifest, request};
 
 /// The maximum size of a manifest for a client-side apply. Such an apply stores a copy of the
-/// manifest in an annotation, and all annotations of an object together are limited to 256 KiB.
+/// manifest in an annotation. All annotations of an object together are limited to 256 KiB.
 const MAX_CLIENT_SIDE_APPLY_BYTES: usize = 128 << 10;
 
 /// An action that the dashboard's page requests from `skiffctl`.
@@ -36,7 +36,7 @@ enum Action {
     Undo { object: Value, revision: i64 },
     /// Forwards a local port to an entry of a Service's `spec.ports`.
     Open { namespace: String, name: String, port: Value },
-    /// Asks for the name of the cluster to which the dashboard is connected.
+    /// Asks for the name of the dashboard's cluster.
     Name,
 }
 
@@ -153,8 +153,8 @@ async fn apply_object(session: &Session, object: Value) -> anyhow::Result<(&'sta
 }
 
 /// Whether the dashboard has written this object with server-side apply before. If so, only the
-/// server knows the previous manifest, so only the server can remove the fields that a new manifest
-/// leaves out.
+/// server knows the previous manifest. Only the server can then remove the fields that a new
+/// manifest leaves out.
 fn was_applied_on_server(live: &Value) -> bool {
     let mut entries = live["metadata"]["managedFields"].as_array().into_iter().flatten();
     entries.any(|entry| entry["manager"] == FIELD_MANAGER && entry["operation"] == "Apply")

@@ -33,7 +33,7 @@ impl AccessCheck {
         Ok(Self { token: BASE64_URL_SAFE_NO_PAD.encode(bytes) })
     }
 
-    /// Accepts the request, or returns the status and the text with which to reject it.
+    /// Accepts the request, or returns the status and the text of its rejection.
     pub(super) fn authorize_request(
         &self,
         request: &Parts,

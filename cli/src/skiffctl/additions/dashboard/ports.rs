@@ -55,7 +55,7 @@ impl ForwardedPorts {
     }
 }
 
-/// The port of a Service to which a local port forwards its connections.
+/// A port of a Service. A local port forwards its connections to this port.
 struct ServiceBackend {
     session: Session,
     service: String,

@@ -90,8 +90,8 @@ fn patch_between(original: &FoundObject, later: &Value) -> (Value, &'static str)
     write::patch_between(&original.kind, &before, &after)
 }
 
-/// Describes the change by another client that `patch` would undo. Returns `None` if there is no
-/// such conflict.
+/// Describes the conflict if `patch` would undo a change by another client. Returns `None` if there
+/// is no such conflict.
 fn describe_conflict(original: &FoundObject, patch: &Value, live: &Value) -> Option<String> {
     if live["metadata"]["uid"] != original.object["metadata"]["uid"] {
         return Some(format!("{} was deleted and created again", original.type_and_name()));

@@ -7,8 +7,8 @@ use std::path::Path;
 use anyhow::Context;
 use regex::Regex;
 
-/// The name under which the Dockerfile is added to the build context. The Dockerfile is added
-/// separately, because it may be outside the build directory.
+/// The Dockerfile's name in the build context. The Dockerfile is added separately, because it may
+/// be outside the build directory.
 pub(super) const DOCKERFILE: &str = ".skiffctl.Dockerfile";
 const DOCKERIGNORE: &str = ".dockerignore";
 
@@ -116,9 +116,9 @@ impl IgnoreRules {
         decisive.is_some_and(|(_, excludes)| *excludes)
     }
 
-    /// In `.dockerignore`, a pattern that starts with `!` includes files again that other patterns
-    /// exclude. Returns whether such a pattern may match a path inside `dir`. If not, an ignored
-    /// directory is never opened, because it may be huge or belong to another user.
+    /// Returns whether a `!` pattern may match a path inside `dir`. In `.dockerignore`, such a
+    /// pattern brings back files that other patterns exclude. If no such pattern can match, an
+    /// ignored directory is never opened, because it may be huge or belong to another user.
     fn may_reinclude_files_inside(&self, dir: &str) -> bool {
         self.exception_prefixes.iter().any(|start| start.starts_with(dir) || dir.starts_with(start))
     }

@@ -1,5 +1,5 @@
-//! Implements `image`, which builds images, and loads, lists and removes them on the nodes without
-//! a registry.
+//! Implements `image`, which builds images. It also loads, lists and removes images on the nodes,
+//! without a registry.
 //!
 //! Requests go through the API server to each node's agent, so the command requires the permission
 //! for `nodes/proxy`. The command removes only the images that the user specifies. If a node fails,

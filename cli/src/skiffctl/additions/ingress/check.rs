@@ -133,8 +133,8 @@ async fn read_objects_from_cluster(session: &Session, input: &mut Input) -> anyh
             listed => input.objects.extend(listed?),
         }
     }
-    // Find out whether the cluster runs Skiff. If it does not, the user probably plans a migration,
-    // so the Ingresses are checked against the settings of a newly created Skiff cluster.
+    // Find out whether the cluster runs Skiff. If it does not, the user probably plans a migration.
+    // The Ingresses are then checked against the settings of a newly created Skiff cluster.
     input.is_foreign = !text(&session.get("/version").await?["gitVersion"]).contains("skiff");
     if !input.is_foreign {
         match session.get(&format!("/api/v1/namespaces/{NAMESPACE}")).await {

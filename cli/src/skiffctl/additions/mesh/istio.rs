@@ -21,8 +21,8 @@ const ESTABLISHED_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> {
     let desired = definitions();
     let kind = session.kind_of(&desired[0], true).await?;
-    // Read all CRDs first, so that the command fails before its first write if Skiff did not
-    // install one of them.
+    // Read all CRDs first. If Skiff did not install one of them, the command then fails before its
+    // first write.
     let mut revisions = Vec::new();
     for name in desired.iter().map(meta::name) {
         revisions.push(match session.get(&kind.object_path("", name)).await {

@@ -1,4 +1,4 @@
-//! Implements `mesh enable` and `mesh disable`, which change a namespace's mesh label and wait
+//! Implements `mesh enable` and `mesh disable`. They change a namespace's mesh label, and wait
 //! until its pods have joined or left the mesh.
 
 use anyhow::bail;

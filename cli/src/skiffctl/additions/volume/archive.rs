@@ -163,12 +163,12 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         provision_claim(session, name, requested_node, &nodes).await?;
     }
     let volume = find_volume(session, &args.claim).await?;
-    // Some of the volume's files may exist only as long as its pods run. Look for such files first,
-    // because the later checks may advise the user to stop a pod, which would erase them.
+    // Some of the volume's files may exist only as long as its pods run. Look for such files first.
+    // The later checks may advise the user to stop a pod, and that would erase these files.
     let endangered = Endangered::find(client, &volume).await?;
     let mut facts = Facts {
-        // The archive and the volume have not been inspected yet. Until then, assume the case in
-        // which an import would do the most harm: the archive is empty, and the volume has files.
+        // The archive and the volume have not been inspected yet. Until then, assume the most
+        // harmful case for an import: the archive is empty, and the volume has files.
         archive_has_files: false,
         volume_has_files: true,
         overwrite: args.overwrite,
@@ -206,8 +206,8 @@ pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow
         // volume.
         facts.overwrite &= preview.has_any_tar_entry();
         // An older agent cannot report whether the volume has files. Without `--overwrite`, the
-        // volume is then assumed to be empty. If that is wrong, no data is lost, because the agent
-        // itself refuses to replace files unless it is told to overwrite them.
+        // volume is then assumed to be empty. No data is lost if that is wrong. The agent itself
+        // refuses to replace files unless it is told to overwrite them.
         facts.volume_has_files = agent.has_files().await.unwrap_or(facts.overwrite);
         let files_kept_error = format!(
             "the volume already has files; {}",

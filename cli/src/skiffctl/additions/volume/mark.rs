@@ -3,9 +3,9 @@
 //! A command first sets an annotation on the PersistentVolume that marks it as being transferred.
 //! Then the command looks for pods that use the volume, and fails if it finds one.
 //!
-//! A node's agent reads the PersistentVolume after a pod is bound to its node, and does not start
-//! the pod if the annotation is set. Because of this order, no pod is missed: either the agent sees
-//! the annotation, or the command sees the pod.
+//! A node's agent reads the PersistentVolume after a pod is bound to its node. If the annotation is
+//! set, the agent does not start the pod. Because of this order, no pod is missed: either the agent
+//! sees the annotation, or the command sees the pod.
 
 use anyhow::{anyhow, bail, ensure};
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -18,7 +18,7 @@ use crate::skiffctl::shared::connect::warn;
 use crate::volumes::{Endangered, shown, unmark, update, wait_for_removed_pods};
 pub(super) use crate::volumes::{attempt, is_running, pods_of};
 
-/// The error that means that the user pressed Ctrl-C.
+/// This error means that the user pressed Ctrl-C.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(super) struct Interrupted;

@@ -1,9 +1,9 @@
 //! Implements `volume move` and `volume cancel`.
 //!
-//! A move has four steps. It sets the transfer annotation, lets the new node copy the data, points
-//! the PersistentVolume to the new node in one write, and deletes the old data. The
-//! PersistentVolume always refers to a node that has all the data, and lists every other copy. So
-//! any process may crash at any step, and repeating the command finishes the move.
+//! A move has four steps. First, it sets the transfer annotation. Second, the new node copies the
+//! data. Third, one write points the PersistentVolume to the new node. Fourth, the old data is
+//! deleted. The PersistentVolume always refers to a node that has all the data, and lists every
+//! other copy. So any process may crash at any step, and repeating the command finishes the move.
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
@@ -264,8 +264,8 @@ async fn change_node_of_pending_restore(
              in the meantime; try again"
         );
         // With the annotation `RESTORE_ON`, the restore goes ahead even if other nodes have files
-        // of the volume. Set it only in two cases: the user has named this volume explicitly
-        // instead of using `--from`, or `target` is already the volume's node.
+        // of the volume. So set it only if the user has named this volume explicitly instead of
+        // using `--from`, or if `target` is already the volume's node.
         if is_named || is_home(latest, target) {
             latest.annotations_mut().insert(RESTORE_ON.to_owned(), target.name_any());
         }
@@ -377,8 +377,8 @@ async fn remove_leftover_volume_copies(
         let removed = async {
             if let Ok(node) = node_named(nodes, holder) {
                 // Delete this copy only if it is empty, or if the volume's own node has the files.
-                // That node may have lost them. Or, after the restore of an older backup, the
-                // PersistentVolume may point to a node from which the files were moved away.
+                // That node may have lost them. Or the files were moved away from that node, and
+                // the PersistentVolume points there because an older backup was restored.
                 let home_agent = Agent::new(client, home_among(&volume, nodes)?, &volume)?;
                 let copy_agent = Agent::new(client, node, &volume)?;
                 let is_spare = home_agent.has_files().await? || !copy_agent.has_files().await?;

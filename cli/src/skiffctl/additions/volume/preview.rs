@@ -14,8 +14,8 @@ use crate::volumes::replacement::tar_has_files;
 /// A stream with a tar archive, which may be compressed with gzip.
 pub(super) type Archive = Box<dyn AsyncRead + Unpin>;
 
-/// The number of bytes at the start of an archive that `volume import` inspects before it sends the
-/// archive. A longer archive is always assumed to contain files.
+/// `volume import` inspects this many bytes at the start of an archive before it sends the archive.
+/// A longer archive is always assumed to contain files.
 const MAX_PREVIEW_BYTES: u64 = 256 << 10;
 /// The size of each block in a tar archive. A member's header is one block.
 const TAR_BLOCK_BYTES: usize = 512;

@@ -33,8 +33,9 @@ pub(crate) async fn fetch_diagnosis(
     Ok(serde_json::from_value(session.get(&path).await?)?)
 }
 
-/// Returns the pod whose scheduling `why` explains: the traced pod itself, or else the pod in the
-/// worst state. Returns `None` if the trace has no pod, or if only other objects have failed.
+/// Chooses the pod for the scheduling explanation of `why`. This is the traced pod itself, or else
+/// the pod in the worst state. Returns `None` if the trace has no pod, or if only other objects
+/// have failed.
 pub(crate) fn most_relevant_pod(trace: &Trace) -> Option<&str> {
     let steps = trace
         .steps
@@ -76,8 +77,8 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     format!("{text}{}\n", escape_controls(&trace.summary))
 }
 
-/// Formats an object's conditions as a table, for objects that have no trace, such as a node or a
-/// namespace. Returns `None` if the object has no conditions.
+/// Formats an object's conditions as a table. This is for objects without a trace, such as a node
+/// or a namespace. Returns `None` if the object has no conditions.
 pub(crate) fn render_conditions_table(object: &Value) -> Option<String> {
     let fields = ["type", "status", "reason", "message"];
     let row = |condition: &Value| {

@@ -1,4 +1,4 @@
-//! The `apply view-last-applied` command prints the manifest that an object was last applied from.
+//! The `apply view-last-applied` command prints an object's last applied manifest.
 
 use anyhow::Context;
 use clap::Subcommand;

@@ -2,9 +2,9 @@
 //! manifests.
 //!
 //! It uses a three-way merge of the last applied manifest, the new manifest and the live object. An
-//! annotation on the object stores the last applied manifest. As a result, a field that was removed
-//! from the file is also removed from the object, while fields that other clients have set are
-//! kept. With `--server-side`, the server does the merge instead.
+//! annotation on the object stores the last applied manifest. As a result, removing a field from
+//! the file also removes it from the object. Fields that other clients have set are kept. With
+//! `--server-side`, the server does the merge instead.
 
 mod last_applied;
 mod prune;

@@ -1,8 +1,8 @@
 //! Server-side apply (`apply --server-side`): the server merges the manifest into the object, and
 //! records the field manager of each field.
 //!
-//! Fields from an earlier client-side apply belong to another field manager, so removing such a
-//! field from the file would not delete it from the object. Like `kubectl`, this module therefore
+//! Fields from an earlier client-side apply belong to another field manager. Removing such a field
+//! from the file would not delete it from the object. Like `kubectl`, this module therefore
 //! transfers these fields to the new manager after the apply has succeeded. A second apply then
 //! deletes the fields that are no longer in the file.
 

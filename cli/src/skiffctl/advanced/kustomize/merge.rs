@@ -49,8 +49,8 @@ pub(super) fn strategic_merge(
     Ok(fields.into())
 }
 
-/// Returns the value into which `patch` is merged, which depends on the `$patch` directive: `old`
-/// for `merge`, and `null` for `replace`. Returns `None` for `delete`.
+/// Returns the base value for merging `patch`. It depends on the `$patch` directive: `old` for
+/// `merge`, and `null` for `replace`. Returns `None` for `delete`.
 fn value_to_merge_patch_into(old: Value, patch: &Value) -> anyhow::Result<Option<Value>> {
     match patch["$patch"].as_str() {
         None | Some("merge") => Ok(Some(old)),

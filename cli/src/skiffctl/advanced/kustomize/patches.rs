@@ -1,8 +1,8 @@
 //! Applies the patches of a kustomization. A patch is either a strategic merge patch or a list of
 //! JSON patch operations.
 //!
-//! Unlike in kubectl, a patch that has a target needs no kind or name, and a `null` in such a patch
-//! removes a label or an annotation.
+//! Unlike in kubectl, a patch with a target needs no kind or name. Also unlike in kubectl, a `null`
+//! in such a patch removes a label or an annotation.
 
 use std::path::Path;
 
@@ -38,8 +38,8 @@ pub(super) fn apply_patches(
         let entry_name = || non_empty_string(&entry["path"]).unwrap_or(field).to_owned();
         let content = read_patch_text(directory, entry, field).with_context(entry_name)?;
         let explain = |error| add_yaml_hint_to_error(&content, error).context(entry_name());
-        // Give an inline patch its own source name, because its line numbers count from the start
-        // of the patch, not from the start of the file.
+        // Give an inline patch its own source name. Its line numbers count from the start of the
+        // patch, not from the start of the file.
         let name = match non_empty_string(&entry["path"]) {
             Some(path) => directory.join(path).display().to_string(),
             None => format!("an inline patch in {}", directory.display()),
@@ -52,10 +52,9 @@ pub(super) fn apply_patches(
                 find_patch_targets(&patch, &entry["target"], resources).map_err(explain)?
             {
                 resources[target_index].origin.add_patch(source.origin(index, 0));
-                // A JSON patch may rename the object. Record the old name, so that fields of other
-                // objects that use this name can be updated later. Skip this step for
-                // `patchesJson6902`, because Kustomize does not update the other objects in that
-                // case.
+                // A JSON patch may rename the object. Record the old name, so that references to it
+                // in other objects can be updated later. Skip this step for `patchesJson6902`,
+                // because Kustomize does not update the other objects in that case.
                 if patch.is_array() && field == "patches" {
                     resources[target_index].remember_name_and_namespace();
                 }

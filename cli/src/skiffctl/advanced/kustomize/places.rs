@@ -1,5 +1,5 @@
-//! Lists the fields in which objects refer to other objects or repeat labels. These are the same
-//! fields that Kustomize knows.
+//! Lists the fields where objects refer to other objects or repeat labels. Kustomize knows the same
+//! fields.
 //!
 //! A path here is a JSON pointer without list indexes, so it covers every item of a list. If a kind
 //! is written as `GROUP/KIND`, custom resources with the same kind name in another group do not
@@ -190,8 +190,8 @@ pub(super) fn for_each_reference(object: &mut Value, edit: &mut impl FnMut(&str,
     }
 }
 
-/// Returns the path of the object's pod spec. Returns `None` if the object has no pod spec in which
-/// Kustomize updates references to `referenced_kind`.
+/// Returns the path of the object's pod spec. Returns `None` if the object has no pod spec, or if
+/// Kustomize does not update references to `referenced_kind` in it.
 fn pod_spec_path(object: &Value, referenced_kind: &str) -> Option<&'static str> {
     match (text(&object["kind"]), matches!(referenced_kind, "ConfigMap" | "Secret")) {
         ("Pod", _) => Some("spec"),

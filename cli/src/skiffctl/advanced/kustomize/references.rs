@@ -1,8 +1,9 @@
 //! A kustomization can rename objects or move them to another namespace. This module updates the
-//! fields in which other objects refer to them, such as the name of a ConfigMap in a pod's volume.
+//! references to them in other objects, such as the name of a ConfigMap in a pod's volume.
 //!
-//! Unlike in kubectl, the subject of a role binding and the target of an autoscaler are updated
-//! only if their `kind` field matches the kind of the changed object.
+//! Some references are updated only if their `kind` field matches the kind of the changed object.
+//! These are the subject of a role binding and the target of an autoscaler. This differs from
+//! kubectl.
 
 use anyhow::bail;
 use serde_json::Value;
@@ -12,8 +13,8 @@ use super::non_empty_string;
 use super::places::{SCALABLE_KINDS, for_each_reference, has_kind_in};
 use super::resource::{Resource, group_and_version};
 
-/// Updates every field in `resources` that refers to an object whose name or namespace a
-/// kustomization has changed. Call this function only after all objects have their final names.
+/// Updates every reference in `resources` to an object whose name or namespace was changed by a
+/// kustomization. Call this function only after all objects have their final names.
 pub(super) fn update_references(resources: &mut [Resource]) -> anyhow::Result<()> {
     for index in 0..resources.len() {
         let referrer = &resources[index];
@@ -67,8 +68,8 @@ fn find_resources_matching_reference<'a>(
         })
         .collect();
     if let Some(namespace) = reference["namespace"].as_str() {
-        // Prefer resources that had this namespace in their original file over resources that a
-        // kustomization moved into this namespace.
+        // Prefer resources that had this namespace in their original file. Resources that a
+        // kustomization moved into this namespace come second.
         let had_namespace_originally =
             |resource: &Resource| resource.original_id().namespace == namespace;
         if resources
@@ -80,9 +81,9 @@ fn find_resources_matching_reference<'a>(
             candidates.retain(|resource| resource.id().namespace == namespace);
         }
     }
-    // The reference may still match several objects. Keep only the objects that were changed by the
-    // same kustomizations as the object that contains the reference. To recognize these objects,
-    // compare the name prefixes and suffixes that the kustomizations added.
+    // The reference may still match several objects. Keep only those that went through the same
+    // kustomizations as the referring object. To recognize these objects, compare the name prefixes
+    // and suffixes that the kustomizations added.
     for is_strict in [false, true] {
         let affixes_match = |of_referrer: &[String], of_candidate: &[String]| {
             (of_referrer.ends_with(of_candidate) || of_candidate.ends_with(of_referrer))

@@ -117,9 +117,9 @@ fn matches_labels_and_annotations(
 /// Returns whether `target` selects the resource. `target` is an item of `replacements[].targets`
 /// in a kustomization, and has selectors in its fields `select` and `reject`.
 ///
-/// Each selector makes two checks: one of the group, version, kind, name and namespace, and one of
-/// the labels and annotations. The resource must pass both checks of `select`. It is excluded if it
-/// matches either check of a `reject` selector.
+/// Each selector makes two checks. The first covers the group, version, kind, name and namespace.
+/// The second covers the labels and annotations. The resource must pass both checks of `select`. It
+/// is excluded if it matches either check of a `reject` selector.
 fn is_selected_by_target(resource: &Resource, target: &Value) -> anyhow::Result<bool> {
     let match_criteria = |selector: &Value| {
         anyhow::Ok([
@@ -201,9 +201,9 @@ fn write_target_fields(
         path.contains("metadata.labels.") || path.contains("metadata.annotations.");
     for field in fields {
         let parts = split_at_delimiter(field, options)?;
-        // Copy the new value into the field without converting it in two cases: the field contains
-        // a list or a mapping, or the field is `null` and the new value is a list or a mapping.
-        // Neither case applies if the options set a delimiter.
+        // In two cases, copy the new value into the field without converting it. In the first, the
+        // field contains a list or a mapping. In the second, the field is `null` and the new value
+        // is a list or a mapping. Neither case applies if the options set a delimiter.
         let is_replaced_whole = parts.is_none()
             && (scalar_as_text(field).is_none()
                 || field.is_null() && scalar_as_text(value).is_none());

@@ -13,7 +13,7 @@ use skiff_api::untyped::text;
 use super::non_empty_string;
 use crate::skiffctl::shared::origin::ManifestLocation;
 
-/// The annotation that marks objects that are needed only during the build and are left out of the
+/// This annotation marks objects that are needed only during the build. They are left out of the
 /// output.
 const LOCAL_CONFIG_ANNOTATION: &str = "config.kubernetes.io/local-config";
 
@@ -25,8 +25,8 @@ pub(super) struct Resource {
     /// The kind, namespace and name that the object had before each change by a kustomization,
     /// oldest first. The first entry has the values from the object's manifest file.
     pub(super) earlier_ids: Vec<ResourceId>,
-    /// The prefixes that kustomizations added to the object's name, in the order in which they were
-    /// added. Together with the suffixes, they show which kustomizations have changed the object.
+    /// The prefixes that kustomizations added to the object's name, from the first added to the
+    /// last. Together with the suffixes, they show which kustomizations have changed the object.
     pub(super) prefixes: Vec<String>,
     pub(super) suffixes: Vec<String>,
     /// Whether a hash is appended to the object's name at the end of the build.
@@ -119,8 +119,9 @@ pub(super) fn group_and_version(object: &Value) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// Returns the index of the resource that a patch or a generated object refers to by its current or
-/// an earlier name. Returns `None` if no resource matches, and an error if several resources match.
+/// Returns the index of the resource that a patch or a generated object refers to. The reference
+/// may use the resource's current name or an earlier name. Returns `None` if no resource matches,
+/// and an error if several resources match.
 pub(super) fn find_resource_index(
     resources: &[Resource],
     wanted: &Value,

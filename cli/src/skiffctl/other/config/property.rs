@@ -66,10 +66,10 @@ fn edit_context_cluster_or_user(
         if value.is_some() {
             bail!("{property:?} has to end with one of these fields: {fields}");
         }
-        // The argument of `config unset` does not end in a known field, so treat it as a whole
-        // context, cluster or user to remove, as in `users.jane`. If the argument is an existing
-        // name followed by a misspelt field, as in `users.jane.tokn`, the removal fails with an
-        // error.
+        // The argument of `config unset` does not end in a known field. So treat it as a whole
+        // context, cluster or user to remove, as in `users.jane`. The removal fails with an error
+        // if the argument is an existing name followed by a misspelt field, as in
+        // `users.jane.tokn`.
         let is_named = |entry: &&Value| {
             entry["name"]
                 .as_str()

@@ -113,7 +113,7 @@ fn slice_bounds(range: &[Value], length: usize) -> (usize, usize) {
     (bound(0).unwrap_or(0), bound(1).unwrap_or(length))
 }
 
-/// Joins values as Go's `print` does, with a space between two neighbours only if neither is a
+/// Joins values as Go's `print` does: two neighbours are separated by a space only if neither is a
 /// string. If `always_space` is set, all values are separated by spaces, as in `println`.
 fn join_operands(values: &[Value], always_space: bool) -> String {
     let mut text = String::new();

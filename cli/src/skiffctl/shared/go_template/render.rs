@@ -13,8 +13,8 @@ pub(super) fn render(nodes: &[TemplateNode], root: &Value) -> anyhow::Result<Str
     Ok(scope.output)
 }
 
-/// Says how a Go template continues after a section of it was rendered: normally, or with a
-/// `{{break}}` or `{{continue}}` of the enclosing `{{range}}` loop.
+/// Says how a Go template continues after one of its sections was rendered. It continues normally,
+/// or with a `{{break}}` or `{{continue}}` of the enclosing `{{range}}` loop.
 #[derive(PartialEq)]
 enum LoopControl {
     Normal,

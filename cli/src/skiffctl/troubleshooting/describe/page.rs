@@ -14,8 +14,8 @@ use crate::skiffctl::shared::output;
 use crate::skiffctl::shared::tabs;
 use crate::skiffctl::shared::target;
 
-/// If an annotation is longer than this, its value is printed on separate lines below its key, and
-/// longer lines are cut.
+/// If an annotation is longer than this, its value is printed on separate lines below its key.
+/// Lines that are longer than this are cut.
 const MAX_ANNOTATION_LENGTH: usize = 140;
 
 /// The text that `describe` prints for one object. Tabs in the text align the values of
@@ -107,8 +107,8 @@ impl Page {
         put!(self, level, "{}", titles.replace(|c: char| c != '\t', "-"));
     }
 
-    /// Writes the object's phase. If the object is terminating, writes for how long it has been
-    /// terminating instead.
+    /// Writes the object's phase. For a terminating object, writes instead how long it has been
+    /// terminating.
     pub(super) fn write_status(&mut self, object: &Value) {
         match &object["metadata"]["deletionTimestamp"] {
             Value::Null => put!(self, 0, "Status:\t{}", value_text(&object["status"]["phase"])),

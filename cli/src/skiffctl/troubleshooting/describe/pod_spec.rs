@@ -277,8 +277,8 @@ pub(super) fn write_volumes(page: &mut Page, indent: &str, spec: &Value) {
     }
 }
 
-/// One line in the description of a volume source: the line's title, the field to show, and the
-/// text to show if the field is missing.
+/// One line in the description of a volume source. It has the line's title, the field to show, and
+/// the text to show if the field is missing.
 type VolumeSourceLine = (&'static str, &'static str, &'static str);
 
 /// Writes the source of a pod's volume or of a PersistentVolume, such as a host path or a CSI

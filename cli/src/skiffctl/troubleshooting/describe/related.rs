@@ -9,7 +9,7 @@ use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::target::{self, FoundObject};
 
-/// The object that is being described, and the session with which related objects are read.
+/// The object that is being described, and the session for reading related objects.
 pub(super) struct RelatedObjects<'a> {
     pub(super) session: &'a Session,
     pub(super) found: &'a FoundObject,

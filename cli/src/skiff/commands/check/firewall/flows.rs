@@ -11,8 +11,8 @@ use skiff_ip::{Cidrs, Family};
 use skiff_pod_network::firewall::Packet;
 use skiff_pod_network::{PROBE_PORT, TUNNEL_PORT};
 
-/// The firewall check tests all kinds of traffic only for this many of the cluster's other
-/// machines. For the remaining machines, it tests only the ports that need a separate firewall rule
+/// The firewall check tests all kinds of traffic for at most this many other machines of the
+/// cluster. For the remaining machines, it tests only the ports that need a separate firewall rule
 /// for each machine.
 const MAX_FULLY_CHECKED_PEERS: usize = 16;
 
@@ -59,8 +59,8 @@ pub(super) enum AcceptRule {
     Replies,
 }
 
-/// The source or destination of a packet: the interface that leads to an address, and that address.
-/// The interface is `None` if the address belongs to this machine.
+/// The source or destination of a packet, as an interface and an address. The interface leads to
+/// the address, and is `None` if the address belongs to this machine.
 type PacketEnd<'a> = (Option<&'a str>, IpAddr);
 
 /// Lists all flows that this machine needs, including their replies.
@@ -198,9 +198,9 @@ fn traffic_between_machines(
     needed.chain(inner).collect()
 }
 
-/// Lists the ICMPv6 packets of neighbour discovery that the firewall must allow: solicitations
-/// (type 135) and advertisements (type 136), in both directions. Unlike IPv4's ARP packets, they
-/// are filtered by the firewall's IP rules.
+/// Lists the ICMPv6 packets of neighbour discovery that the firewall must allow. These are
+/// solicitations (type 135) and advertisements (type 136), in both directions. Unlike IPv4's ARP
+/// packets, they are filtered by the firewall's IP rules.
 fn ipv6_neighbour_discovery_traffic(
     this_host: PacketEnd<'_>,
     peer: PacketEnd<'_>,

@@ -1,5 +1,5 @@
-//! Connects to a Service in a lab (a test cluster on this computer) along the same path as a real
-//! client.
+//! Connects to a Service in a lab along the same path as a real client. A lab is a test cluster on
+//! this computer.
 //!
 //! A connection goes from the bridge between the lab's machines to a node port. If the Service has
 //! no node port, it goes from a node to the cluster IP. So the nodes' rules balance, refuse and
@@ -51,7 +51,7 @@ pub(super) struct ServiceDialler {
     cache: Mutex<HashMap<Target, ResolvedServicePort>>,
 }
 
-/// The addresses and nodes through which one port of a Service can be reached.
+/// The addresses and nodes that lead to one port of a Service.
 #[derive(Clone)]
 pub(super) struct ResolvedServicePort {
     cluster_ip: IpAddr,
@@ -159,8 +159,8 @@ impl ServiceDialler {
         &self,
         target: &Target,
     ) -> anyhow::Result<Option<ResolvedServicePort>> {
-        // Validate the names. They may come from any user of the host, and they become part of a
-        // URL that is requested with the administrator's rights.
+        // Validate the names, because they may come from any user of the host. They become part of
+        // a URL that is requested with the administrator's rights.
         for name in [&target.namespace, &target.service] {
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
             ensure!(

@@ -168,8 +168,8 @@ where
 type OpenPort = (u16, AbortOnDropHandle<()>);
 
 struct ForwardedPorts {
-    /// The host's network namespace, in which the listening ports are opened. This process itself
-    /// runs in another namespace, which contains the bridge that connects the lab's machines.
+    /// The host's network namespace, where the listening ports are opened. This process itself runs
+    /// in another namespace, which contains the bridge between the lab's machines.
     host: File,
     masters: LoadBalancer,
     dialler: Arc<ServiceDialler>,
@@ -237,8 +237,8 @@ impl ForwardedPorts {
         self.save_open_ports(&open).map(|()| number)
     }
 
-    /// Closes the ports of deleted Services. This runs only when a new port cannot be opened, so
-    /// that a Service that is deleted and created again keeps its address.
+    /// Closes the ports of deleted Services. This runs only when a new port cannot be opened. So a
+    /// Service keeps its address if it is deleted and created again.
     async fn close_unused(&self, open: &mut BTreeMap<Target, OpenPort>) -> anyhow::Result<()> {
         let existing = self.dialler.list_all_targets().await?;
         let is_unused =

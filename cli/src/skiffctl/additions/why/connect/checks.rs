@@ -23,9 +23,9 @@ use crate::skiffctl::shared::errors;
 
 /// The maximum number of endpoints whose sockets are checked.
 const MAX_CHECKED_SOCKETS: usize = 12;
-/// The timeout for fetching a node's counters of the packets that NetworkPolicies have allowed or
-/// denied. It is short, because `why connect` can tell without them whether a connection is
-/// allowed.
+/// The timeout for fetching a node's packet counters. They count the packets that NetworkPolicies
+/// have allowed or denied. The timeout is short, because `why connect` can tell without the
+/// counters whether a connection is allowed.
 const COUNTERS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The NetworkPolicy packet counters of each node that responded, by node name.
@@ -166,8 +166,8 @@ impl ConnectionExplainer<'_> {
         }
     }
 
-    /// Fetches the packet counters from the nodes of the client and the servers. Only the nodes of
-    /// pods that a NetworkPolicy isolates are queried.
+    /// Fetches the packet counters from the nodes of the client and the servers. A node is queried
+    /// only if a NetworkPolicy isolates its pod.
     pub(super) async fn fetch_packet_counters(
         &self,
         servers: &[SocketAddr],

@@ -1,5 +1,5 @@
-//! Finds the IP addresses and ports that a pod reaches when it connects to `HOST:PORT`. This module
-//! resolves names as cluster DNS does, and replaces a Service by its endpoints.
+//! Finds the IP addresses and ports behind a pod's connection to `HOST:PORT`. This module resolves
+//! names as cluster DNS does, and replaces a Service by its endpoints.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -14,11 +14,11 @@ use super::answer::ConnectionReport;
 use super::{ConnectionExplainer, Destination};
 use crate::skiffctl::shared::connect::Session;
 
-/// The maximum length of a chain of ExternalName Services that is followed.
+/// The maximum number of ExternalName Services that are followed in one chain.
 const MAX_ALIASES: usize = 5;
 
-/// The result of resolving a `HOST:PORT` for a client pod: the addresses that the pod would reach,
-/// and the kind of DNS query that it would send first.
+/// The result of resolving a `HOST:PORT` for a client pod. It has the addresses that the pod would
+/// reach, and the kind of DNS query that the pod would send first.
 pub(super) struct ResolvedDestination {
     /// The addresses that the client would reach, such as those of the pods behind a Service. The
     /// list is empty for a host name outside the cluster.
@@ -241,8 +241,8 @@ impl ConnectionExplainer<'_> {
     }
 }
 
-/// Returns the possible meanings of a DNS name, each as an optional pod host name, a Service name
-/// and a namespace. Short names have a meaning only if `uses_search_domains` is true.
+/// Returns the possible meanings of a DNS name. Each has three parts: an optional pod host name, a
+/// Service name and a namespace. Short names have a meaning only if `uses_search_domains` is true.
 fn dns_name_interpretations<'a>(
     labels: &[&'a str],
     client_namespace: &'a str,
