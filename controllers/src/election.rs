@@ -149,8 +149,8 @@ impl Election {
         }
     }
 
-    /// Takes the Lease if Skiff is a candidate in the leader election. Releases the Lease if Skiff
-    /// is not a candidate, because `--without` has disabled its scheduler or controllers. Call this
+    /// Takes the Lease if Skiff is a candidate in the leader election, and releases it otherwise.
+    /// Skiff is not a candidate if `--without` has disabled its scheduler or controllers. Call this
     /// only if no external component holds the Lease.
     async fn ensure_lease(&self, observed: &mut Lease) -> kube::Result<()> {
         let desired = self.plan_lease(observed, jiff::Timestamp::now());

@@ -28,10 +28,10 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
 const EVENT_LIFETIME: Duration = Duration::from_secs(3600);
-/// The time for which a CertificateSigningRequest is kept after it was issued, denied or marked as
+/// The time that a CertificateSigningRequest is kept after it was issued, denied or marked as
 /// failed.
 const FINISHED_CSR_LIFETIME: Duration = Duration::from_secs(3600);
-/// The time for which a CertificateSigningRequest is kept while it waits for approval or for its
+/// The time that a CertificateSigningRequest is kept while it waits for approval or for its
 /// certificate.
 const PENDING_CSR_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -101,8 +101,8 @@ impl<K: ExpiringObject> ExpiryController<K> {
     /// Creates the controller and its work queue, and subscribes the queue to the cache `objects`.
     pub(crate) fn new(context: &Context, objects: &Cache<K>) -> (Arc<Self>, Queue<Key>) {
         let queue = Queue::new();
-        // Add each object to the work queue for the time at which it expires. `queue.watches` is
-        // not used, because it would run the controller immediately after every change.
+        // Schedule each object in the work queue for its expiry time. `queue.watches` is not used,
+        // because it would run the controller immediately after every change.
         let tx = queue.clone();
         objects.subscribe(move |_, new| {
             let Some(object) = new else { return };

@@ -10,7 +10,7 @@
 //! If a pod has not terminated yet, its phase is first set to `Failed`.
 //!
 //! After a Node was deleted, its agent may register again and keep its pods. Pods are therefore
-//! deleted only after their Node has been missing for a while, and only if the API server confirms
+//! deleted only after their Node has been missing for a while. The API server must also confirm
 //! that the Node does not exist.
 
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// Taint with which an administrator marks a node that will not come back.
+/// An administrator uses this taint to mark a node that will not come back.
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// The time to wait before the pods of a missing Node are deleted. Kubernetes uses the same value.
@@ -202,7 +202,7 @@ fn plan_pod_deletion(pod: &Pod, node: Option<&Node>, node_gone: bool) -> Option<
 }
 
 /// Returns the terminated pods that must be deleted so that only `limit` of them remain. Pods that
-/// their node has evicted or rejected are chosen first, so that a failing workload does not cause
+/// their node has evicted or rejected are chosen first. This keeps a failing workload from causing
 /// the loss of other pods' logs. After them, the oldest pods are chosen.
 fn plan_surplus_terminated_pods(pods: Vec<Arc<Pod>>, limit: usize) -> Vec<Arc<Pod>> {
     let mut terminated: Vec<Arc<Pod>> = pods

@@ -9,8 +9,8 @@
 //! account, or may show an earlier account of the same name.
 //!
 //! A Secret is deleted only if the API server does not have its ServiceAccount, or if that account
-//! has another uid. In addition, the Secret must be unchanged, and it must either contain the
-//! cluster's CA or have been created while this master was the leader.
+//! has another uid. In addition, the Secret must be unchanged. It must also either contain the
+//! cluster's CA, or have been created while this master was the leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,8 +36,8 @@ const COMPONENT: &str = "serviceaccount-token-controller";
 /// The annotation of a Secret that contains the uid of its ServiceAccount. The uid distinguishes
 /// the account from earlier accounts of the same name.
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
-/// The time for which a new Secret waits for its ServiceAccount. A manifest may list the Secret
-/// before the account.
+/// The time that a new Secret waits for its ServiceAccount. A manifest may list the Secret before
+/// the account.
 const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct TokenSecrets {
@@ -113,9 +113,9 @@ fn plan_token_secret<'a>(
         }
         Some(account) => TokenSecretPlan::Fill(account),
         // The Secret's ServiceAccount does not exist. Older Skiff versions never deleted a token
-        // Secret in that case, and users may have stored their own data in it. So only warn if the
-        // Secret lacks the cluster's CA certificate, unless the Secret was created after this
-        // controller started.
+        // Secret in that case, and users may have stored their own data in it. So if the Secret
+        // lacks the cluster's CA certificate, only warn. The exception is a Secret that was created
+        // after this controller started.
         None if !has_ca
             && !(started..=skiff_clock::later(now, ACCOUNT_TIMEOUT)).contains(&created) =>
         {
@@ -201,8 +201,8 @@ impl TokenSecrets {
         (Arc::new(Self { context: context.clone(), issue, started: Instant::now() }), queue)
     }
 
-    /// Returns a copy of the Secret in which the missing token and namespace are filled in, and
-    /// which contains the cluster's CA.
+    /// Returns a copy of the Secret with the cluster's CA. A missing token and namespace are filled
+    /// in.
     fn filled_secret(&self, secret: &Secret, account: &ServiceAccount) -> Result<Secret, Error> {
         let mut desired = secret.clone();
         let data = desired.data.get_or_insert_default();

@@ -26,10 +26,9 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::NextReconcile;
 
-/// The time for which the pods of the gateway or the mesh keep running after they were last needed.
-/// The pods use this time to remove what they wrote into the status of objects, such as routes.
-/// Also, the pods do not have to restart if a user deletes such an object and creates it again at
-/// once.
+/// The time that the pods of the gateway or the mesh keep running after they were last needed. The
+/// pods use this time to remove what they wrote into the status of objects, such as routes. Also,
+/// the pods do not have to restart if a user deletes such an object and creates it again at once.
 const UNUSED_DELETION_DELAY: Duration = Duration::from_secs(5);
 
 /// The annotation of the pod template that lists the Skiff versions of all nodes. Each pod runs the
@@ -42,13 +41,13 @@ const VERSIONS_ANNOTATION: &str = "skiff.dev/versions";
 /// account therefore needs new pods.
 const ACCOUNT_UID_ANNOTATION: &str = "skiff.dev/account-uid";
 
-/// The fields of a pod's spec that decide on which nodes the pod runs. An administrator's changes
-/// to these fields are copied into Skiff's template before it is applied. Otherwise server-side
-/// apply would replace the lists in these fields completely.
+/// The fields of a pod's spec that choose the pod's nodes. An administrator's changes to these
+/// fields are copied into Skiff's template before it is applied. Otherwise server-side apply would
+/// replace the lists in these fields completely.
 const PLACEMENT_FIELDS: [&str; 3] = ["affinity", "nodeSelector", "tolerations"];
 
-/// The [`PLACEMENT_FIELDS`] in which the DaemonSet differs from Skiff's template. A field that was
-/// removed has the value null.
+/// The [`PLACEMENT_FIELDS`] that differ between the DaemonSet and Skiff's template. A field that
+/// was removed has the value null.
 type PlacementOverrides = Map<String, Value>;
 
 /// Manages one DaemonSet and the ServiceAccount of the same name. The API server binds a role to
@@ -60,7 +59,7 @@ pub(crate) struct ManagedDaemonSet {
     unused_since: Mutex<Option<Instant>>,
 }
 
-/// The pod template and the optional Secret from which Skiff builds a DaemonSet. The gateway and
+/// The pod template and the optional Secret that Skiff uses to build a DaemonSet. The gateway and
 /// the mesh each provide their own.
 pub(crate) struct DaemonSetTemplates {
     pub(crate) template: Value,
@@ -71,8 +70,8 @@ pub(crate) struct DaemonSetTemplates {
 
 impl ManagedDaemonSet {
     /// Creates the manager of the DaemonSet `name`. It adds `name` to the work queue `queue`
-    /// whenever the DaemonSet may need an update. That is the case when the DaemonSet, its
-    /// ServiceAccount, its namespace or the version of a node changes.
+    /// whenever the DaemonSet may need an update. That is the case after a change to the DaemonSet,
+    /// its ServiceAccount, its namespace or a node's version.
     pub(crate) fn new(
         name: &'static str,
         objects: fn() -> DaemonSetTemplates,
@@ -342,8 +341,8 @@ fn distinct_agent_versions(nodes: &[Arc<Node>]) -> String {
     Vec::from_iter(versions).join(",")
 }
 
-/// Returns true if the DaemonSet was written for a Skiff version that no node runs any more, or for
-/// a ServiceAccount that has been replaced.
+/// Returns true if the DaemonSet was written for a Skiff version that no node runs any more. Also
+/// returns true if it was written for a ServiceAccount that has been replaced.
 fn is_outdated(daemon_set: &DaemonSet, versions: &str, account: &str) -> bool {
     let is_gone = |written: &str| versions.split(',').all(|version| version != written);
     template_annotation(daemon_set, VERSIONS_ANNOTATION)

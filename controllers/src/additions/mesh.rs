@@ -20,8 +20,7 @@ use crate::framework::pods;
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// The maximum time for which a mesh proxy keeps serving its open connections after it was
-/// replaced.
+/// The maximum time that a replaced mesh proxy keeps serving its open connections.
 const DRAIN_SECONDS: u32 = 3600;
 
 pub(crate) struct MeshController {
@@ -69,8 +68,8 @@ impl Controller for MeshController {
         let caches = &self.context.caches;
         let is_used = caches.pods.all().iter().any(|pod| needs_mesh(pod, &caches.namespaces));
         // An annotation on the mesh's namespace tells the gateway that the mesh is running. Set it
-        // before the mesh proxies start, so that the gateway knows about the mesh before any pod
-        // joins the mesh.
+        // before the mesh proxies start. The gateway then knows about the mesh before any pod joins
+        // it.
         self.ensure_mesh_running_annotation(is_used || self.daemon.cached_daemon_set().is_some())
             .await?;
         self.daemon.ensure_deployed_while_used(is_used).await
@@ -78,7 +77,7 @@ impl Controller for MeshController {
 }
 
 /// Returns true if the pod needs the mesh proxy. A pod that leaves the mesh still needs the proxy
-/// while its traffic is captured, and it keeps its mesh condition for that long.
+/// while its traffic is captured. The pod keeps its mesh condition during that time.
 fn needs_mesh(pod: &Pod, namespaces: &Cache<Namespace>) -> bool {
     let namespace = namespaces.get(&Key::new("", meta::namespace(&pod.metadata)));
     !pods::is_terminal(pod)

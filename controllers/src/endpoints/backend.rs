@@ -41,13 +41,13 @@ pub(crate) struct Backend {
     pub(crate) ports: Vec<BackendPort>,
     /// True if the pod's `Ready` condition is true. A terminating pod can still be serving.
     pub(crate) serving: bool,
-    /// The time at which the pod's `Ready` condition last changed its status.
+    /// The time of the last status change of the pod's `Ready` condition.
     pub(crate) readiness_changed: Option<Timestamp>,
     /// True if the deletion of the pod was requested.
     pub(crate) terminating: bool,
     /// The pod's host name in DNS, where it is published as `HOSTNAME.SERVICE`.
     pub(crate) hostname: Option<String>,
-    /// The name of the node on which the pod runs.
+    /// The name of the pod's node.
     pub(crate) node: Option<String>,
     /// The failure zone of the pod's node.
     pub(crate) zone: Option<String>,

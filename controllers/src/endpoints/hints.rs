@@ -33,12 +33,12 @@ const CONTROL_PLANE_LABELS: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 
 /// Topology hints can give some endpoints more traffic than others. This is the limit for one
-/// endpoint, in percent of the traffic that it would get if all endpoints got the same amount.
+/// endpoint, in percent of an equal share of the traffic.
 const MAX_LOAD_PERCENT: u128 = 120;
 
-/// Adds all Services that use topology hints to `queue` when a node changes in a way that affects
-/// the hints. The hints depend on each node's zone, on its allocatable CPU, and on whether it is a
-/// ready worker node.
+/// Adds all Services with topology hints to `queue` whenever a node's change affects the hints. The
+/// hints depend on each node's zone, on its allocatable CPU, and on whether it is a ready worker
+/// node.
 pub(super) fn watch_nodes(queue: &Queue<Key>, context: &Context) {
     fn fields_that_affect_topology_hints(node: &Arc<Node>) -> impl PartialEq {
         (node_zone(node), is_ready_worker_node(node), allocatable_cpu_milli(node))
@@ -83,9 +83,9 @@ pub(super) fn set_topology_hints(
     }
 }
 
-/// Takes the zone in which each endpoint runs, and returns the zone that each endpoint must serve.
-/// An endpoint serves its own zone, unless another zone has too few endpoints. Returns `None` if
-/// there are fewer than two zones, or too few endpoints for all zones.
+/// Takes the zone where each endpoint runs, and returns the zone that each endpoint must serve. An
+/// endpoint serves its own zone, unless another zone has too few endpoints. Returns `None` if there
+/// are fewer than two zones, or too few endpoints for all zones.
 fn plan_zone_hints(mut zones: Vec<String>, cpus: &BTreeMap<&str, u128>) -> Option<Vec<String>> {
     let count = zones.len() as u128;
     let total = cpus.values().sum::<u128>();

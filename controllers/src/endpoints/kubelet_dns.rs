@@ -29,8 +29,8 @@ const SLICE_NAME: &str = "kube-dns-skiff";
 pub struct MasterDns {
     /// The address on which the DNS server listens, for both UDP and TCP.
     pub address: SocketAddr,
-    /// The channel on which the controller sends the addresses of all nodes that run Kubernetes'
-    /// kubelet. Only the pods on such nodes need the master's DNS server, so the server runs only
+    /// The controller uses this channel to send the addresses of all nodes that run Kubernetes'
+    /// kubelet. Only the pods on such nodes need the master's DNS server. So the server runs only
     /// while this set is not empty.
     pub kubelets_tx: watch::Sender<BTreeSet<IpAddr>>,
 }

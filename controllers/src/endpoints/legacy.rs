@@ -3,7 +3,7 @@
 //!
 //! The controller reads Services, pods and Nodes. It writes only the Endpoints of Services that
 //! have a selector. One object must contain all addresses, so the list is truncated at 1,000
-//! addresses, and an annotation records the truncation.
+//! addresses. An annotation records the truncation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// The label that identifies the controller that writes an Endpoints object.
+/// This label identifies the controller that writes an Endpoints object.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 /// This controller's value for the label `endpoints.kubernetes.io/managed-by`.
 const MANAGER: &str = "endpoint-controller";

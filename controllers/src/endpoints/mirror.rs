@@ -1,8 +1,9 @@
 //! EndpointSlice mirroring controller, which copies manually created Endpoints to EndpointSlices.
 //!
-//! A Service without a selector sends its traffic to the addresses in the Endpoints object of the
-//! same name, which a user creates. An example is a database outside the cluster. Proxies and DNS
-//! read only EndpointSlices, so this controller writes one EndpointSlice for each list of ports.
+//! For a Service without a selector, a user creates an Endpoints object of the same name. The
+//! Service sends its traffic to the addresses in that object. An example is a database outside the
+//! cluster. Proxies and DNS read only EndpointSlices, so this controller writes one EndpointSlice
+//! for each list of ports.
 //!
 //! The controller reads Endpoints and Services. It writes only the EndpointSlices that have its
 //! `managed-by` label. Endpoints with the label `skip-mirror` are ignored, because their author

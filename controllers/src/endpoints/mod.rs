@@ -39,8 +39,8 @@ use crate::framework::triggers::find_objects_whose_selector_matches;
 /// The label on the EndpointSlices and Endpoints of a headless Service, which has no cluster IP.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
-/// Creates a work queue of Services. A Service is queued when it changes, and when one of its pods
-/// changes in a way that affects the endpoints.
+/// Creates a work queue of Services. A Service is queued when it changes. It is also queued when a
+/// change of one of its pods affects the endpoints.
 fn new_service_queue(context: &Context) -> Queue<Key> {
     let queue = Queue::new();
     let caches = &context.caches;
@@ -61,7 +61,7 @@ fn new_service_queue(context: &Context) -> Queue<Key> {
 }
 
 /// Makes `queue` receive the key of a Service whenever one of the Service's EndpointSlices changes.
-/// Only the slices for which `is_managed` returns true count.
+/// A slice counts only if `is_managed` returns true for it.
 fn watch_managed_slices(
     queue: &Queue<Key>,
     context: &Context,
@@ -74,8 +74,8 @@ fn watch_managed_slices(
     });
 }
 
-/// Returns true if the pod changed in a field on which its endpoints depend. Most changes of a pod
-/// do not affect the endpoints.
+/// Returns true if the pod changed in a field that affects its endpoints. Most changes of a pod do
+/// not affect the endpoints.
 fn change_affects_endpoints(old: &Pod, new: &Pod) -> bool {
     fn fields_used_by_endpoints(pod: &Pod) -> impl PartialEq {
         let status = pod.status.as_ref();
@@ -101,7 +101,7 @@ fn service_selects_pod(service: &Service, pod: &Pod) -> bool {
     selector.iter().all(|(name, value)| labels.get(name) == Some(value))
 }
 
-/// Returns the labels by which the Service selects pods. Returns `None` if the Service has no
+/// Returns the labels that the Service uses to select pods. Returns `None` if the Service has no
 /// selector or has the type `ExternalName`. No endpoints are computed from pods for such a Service.
 fn pod_selector(service: &Service) -> Option<&std::collections::BTreeMap<String, String>> {
     let spec = service.spec.as_ref()?;

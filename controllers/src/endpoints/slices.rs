@@ -44,8 +44,8 @@ const SLICE_CAPACITY: usize = 100;
 /// The controller that keeps the EndpointSlices of each Service in line with the Service's pods.
 pub(crate) struct EndpointSliceController {
     context: Context,
-    /// Remembers which EndpointSlices of each Service the controller has written or deleted, until
-    /// the cache shows these changes. This keeps the controller from repeating a write.
+    /// Remembers the controller's writes and deletions of each Service's EndpointSlices, until the
+    /// cache shows them. This keeps the controller from repeating a write.
     expectations: Expectations<Key>,
 }
 
@@ -102,9 +102,9 @@ impl Controller for EndpointSliceController {
     }
 }
 
-/// Returns the time of the change to the Service or its pods that makes an update of the
-/// EndpointSlices necessary. Returns `None` if the time is unknown. Proxies and DNS servers measure
-/// their delay from this time.
+/// An update of the EndpointSlices is caused by a change to the Service or its pods. Returns the
+/// time of that change, or `None` if the time is unknown. Proxies and DNS servers measure their
+/// delay from this time.
 fn time_of_service_or_pod_change(
     service: &Service,
     backends: &[Backend],
@@ -139,7 +139,7 @@ pub(super) struct SlicePlan {
 }
 
 /// Sends the writes of `plan` to the API server, and records each write in `expectations`. `key`
-/// identifies the Service to which the slices belong.
+/// identifies the slices' Service.
 pub(super) async fn apply_slice_plan(
     context: &Context,
     expectations: &Expectations<Key>,
@@ -200,18 +200,18 @@ struct SliceDraft {
     changed: bool,
 }
 
-/// Desired endpoints with the same IP family and ports, split into two parts: the endpoints that an
-/// existing EndpointSlice already lists, and the new endpoints.
+/// Desired endpoints with the same IP family and ports. They are split into two parts: the
+/// endpoints that an existing EndpointSlice already lists, and the new endpoints.
 struct ExistingAndNewEndpoints {
-    /// The planned content of each existing EndpointSlice: the endpoints that the slice already
-    /// lists and that are still desired.
+    /// The planned content of each existing EndpointSlice. It has the slice's current endpoints
+    /// that are still desired.
     drafts: Vec<SliceDraft>,
     /// The desired endpoints that no slice lists yet.
     unplaced: Vec<Endpoint>,
 }
 
-/// Plans the writes after which the Service's slices list exactly the `backends`. `observed`
-/// contains the slices that exist now.
+/// Plans the writes that make the Service's slices list exactly the `backends`. `observed` contains
+/// the slices that exist now.
 fn plan_slices(
     service: &Service,
     backends: &[Backend],
@@ -221,8 +221,8 @@ fn plan_slices(
 
     // Group the endpoints, because one slice has only one IP family and one list of ports.
     for (group, desired) in group_endpoints(service, backends) {
-        // Take the existing slices that have the IP family and the ports of `group` out of
-        // `observed`.
+        // Remove from `observed` the existing slices that have the IP family and the ports of
+        // `group`.
         let ports = to_endpoint_ports(&group.ports);
         let group_slices = observed.extract_if(.., |slice| {
             is_owned_by_service(slice, service)

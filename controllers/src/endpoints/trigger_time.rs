@@ -14,8 +14,7 @@ use super::backend::Backend;
 
 pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// Returns the time of the change because of which a Service's Endpoints or EndpointSlices must be
-/// written.
+/// Returns the time of the change that requires a write of a Service's Endpoints or EndpointSlices.
 ///
 /// - If these objects do not exist yet, returns the Service's creation time.
 /// - If pods have changed their readiness and `observed` does not show that yet, returns the time
@@ -37,8 +36,8 @@ pub(super) fn plan_trigger_time<'a>(
     changed.filter_map(|backend| backend.readiness_changed).min()
 }
 
-/// Sets the annotation `last-change-trigger-time` to `time`, which is the time of the Service or
-/// pod change that caused the endpoints to be updated. If `time` is `None`, removes the annotation.
+/// Sets the annotation `last-change-trigger-time` to `time`. This is the time of the Service or pod
+/// change that caused the update of the endpoints. If `time` is `None`, removes the annotation.
 pub(super) fn set_trigger_time_annotation(metadata: &mut ObjectMeta, time: Option<Timestamp>) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);

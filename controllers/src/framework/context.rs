@@ -59,8 +59,7 @@ pub(crate) struct Context {
     /// The configuration with which the controllers were started.
     pub(crate) config: Arc<Config>,
     /// A master watches the cluster even before it becomes the leader and starts its controllers.
-    /// This field tells how long before that start the master had first seen a given version of an
-    /// object.
+    /// This field tells how long the master had known a given version of an object at that start.
     pub(crate) watched: Watched,
 }
 
@@ -91,7 +90,7 @@ impl Context {
     /// Deletes `object`. If the object no longer exists, the deletion counts as successful.
     ///
     /// The argument `preconditions` is either [`meta::same_uid_preconditions`] or
-    /// [`meta::unchanged_preconditions`].
+    /// [`meta::same_version_preconditions`].
     pub(crate) async fn delete<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
@@ -226,7 +225,7 @@ caches! {
     leases: Lease,
     /// Only the metadata of Events, because the controllers need nothing but the age of an Event.
     events: PartialObjectMeta<Event> { strip: strip_unneeded_event_metadata },
-    /// The Secrets that contain bootstrap tokens, with which nodes join the cluster.
+    /// The Secrets that contain bootstrap tokens. Nodes use these tokens to join the cluster.
     bootstrap_tokens: Secret where "type=bootstrap.kubernetes.io/token",
     signing_requests: CertificateSigningRequest,
     daemon_sets: DaemonSet,

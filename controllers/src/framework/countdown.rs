@@ -2,7 +2,7 @@
 //!
 //! Some controllers delete an object after a problem has lasted for some time. For example, the
 //! pods of a silent node are evicted. But a node cannot report to a master that is switched off,
-//! suspended or stopped, so such time must not count against the node's pods.
+//! suspended or stopped. Such time must not count against the node's pods.
 //!
 //! No clock measures the right time. Stored timestamps and the wall clock include every outage. The
 //! monotonic clock also keeps running while the process is stopped, and in some paused virtual
@@ -22,7 +22,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The usual interval at which a controller updates the countdown to an object's deletion.
+/// A controller usually updates the countdown to an object's deletion at this interval.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The most time that one update adds to the countdown to an object's deletion. If more time has
 /// passed since the last update, this master was probably not running, and the extra time is
@@ -30,8 +30,8 @@ const STEP_INTERVAL: Duration = Duration::from_secs(2);
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
 /// A master watches the cluster even before it becomes the leader and starts its controllers. This
-/// type tells how long before that start the master had first seen a given revision
-/// (`resourceVersion`) of an object.
+/// type tells how long the master had known a given revision (`resourceVersion`) of an object at
+/// that start.
 ///
 /// The default value reports zero for every revision. It is used, for example, when etcd is the
 /// store.
@@ -40,8 +40,8 @@ pub struct Watched(Option<Arc<dyn Fn(u64) -> Duration + Send + Sync>>);
 
 impl Watched {
     /// Wraps the function `age`. It takes a store revision, and returns how long this master had
-    /// already known that revision when its controllers started. `age` must count only the time
-    /// during which the cluster accepted writes.
+    /// already known that revision when its controllers started. `age` must count time only while
+    /// the cluster accepted writes.
     pub fn new(age: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(age)))
     }
@@ -70,8 +70,8 @@ struct ObjectDeletionCountdowns {
     uid: String,
     /// The time at which `elapsed_by_reason` was last updated.
     last_step: Instant,
-    /// For each problem that can lead to the object's deletion, such as a taint on a pod's node:
-    /// how long the problem has existed.
+    /// The time that each problem has existed. A problem is something that can lead to the object's
+    /// deletion, such as a taint on a pod's node.
     elapsed_by_reason: HashMap<String, Duration>,
 }
 

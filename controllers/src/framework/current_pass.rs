@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 
 use crate::framework::any_key::AnyKey;
 
-/// Lines of text about one reconciliation, for slow motion (a teaching mode that announces each
-/// write). Slow motion stores them once, and reuses them for the later writes of the same
+/// Lines of text about one reconciliation, for slow motion. Slow motion is a teaching mode that
+/// announces each write. It stores the lines once, and reuses them for the later writes of the same
 /// reconciliation.
 type PassNotes = Arc<OnceLock<Vec<String>>>;
 
@@ -33,8 +33,8 @@ tokio::task_local! {
 }
 
 /// Describes the reconciliation that the calling Tokio task is running. Returns the controller's
-/// name, the work queue key as text, and a place where the caller can store lines of text until the
-/// reconciliation ends. Returns `None` if the task is not reconciling anything.
+/// name, the work queue key as text, and a place for lines of text. The caller can store lines
+/// there until the reconciliation ends. Returns `None` if the task is not reconciling anything.
 pub fn current_pass() -> Option<(&'static str, String, PassNotes)> {
     let description = PASS.try_with(|pass| {
         let key_text = format!("{:?}", pass.key);

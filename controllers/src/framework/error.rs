@@ -1,4 +1,4 @@
-//! The errors with which a controller's pass can fail.
+//! The errors that can make a controller's pass fail.
 //!
 //! Many failures are normal. For example, a write fails if another client has changed the object
 //! first. The runner retries every failed pass with a back-off, so the type of error only decides
@@ -19,8 +19,8 @@ pub(crate) enum Error {
         /// The API server's error response, or the error of the connection.
         source: kube::Error,
     },
-    /// The object that the controller is working on contains an invalid value, so the controller
-    /// cannot act on it.
+    /// The controller cannot act on its current object, because the object contains an invalid
+    /// value.
     #[error("{0}")]
     Invalid(String),
     /// The controller could not finish its work on the object yet, and must try again later.

@@ -29,9 +29,9 @@ use tokio::time::Instant;
 
 use crate::framework::meta;
 
-/// After a write, a controller waits until its cache shows that write before it reconciles the
-/// object again. This is the default limit for that wait. It suits writes that are harmless to
-/// repeat, or whose repetition the API server would reject.
+/// After a write, a controller waits until its cache shows that write. Only then does it reconcile
+/// the object again. This is the default limit for that wait. It suits writes if repeating them is
+/// harmless, or if the API server would reject a repetition.
 ///
 /// A waiting controller also checks its cache at least this often. The check is needed because the
 /// awaited watch event may wake the controller only for a different object.
@@ -43,8 +43,7 @@ const POD_EXPIRY: Duration = Duration::from_secs(300);
 
 /// A controller's record of its own writes that its cache does not show yet.
 pub(crate) struct Expectations<K> {
-    /// For each reconciled object, the writes that the controller has made and that the cache may
-    /// not show yet.
+    /// For each reconciled object, the controller's writes that the cache may not show yet.
     pending: Mutex<HashMap<K, PendingWrites>>,
     /// The longest time that the controller waits for the cache, counted from its last write for an
     /// object.
@@ -107,9 +106,9 @@ impl<K: Clone + Eq + Hash> Expectations<K> {
         self.pending.lock().remove(key);
     }
 
-    /// Returns `None` if the object `key` may be reconciled now. If the controller must first wait
-    /// for the cache to show its earlier writes, returns the longest time to wait before checking
-    /// again.
+    /// Returns `None` if the object `key` may be reconciled now. Otherwise the controller must
+    /// first wait for the cache to show its earlier writes. The result is then the longest time to
+    /// wait before checking again.
     ///
     /// `cache_revision` is the revision that the cache has reached. `is_live` receives a uid, and
     /// returns whether the cache still shows that object without a deletion timestamp.

@@ -22,8 +22,8 @@ pub(crate) const ATTACHED_VOLUME_ANNOTATION: &str = "skiff.dev/volume";
 /// The label of an EndpointSlice that contains the name of the slice's Service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
-/// Returns the strings by which the cache's index can look up an EndpointSlice. The only such
-/// string is the namespace and name of the slice's Service.
+/// Returns an EndpointSlice's lookup strings for the cache's index. The only such string is the
+/// namespace and name of the slice's Service.
 pub(crate) fn endpoint_slice_index_keys(slice: &EndpointSlice) -> Vec<String> {
     service_of(slice).iter().map(Key::to_string).collect()
 }
@@ -41,37 +41,36 @@ pub(crate) fn has_selector(service: &Service) -> bool {
     selector.is_some_and(|labels| !labels.is_empty())
 }
 
-/// Returns the string to look up in the cache's index to find the PersistentVolumes whose
-/// `claimRef` refers to `claim`.
+/// Returns the cache's index key for the PersistentVolumes whose `claimRef` refers to `claim`.
 pub(crate) fn index_key_for_claim_ref(claim: &Key) -> String {
     claim.to_string()
 }
 
-/// Returns the strings by which the cache's index can look up a PersistentVolume: the claim that
-/// the volume refers to, and the unique name of a CSI volume.
+/// Returns a PersistentVolume's keys for the cache's index. These are the claim that the volume
+/// refers to, and the unique name of a CSI volume.
 pub(crate) fn volume_index_keys(volume: &PersistentVolume) -> Vec<String> {
     let claim_term = claim_key(volume).map(|claim| index_key_for_claim_ref(&claim));
     let unique_name = csi_unique_name(volume);
     claim_term.into_iter().chain(unique_name).collect()
 }
 
-/// Returns the name under which a Node's status lists a CSI volume. Returns `None` if the volume is
-/// not a CSI volume.
+/// Returns the name that a Node's status uses for a CSI volume. Returns `None` if the volume is not
+/// a CSI volume.
 pub(crate) fn csi_unique_name(volume: &PersistentVolume) -> Option<String> {
     let source = csi::source(volume)?;
     Some(csi::unique_name(&source.driver, &source.volume_handle))
 }
 
-/// Returns the strings by which the cache's index can look up a VolumeAttachment: the names of its
-/// volume, and a string that identifies its node.
+/// Returns a VolumeAttachment's keys for the cache's index. These are the names of its volume, and
+/// a string that identifies its node.
 pub(crate) fn volume_attachment_index_keys(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_names = attachment_volume_names(attachment);
     let node_term = pods::index_key_for_node(&attachment.spec.node_name);
     [volume_names, vec![node_term]].concat()
 }
 
-/// Returns the names by which a VolumeAttachment refers to its volume: the name of the
-/// PersistentVolume, and the volume's unique name. Either name may be missing.
+/// Returns the names that a VolumeAttachment uses for its volume: the name of the PersistentVolume,
+/// and the volume's unique name. Either name may be missing.
 pub(crate) fn attachment_volume_names(attachment: &VolumeAttachment) -> Vec<String> {
     let volume_name = attachment.spec.source.persistent_volume_name.as_deref();
     let unique_name = meta::annotation(&attachment.metadata, ATTACHED_VOLUME_ANNOTATION);
@@ -79,7 +78,7 @@ pub(crate) fn attachment_volume_names(attachment: &VolumeAttachment) -> Vec<Stri
 }
 
 /// Returns the unique names of the volumes in a Node's `status.volumesAttached`. The cache indexes
-/// Nodes by these names, so that controllers can find the nodes to which a volume is attached.
+/// Nodes by these names, so that controllers can find the nodes where a volume is attached.
 pub(crate) fn attached_volumes(node: &Node) -> Vec<String> {
     let volumes = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
     volumes.map(|volume| volume.name.clone()).collect()

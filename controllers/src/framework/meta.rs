@@ -113,7 +113,7 @@ pub(crate) fn controller_reference<K: Resource<DynamicType = ()>>(owner: &K) -> 
     }
 }
 
-/// Returns whether a name that a user wrote is safe to use as one segment of a URL path.
+/// Returns whether a name from a user is safe to use as one segment of a URL path.
 ///
 /// The client does not escape names. With a name that contains `/` or `?`, a user could make a
 /// controller send an arbitrary request with the controllers' permissions.
@@ -138,7 +138,7 @@ pub(crate) fn same_version_preconditions(meta: &ObjectMeta) -> Preconditions {
     }
 }
 
-/// Builds the reference with which an Event refers to `object`.
+/// Builds an Event's reference to `object`.
 pub(crate) fn reference_to_object<K: Resource<DynamicType = ()>>(object: &K) -> ObjectReference {
     reference_from_metadata(K::api_version(&()), K::kind(&()), object.meta())
 }

@@ -1,8 +1,8 @@
 //! The framework that all controllers share.
 //!
 //! Every controller has to notice changes, decide which objects need work, and retry after
-//! failures. The framework does this, so that a controller only implements one *pass*: it compares
-//! the desired and the observed state of one object, and acts on the difference.
+//! failures. The framework does this, so that a controller only implements one *pass*. A pass
+//! compares the desired and the observed state of one object, and acts on the difference.
 //!
 //! A change reaches a controller in four steps:
 //!

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 /// The number of times in a row that a controller may reconcile the same object without a pause.
 const BURST_PASSES: u32 = 100;
-/// The interval at which an object's token bucket gets one new token. Each reconciliation of the
-/// object uses one token.
+/// An object's token bucket gets one new token at this interval. Each reconciliation of the object
+/// uses one token.
 const REFILL_INTERVAL: Duration = Duration::from_millis(50);
 /// A warning is logged if the reconciliations of one object have been rate limited for this long.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -26,12 +26,13 @@ pub(crate) struct ReconcileRateLimit {
     /// The time at which the token bucket is full again. Each reconciliation uses one token, which
     /// moves this time later by `REFILL_INTERVAL`. So no counter of tokens is needed.
     full_burst_at: Instant,
-    /// The period during which the object's reconciliations are being rate limited, or `None` if
-    /// they have not reached the limit. The period ends when the token bucket is full again.
+    /// The current period of rate limiting for the object's reconciliations, or `None` if they have
+    /// not reached the limit. The period ends when the token bucket is full again.
     throttling: Option<ThrottlingPeriod>,
 }
 
-/// A period during which a controller reconciles one object so often that the rate limit delays it.
+/// A period of rate limiting: a controller reconciles one object so often that the rate limit
+/// delays it.
 #[derive(Debug)]
 struct ThrottlingPeriod {
     /// The time at which the object's reconciliations reached the rate limit.
@@ -69,8 +70,8 @@ impl ReconcileRateLimit {
 
     /// Returns the earliest time at which the rate limit allows the object to be reconciled again.
     pub(crate) fn next_pass_at(&self) -> Instant {
-        // One token is enough to continue. The token bucket has its first token earlier than it is
-        // full, so subtract the time that it takes to refill all other tokens.
+        // One token is enough to continue. The token bucket gets its first token before it is full,
+        // so subtract the time to refill all other tokens.
         let refill_time_of_others = REFILL_INTERVAL.saturating_mul(BURST_PASSES - 1);
         self.full_burst_at.checked_sub(refill_time_of_others).unwrap_or(self.full_burst_at)
     }

@@ -21,13 +21,12 @@ use skiff_api::volume::claim_name;
 use crate::framework::cache::Cache;
 use crate::framework::meta;
 
-/// Returns the string to look up in a cache's index to find the objects that `owner` controls.
+/// Returns a cache's index key for the objects that `owner` controls.
 pub(crate) fn index_key_for_owner(owner: &ObjectMeta) -> String {
     index_key_for_owner_uid(meta::namespace(owner), meta::uid(owner))
 }
 
-/// Returns the string to look up in a cache's index to find the objects in `namespace` whose
-/// controlling owner has this uid.
+/// Returns a cache's index key for the objects in `namespace` whose controlling owner has this uid.
 ///
 /// The string includes the namespace, because a user of another namespace could write any uid into
 /// an owner reference.
@@ -35,20 +34,19 @@ fn index_key_for_owner_uid(namespace: &str, uid: &str) -> String {
     format!("controller/{namespace}/{uid}")
 }
 
-/// Returns the string to look up in a cache's index to find the objects in `namespace` that have no
-/// controlling owner.
+/// Returns a cache's index key for the objects in `namespace` that have no controlling owner.
 pub(crate) fn index_key_for_orphans(namespace: &str) -> String {
     format!("orphan/{namespace}")
 }
 
-/// Returns the string to look up in the cache's index to find the pods that are bound to `node`.
-/// With an empty node name, the lookup finds the unscheduled pods.
+/// Returns the cache's index key for the pods that are bound to `node`. With an empty node name,
+/// the lookup finds the unscheduled pods.
 pub(crate) fn index_key_for_node(node: &str) -> String {
     format!("node/{node}")
 }
 
-/// Returns the string under which a cache's index stores an object, so that the object can be found
-/// by its controlling owner. All objects of a namespace that have no such owner share one string.
+/// Returns the index key that lets a cache find an object by its controlling owner. In each
+/// namespace, all objects without such an owner share one key.
 pub(crate) fn index_key_from_owner_reference(meta: &ObjectMeta) -> String {
     match meta::controller_of(meta) {
         Some(owner) => index_key_for_owner_uid(meta::namespace(meta), &owner.uid),
@@ -56,8 +54,8 @@ pub(crate) fn index_key_from_owner_reference(meta: &ObjectMeta) -> String {
     }
 }
 
-/// Returns all strings by which the cache's index can look up a pod. A pod can be found by its
-/// owner, by its node, by the claims that it uses, and by having finished.
+/// Returns all keys of a pod for the cache's index. A pod can be found by its owner, by its node,
+/// and by the claims that it uses. It can also be found as a finished pod.
 pub(crate) fn pod_index_keys(pod: &Pod) -> Vec<String> {
     let mut terms =
         vec![index_key_from_owner_reference(&pod.metadata), index_key_for_node(node_name(pod))];
@@ -70,11 +68,10 @@ pub(crate) fn pod_index_keys(pod: &Pod) -> Vec<String> {
     terms
 }
 
-/// The string to look up in the cache's index to find the pods that have succeeded or failed.
+/// The cache's index key for the pods that have succeeded or failed.
 pub(crate) const TERMINAL_PODS_INDEX_KEY: &str = "ended";
 
-/// Returns the string to look up in the cache's index to find the pods that use the
-/// PersistentVolumeClaim `claim`.
+/// Returns the cache's index key for the pods that use the PersistentVolumeClaim `claim`.
 pub(crate) fn index_key_for_pods_using_claim(claim: &meta::Key) -> String {
     format!("claim/{claim}")
 }
@@ -166,8 +163,8 @@ fn has_loopback_host_ip(port: &ContainerPort) -> bool {
     host_ip.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Returns the cached pods that the owner with this uid controls, and the orphans in `namespace`,
-/// which the owner might adopt.
+/// Returns the cached pods that are controlled by the owner with this uid. Also returns the orphans
+/// in `namespace`, which the owner might adopt.
 pub(crate) fn owned_or_orphaned(pods: &Cache<Pod>, namespace: &str, uid: &str) -> Vec<Arc<Pod>> {
     let owned = index_key_for_owner_uid(namespace, uid);
     let orphaned = index_key_for_orphans(namespace);
@@ -250,7 +247,7 @@ pub(crate) fn max_restart_counts(pod: &Pod) -> [i32; 2] {
 }
 
 /// Builds a new pod from `template`, with `owner` as its controller. The pod has only a
-/// `generateName`, to which the API server appends a random suffix.
+/// `generateName`, and the API server appends a random suffix to it.
 pub(crate) fn from_template(
     template: &PodTemplateSpec,
     namespace: &str,

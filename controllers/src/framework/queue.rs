@@ -44,8 +44,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// shortens the delay before the retry to at most this time.
 const MAX_BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
-/// The longest time for which the work queue postpones an object's reconciliation. If a controller
-/// asks for a longer delay, the object is reconciled after this time anyway.
+/// The longest time that the work queue postpones an object's reconciliation. If a controller asks
+/// for a longer delay, the object is reconciled after this time anyway.
 const MAX_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A controller's work queue, with keys of type `K`. A clone refers to the same queue.
@@ -106,8 +106,8 @@ struct QueueState {
     /// The rate limit of each object that was reconciled recently.
     rate_limits: RateLimits,
 
-    /// A timer that detects jumps of the wall clock. After a jump, the times at which the objects
-    /// in `delayed` will be reconciled may be wrong.
+    /// A timer that detects jumps of the wall clock. After a jump, the scheduled times of the
+    /// objects in `delayed` may be wrong.
     wall_timer: WallTimer,
     /// The queue's Prometheus metrics. `None` until the controller's main loop has started.
     metrics: Option<QueueMetrics>,
@@ -116,7 +116,7 @@ struct QueueState {
 /// An item of the work queue whose object can be reconciled now, without any further delay.
 struct ReadyQueueItem {
     key: AnyKey,
-    /// The time since which the object could have been reconciled, and has only been waiting for
+    /// Since this time, the object has been ready to be reconciled, and has only been waiting for
     /// its turn.
     ready_since: Instant,
 }
@@ -125,8 +125,7 @@ struct ReadyQueueItem {
 struct FailureBackoff {
     /// The number of times in a row that the object's reconciliation has failed.
     failures: u32,
-    /// The earliest time at which the reconciliation is retried, even if the object changes before
-    /// that time.
+    /// The reconciliation is not retried before this time, even if the object changes earlier.
     earliest_retry: Instant,
 }
 
@@ -219,9 +218,9 @@ impl UntypedQueue {
         }
     }
 
-    /// Returns whether the reconciliations of the object `key` have been rate limited for so long
-    /// that the caller should log a warning. The result is `true` only once while the object stays
-    /// rate limited.
+    /// Returns whether the caller should log a warning, because the reconciliations of the object
+    /// `key` have been rate limited for too long. The result is `true` only once while the object
+    /// stays rate limited.
     pub(crate) fn should_warn_of_reconcile_loop(&self, key: &AnyKey) -> bool {
         let mut state = self.state.lock();
         match state.rate_limits.by_key.get_mut(key) {
@@ -287,8 +286,8 @@ impl QueueState {
         self.delayed.insert(key, due_at);
     }
 
-    /// Returns the earliest time at which both the back-off and the rate limit allow the object
-    /// `key` to be reconciled. Returns `None` if the object has neither a back-off nor a rate
+    /// Returns the earliest time when the object `key` may be reconciled, according to both its
+    /// back-off and its rate limit. Returns `None` if the object has neither a back-off nor a rate
     /// limit.
     fn earliest_allowed_reconcile_time(&self, key: &AnyKey) -> Option<Instant> {
         let after_backoff = self.backoffs.get(key).map(|backoff| backoff.earliest_retry);
@@ -327,8 +326,8 @@ impl QueueState {
         let delay = INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF);
         backoff.failures = backoff.failures.saturating_add(1);
 
-        // Normally the retry comes after `delay`. But if the failing object changes, the change may
-        // fix the error, so the retry may then start as early as `earliest_retry`.
+        // Normally the retry comes after `delay`. But a change of the failing object may fix the
+        // error. After such a change, the retry may start as early as `earliest_retry`.
         backoff.earliest_retry = skiff_clock::after(now, delay.min(MAX_BACKOFF_AFTER_CHANGE));
         delay
     }
@@ -358,8 +357,8 @@ impl QueueState {
 }
 
 impl Drop for QueueState {
-    /// Subtracts the queue's ready keys from the metric `workqueue_depth`, so that a master that
-    /// is no longer the leader reports no waiting keys.
+    /// Subtracts the queue's ready keys from the metric `workqueue_depth`. A master that is no
+    /// longer the leader then reports no waiting keys.
     fn drop(&mut self) {
         if let Some(metrics) = &self.metrics {
             metrics.depth.sub(self.ready.len() as i64);

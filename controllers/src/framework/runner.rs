@@ -1,8 +1,8 @@
 //! The runner, which takes keys from a controller's work queue and runs a pass for each key.
 //!
-//! A controller implements only `Controller::pass`, which reads the caches, compares the desired
-//! and the observed state, and writes the difference. Every controller needs the same loop around
-//! this method, and the runner provides that loop:
+//! A controller implements only `Controller::pass`. This method reads the caches, compares the
+//! desired and the observed state, and writes the difference. Every controller needs the same loop
+//! around this method, and the runner provides that loop:
 //!
 //! - It runs the passes of several keys concurrently, but never two passes of the same key.
 //! - It retries a pass after an error or a panic, with a back-off.

@@ -26,8 +26,8 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 
 impl<K: QueueKey> Queue<K> {
-    /// Registers a trigger that queues the keys that `affected_keys` returns for each change in
-    /// `cache`.
+    /// Registers a trigger for `cache`. For each change, the trigger queues the keys that
+    /// `affected_keys` returns.
     ///
     /// `affected_keys` receives the object before and after the change. The old object is `None`
     /// for a creation, and the new object is `None` for a deletion. The function must not block.
@@ -57,9 +57,9 @@ impl Queue<Key> {
         self.watches(cache, |old, new| new.or(old).map(|object| Key::of(object.meta())));
     }
 
-    /// Registers a trigger that queues the controlling owner of each changed object in `cache`, if
-    /// that owner is of kind `O`. If an object gets a different owner, both the old and the new
-    /// owner are queued.
+    /// Registers a trigger for `cache`. For each changed object, the trigger queues the controlling
+    /// owner if that owner is of kind `O`. If an object gets a different owner, both the old and
+    /// the new owner are queued.
     pub(crate) fn owns<O: Resource<DynamicType = ()>>(
         &self,
         cache: &Cache<impl Resource + Clone + Send + Sync + 'static>,
@@ -74,8 +74,8 @@ impl Queue<Key> {
     /// Makes the controller notice orphans that one of its `owners` could adopt. An orphan is an
     /// object in `cache` that has no controlling owner.
     ///
-    /// When an object changes and is an orphan before or after the change, all `owners` whose
-    /// selector matches the orphan are added to the work queue.
+    /// A changed object may be an orphan before or after the change. In that case, all `owners`
+    /// whose selector matches the orphan are added to the work queue.
     pub(crate) fn adopts<O, T>(
         &self,
         cache: &Cache<T>,

@@ -1,4 +1,4 @@
-//! The graph of owners and dependents, from which the garbage collector plans deletions. This file
+//! The graph of owners and dependents. The garbage collector uses it to plan deletions. This file
 //! does no I/O.
 //!
 //! The graph has one node for each object, and one edge for each owner reference. An edge may lead
@@ -17,8 +17,7 @@ pub(crate) const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer of an object whose dependents must be kept when the object is deleted.
 pub(crate) const ORPHAN: &str = "orphan";
 
-/// The number of owners for which the graph remembers that they were deleted with the policy
-/// `Orphan`.
+/// The graph remembers this many owners that were deleted with the policy `Orphan`.
 const ORPHANINGS_KEPT: usize = 1000;
 
 pub(crate) type Uid = Arc<str>;
@@ -102,7 +101,7 @@ impl TrackedObject {
 pub(crate) struct OwnerGraph {
     objects: HashMap<Uid, TrackedObject>,
     dependents: HashMap<Uid, BTreeSet<Uid>>,
-    /// The owners whose deletion a watch has shown. Each is kept for as long as it has dependents.
+    /// The owners that a watch has shown as deleted. Each is kept for as long as it has dependents.
     deleted: HashMap<Uid, TrackedObject>,
     /// The most recent owners that were deleted with the policy `Orphan`. A watch may show some of
     /// their dependents only later, and those dependents must be kept too.
@@ -172,8 +171,8 @@ impl OwnerGraph {
         self.orphaning.truncate(ORPHANINGS_KEPT);
     }
 
-    /// Returns true if a watch has shown the deletion of the object to which the reference `owner`
-    /// refers.
+    /// Returns true if a watch has shown the deletion of the object that the reference `owner`
+    /// points to.
     pub(crate) fn was_deleted(&self, object: &TrackedObject, owner: &OwnerReference) -> bool {
         self.deleted.get(owner.uid.as_str()).is_some_and(|known| known.can_own(object, owner))
     }
@@ -236,7 +235,7 @@ impl OwnerGraph {
     }
 
     /// Returns true if the garbage collector has nothing to do for the object. That is the case if
-    /// the object is not terminating, and all of its owners exist and are not being deleted in the
+    /// the object is not terminating, all of its owners exist, and no owner is being deleted in the
     /// foreground.
     pub(crate) fn needs_no_garbage_collection(&self, uid: &str) -> bool {
         self.get(uid).is_some_and(|object| {

@@ -43,7 +43,7 @@ use crate::resource_quota::DeletionCallback;
 const DISCOVERY_DELAY: Duration = Duration::from_millis(500);
 /// The delay before discovery is repeated if an aggregated API server did not respond.
 const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Time for which the collector waits for the first list of a kind.
+/// The time that the collector waits for the first list of a kind.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Metadata of an object of any kind.
@@ -82,8 +82,8 @@ struct MetadataWatch {
 
 impl KindWatches {
     /// Subscribes to the caches of other controllers. Each change is applied to `graph`, which
-    /// records the owners of all objects. The objects that the garbage collector must check because
-    /// of the change are added to `queue`.
+    /// records the owners of all objects. If a change requires the garbage collector to check some
+    /// objects, they are added to `queue`.
     pub(super) fn new(
         context: &Context,
         graph: &Arc<Mutex<OwnerGraph>>,
@@ -150,9 +150,8 @@ impl KindWatches {
         self.outdated.notify_one();
     }
 
-    /// Returns the API resource under which the API server serves `kind`. If the kind is unknown,
-    /// returns an error, and arranges that the list of served kinds is fetched from the API server
-    /// again.
+    /// Returns the API resource that serves `kind`. If the kind is unknown, returns an error. The
+    /// list of served kinds is then fetched from the API server again.
     pub(super) fn served_resource(&self, kind: &GroupKind) -> Result<ServedResource, Error> {
         let known = self.known.borrow();
         let mut in_group = known.iter().filter(|(candidate, _)| candidate.group == kind.group);
@@ -172,9 +171,9 @@ impl KindWatches {
         watch.is_none_or(|watch| watch.cache.is_synced())
     }
 
-    /// Returns the kinds for which the garbage collector has not yet received the first list of
-    /// objects. If `namespace` is not empty, returns only namespaced kinds, because an owner in a
-    /// namespace cannot have cluster-scoped dependents.
+    /// Returns the kinds whose first list of objects has not reached the garbage collector yet. If
+    /// `namespace` is not empty, returns only namespaced kinds, because an owner in a namespace
+    /// cannot have cluster-scoped dependents.
     pub(super) fn kinds_waiting_for_first_list(&self, namespace: &str) -> Vec<ServedResource> {
         let known = self.known.borrow();
         known
@@ -312,7 +311,7 @@ impl KindWatches {
     }
 
     /// Makes the garbage collector learn about the objects of kind `K` from another controller's
-    /// cache, so that this kind needs no second watch.
+    /// cache. This kind then needs no second watch.
     fn use_shared_cache<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static>(
         &mut self,
         cache: &Cache<K>,

@@ -5,10 +5,11 @@
 //! handles two finalizers. With `foregroundDeletion`, an object is deleted after its dependents.
 //! With `orphan`, the object's dependents are kept.
 //!
-//! An owner that is missing from the graph may still exist, because its watch event may be late or
-//! its kind cannot be listed. An owner therefore counts as gone only if the API server confirms it
-//! for that very object. The confirmation is a 404 response that contains the owner's name, an
-//! object with the same name but another uid, or the watch event of the deletion.
+//! An owner that is missing from the graph may still exist: its watch event may be late, or its
+//! kind cannot be listed. An owner therefore counts as gone only if the API server confirms it for
+//! that very object. There are three confirmations. The first is a 404 response that contains the
+//! owner's name. The second is an object with the same name but another uid. The third is the watch
+//! event of the deletion.
 //!
 //! The module `kinds` fills the graph, the module `graph` plans the actions, and this file applies
 //! them.
@@ -48,9 +49,8 @@ use crate::resource_quota::DeletionCallback;
 
 const COMPONENT: &str = "garbage-collector-controller";
 
-/// An owner reference may point to an object that exists, but that no watch of the garbage
-/// collector shows. The collector asks the API server at this interval whether that owner still
-/// exists.
+/// An owner reference may point to an existing object that none of the garbage collector's watches
+/// shows. At this interval, the collector asks the API server whether that owner still exists.
 const OWNER_RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The maximum number of concurrent requests about kinds that cannot be listed. The conversion
@@ -70,8 +70,8 @@ pub(crate) struct GarbageCollector {
     slow_lookups: Semaphore,
 }
 
-/// An object's metadata as just read from the API server, and a client for the API version in which
-/// the read succeeded.
+/// An object's metadata, just read from the API server. It comes with a client for the API version
+/// where the read succeeded.
 struct LiveObject {
     meta: ObjectMeta,
     api: Api<AnyObjectMetadata>,
@@ -153,9 +153,9 @@ impl GarbageCollector {
     ) -> Result<OwnerState, Error> {
         let group = split_api_version(&owner.api_version).0.to_owned();
         let kind = GroupKind { group, kind: owner.kind.clone() };
-        // If the owner was deleted together with its CRD, the API server no longer serves its kind
-        // and cannot be asked. In that case, treat the owner as gone if a watch event has reported
-        // its deletion.
+        // The owner may have been deleted together with its CRD. The API server then no longer
+        // serves its kind and cannot be asked. In that case, treat the owner as gone if a watch
+        // event has reported its deletion.
         let was_deleted = self.graph.lock().was_deleted(object, owner);
         let served = match self.kinds.served_resource(&kind) {
             Err(_) if was_deleted => return Ok(OwnerState::Gone),
@@ -337,7 +337,7 @@ impl GarbageCollector {
     ///
     /// Before an owner is deleted with the policy `Orphan`, all its dependents must be known. If a
     /// kind cannot be listed for the whole cluster, this function checks only the owner's namespace
-    /// instead. Otherwise one broken kind would block all such deletions, which are common because
+    /// instead. Otherwise one broken kind would block all such deletions. They are common, because
     /// `Orphan` is the default for Jobs.
     async fn has_no_dependents_in_namespace(
         &self,

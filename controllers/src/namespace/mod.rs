@@ -10,9 +10,9 @@
 //! objects that exist. If finalizers keep some objects, the pass is retried with back-off. In
 //! addition, each deletion of an object queues a pass at once.
 //!
-//! A namespace is kept for as long as the cluster's own store contains objects of a served kind in
-//! that namespace. If an aggregated API server does not respond, the controller waits only for a
-//! limited time. Kubernetes instead waits until someone deletes the APIService.
+//! A namespace is kept while it has objects of a served kind in the cluster's own store. If an
+//! aggregated API server does not respond, the controller waits only for a limited time. Kubernetes
+//! instead waits until someone deletes the APIService.
 
 mod defaults;
 

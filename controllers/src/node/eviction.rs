@@ -138,8 +138,8 @@ fn pod_tolerations(pod: &Pod) -> &[Toleration] {
     pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
 }
 
-/// Returns the key of each taint that the pod does not tolerate forever, with the time for which
-/// the pod may stay on the node. The first toleration that matches a taint decides.
+/// Returns the key of each taint that the pod does not tolerate forever. Each key comes with the
+/// time that the pod may stay on the node. The first toleration that matches a taint decides.
 fn plan_toleration_time_limits<'a>(
     taints: &[&'a Taint],
     tolerations: &[Toleration],

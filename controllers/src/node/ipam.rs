@@ -143,8 +143,8 @@ fn node_pod_cidrs(node: &Node) -> Option<Cidrs> {
 }
 
 /// Returns true if the node lacks a pod CIDR for one of the cluster's IP families. A hollow
-/// (simulated) node is an exception: if it has any CIDR, it needs no other, because it already has
-/// all the addresses that it uses.
+/// (simulated) node is an exception, and needs only one CIDR. That CIDR already gives it all the
+/// addresses that it uses.
 fn lacks_pod_cidr(node: &Node, cluster: Cidrs) -> bool {
     let lacks = |block: Cidrs| cluster.families().any(|family| block.get(family).is_none());
     node_pod_cidrs(node).is_none_or(|block| lacks(block) && !is_hollow(node))
@@ -166,9 +166,9 @@ fn free_subnets(cluster: IpNet, ipv4_prefix: u8, used: &[Cidrs]) -> impl Iterato
     })
 }
 
-/// A node can ask for specific pod CIDRs in an annotation. Returns those of the requested CIDRs
-/// that are still unused. The IP families are checked in order, primary family first. The check
-/// stops at the first family for which no CIDR was requested, or whose CIDR is not available.
+/// A node can ask for specific pod CIDRs in an annotation. Returns the requested CIDRs that are
+/// still unused. The IP families are checked in order, primary family first. The check stops as
+/// soon as a family has no requested CIDR, or its CIDR is not available.
 fn requested_cidrs_if_unused(
     node: &Node,
     cluster: Cidrs,

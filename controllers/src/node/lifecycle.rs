@@ -1,17 +1,17 @@
-//! Node lifecycle controller, which detects nodes that send no heartbeats, and marks them and their
+//! Node lifecycle controller. It detects nodes that send no heartbeats, and marks them and their
 //! pods as not ready.
 //!
 //! The controller reads Nodes, their Leases in `kube-node-lease`, and pods. It writes the
 //! conditions of nodes without heartbeats, and the taints that follow from conditions. When a node
-//! becomes unready or is deleted, it also sets `Ready=False` on the node's pods, so that Services
-//! stop sending traffic to them. If the agent still works, it reports the pods' real state again.
-//! The pods are then marked a second time only if the agent's heartbeats stop.
+//! becomes unready or is deleted, the controller also sets `Ready=False` on the node's pods.
+//! Services then stop sending traffic to them. If the agent still works, it reports the pods' real
+//! state again. The pods are then marked a second time only if the agent's heartbeats stop.
 //!
 //! A heartbeat is any change of the timestamp in the Lease or in the node's status. Because clocks
-//! differ, the controller uses the time at which the heartbeat arrived, not the timestamp itself.
-//! Nothing polls: one timer per node waits for the end of the grace period. If a node's Lease lasts
-//! longer than the grace period, the Lease's duration is used instead. A new leader also counts the
-//! time for which it saw no heartbeat while it was a follower.
+//! differ, the controller uses the heartbeat's arrival time, not the timestamp itself. Nothing
+//! polls: one timer per node waits for the end of the grace period. If a node's Lease lasts longer
+//! than the grace period, the Lease's duration is used instead. A new leader also counts the time
+//! without a heartbeat that it saw as a follower.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -48,8 +48,8 @@ const MAX_TIMER_LATENESS: Duration = Duration::from_secs(5);
 /// After a new master has become the leader, every node gets at least this time to send a heartbeat
 /// before it counts as unreachable.
 ///
-/// If a quarter of the setting `node_monitor_grace` is longer, nodes get that time instead, because
-/// an agent waits that long for a response.
+/// Nodes get a quarter of the setting `node_monitor_grace` instead if that is longer. An agent
+/// waits that long for a response.
 const MIN_GRACE_AFTER_ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) struct NodeLifecycleController {
@@ -134,9 +134,9 @@ impl NodeLifecycleController {
         // controller may have only just started.
         let Some(last) = heartbeats.get_mut(name) else { return Some(grace) };
         let grace = grace.max(last.lease_duration);
-        // If the deadline for the node's heartbeat passed long ago without being noticed, this
-        // master was probably stopped and could not receive heartbeats. So give the node its full
-        // time for a heartbeat again.
+        // The deadline for the node's heartbeat may have passed long ago without being noticed.
+        // This master was then probably stopped and could not receive heartbeats. So give the node
+        // its full time for a heartbeat again.
         if node_readiness(node) != Readiness::Unknown
             && last.seen.elapsed() > grace.saturating_add(MAX_TIMER_LATENESS)
         {

@@ -20,11 +20,10 @@ use tokio::time::Instant;
 use super::taints::{Readiness, node_readiness};
 use crate::framework::meta;
 
-/// The time between starting the eviction on one node and on the next, in a zone that is mostly
-/// healthy.
+/// The interval between the starts of evictions on two nodes, in a zone that is mostly healthy.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Pods are evicted from one unready node at a time. This is the pause between two nodes in a large
-/// zone in which most nodes are unready.
+/// zone where most nodes are unready.
 const SLOW_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
 /// A zone with more nodes than this counts as large.
 const LARGE_ZONE_THRESHOLD: usize = 50;
@@ -32,7 +31,7 @@ const LARGE_ZONE_THRESHOLD: usize = 50;
 const MAX_HARMLESS_UNREADY_NODES: usize = 2;
 /// A zone counts as unhealthy if at least this percentage of its nodes is unready.
 const UNHEALTHY_ZONE_PERCENT: usize = 55;
-/// The label of nodes whose readiness is ignored when the health of their zone is judged.
+/// Nodes with this label do not count when the health of their zone is judged by node readiness.
 const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 
 /// The decision whether and when the pods of an unready node are evicted.
@@ -72,7 +71,7 @@ pub(crate) struct ZoneEvictionLimiter {
 struct ZoneState {
     ready: usize,
     not_ready: usize,
-    /// The node on which an eviction started last, and the earliest time for the next node.
+    /// The node where the latest eviction started, and the earliest time for the next node.
     last_eviction: Option<(String, Instant)>,
 }
 

@@ -5,13 +5,13 @@
 //! controller subtracts deleted objects and terminated pods, and does the first count for a new
 //! quota.
 //!
-//! A count from the caches could miss an object that admission has already added, and a second
-//! object could then use the same share of the quota. A pass therefore reads from the API server,
-//! first the quota and then the objects. It writes only if the quota has not changed since that
-//! read. An object that was created before the first read appears in the lists. An object that was
-//! created later has changed the quota.
+//! A count from the caches could miss an object that admission has already added. A second object
+//! could then use the same share of the quota. A pass therefore reads from the API server, first
+//! the quota and then the objects. It writes only if the quota has not changed since that read. An
+//! object that was created before the first read appears in the lists. An object that was created
+//! later has changed the quota.
 //!
-//! A pass counts only the kinds in which an object was deleted or changed. All kinds are counted
+//! A pass counts a kind only if one of its objects was deleted or changed. All kinds are counted
 //! after a change of the quota's spec, and every five minutes. A pass runs at most once per second.
 //! It reads the lists page by page and keeps only the sums.
 //!
@@ -101,8 +101,8 @@ impl ResourceQuotaController {
         })
     }
 
-    /// Returns the API resource under which a kind is currently served, or `None` if it is not
-    /// served as a namespaced resource.
+    /// Returns the API resource that currently serves a kind, or `None` if the kind is not served
+    /// as a namespaced resource.
     ///
     /// Built-in kinds are known in advance. For other kinds, the API server's discovery endpoints
     /// must be asked. The response is stored in `discovered`, so that further calls can reuse it.
@@ -236,8 +236,8 @@ fn is_status_up_to_date(status: &Value, hard: &Usage, used: &Usage) -> bool {
     quota::parse(&status["hard"]) == *hard && quota::parse(&status["used"]) == *used
 }
 
-/// Returns true if the pod's quota usage may have changed, because the pod has terminated, was
-/// resized, or has moved to the quota scope `Terminating`.
+/// Returns true if the pod's quota usage may have changed. That is the case if the pod has
+/// terminated, was resized, or has moved to the quota scope `Terminating`.
 fn quota_usage_may_have_changed(old: &Pod, new: &Pod) -> bool {
     fn actual_resources(pod: &Pod) -> impl Iterator<Item = &ResourceRequirements> {
         let main = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());

@@ -33,12 +33,12 @@ use crate::framework::meta::{self, Key};
 use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 
-/// The name under which this controller appears as the source of Events.
+/// This controller's name as the source of Events.
 const COMPONENT: &str = "persistentvolume-controller";
 /// The beta name of the annotation [`PROVISIONER`]. Older provisioners look for this name.
 const BETA_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// The annotation in which a CSI resizer records the old size of a file system that a node still
-/// has to expand.
+/// A CSI resizer uses this annotation to record the old size of a file system that a node still has
+/// to expand.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 /// The maximum number of slow storage operations that may run at the same time. Slow operations are
 /// the deletion of a volume's directory, and requests to an external file server (NAS). Without
@@ -415,12 +415,12 @@ impl VolumeBinder {
         Ok(NextReconcile::OnChange)
     }
 
-    /// Handles a volume whose `claimRef` has a uid that this cluster does not know, for example
-    /// because the volume was created from saved manifests. The volume's files are kept, even if
+    /// Handles a volume whose `claimRef` has a uid that is unknown in this cluster. For example,
+    /// the volume may have been created from saved manifests. The volume's files are kept, even if
     /// the PersistentVolume is deleted.
     ///
     /// If the volume is not terminating, a warning Event is recorded on the volume and on
-    /// `same_name_claim`, which is the claim that has the name in `claimRef`.
+    /// `same_name_claim`. That claim has the name in `claimRef`.
     async fn keep_files_of_unknown_claim(
         &self,
         volume: &PersistentVolume,

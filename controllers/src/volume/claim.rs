@@ -34,7 +34,7 @@ pub(super) enum ClaimPlan {
 }
 
 /// Decides what must happen to a PersistentVolumeClaim, such as binding it or provisioning a volume
-/// for it. `volumes` contains all volumes, `class` is the claim's StorageClass if it exists, and
+/// for it. `volumes` contains all volumes. `class` is the claim's StorageClass if it exists.
 /// `default` is the name of the default StorageClass.
 pub(super) fn plan_claim(
     claim: &PersistentVolumeClaim,

@@ -2,8 +2,8 @@
 //! controller then records in the PersistentVolume that the directory exists.
 //!
 //! The controller reads volumes, nodes and pods, and sends requests to agents. It writes the
-//! annotation [`CREATED`], with which an agent can distinguish a lost volume from a volume that was
-//! never used. A controller is needed because nodes may not write PersistentVolumes.
+//! annotation [`CREATED`]. This annotation lets an agent distinguish a lost volume from a volume
+//! that was never used. A controller is needed because nodes may not write PersistentVolumes.
 //!
 //! The controller only observes, and never creates a directory. If it did, it could create an empty
 //! directory in the place of a disk that is not mounted. It needs no polling, because each creation
@@ -122,9 +122,10 @@ fn keys_of_volumes_not_marked_as_created(
     lacking.map(|volume| Key::of(&volume.metadata)).collect()
 }
 
-/// Returns true if the volume is stored on a node and lacks the annotation `CREATED`, which says
-/// that its directory exists. Returns false while another writer is about to change the volume: if
-/// its phase is still `Pending`, or if it is blocked for a transfer of its files.
+/// Returns true if the volume is stored on a node and lacks the annotation `CREATED`. This
+/// annotation says that the volume's directory exists. Returns false while another writer is about
+/// to change the volume. That is the case if its phase is still `Pending`, or if it is blocked for
+/// a transfer of its files.
 fn is_directory_not_marked_as_created(volume: &PersistentVolume) -> bool {
     let is_settled = volume_phase(volume) != Some("Pending") && blocked(volume).is_none();
     home(volume).is_some() && !was_created(volume) && is_settled

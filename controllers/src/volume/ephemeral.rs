@@ -21,7 +21,7 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::framework::triggers::find_objects_whose_selector_matches;
 
-/// The name under which this controller appears as the source of Events.
+/// This controller's name as the source of Events.
 const COMPONENT: &str = "ephemeral-volume-controller";
 
 pub(crate) struct EphemeralVolumeController {

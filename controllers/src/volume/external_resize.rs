@@ -1,5 +1,5 @@
-//! Records Events for claims whose expansion Skiff does not perform. Such a claim usually waits for
-//! the resizer of a CSI driver, which does all the work.
+//! Records Events for claims that Skiff does not expand itself. Such a claim usually waits for the
+//! resizer of a CSI driver, which does all the work.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use skiff_api::quantity::Quantity;

@@ -48,9 +48,9 @@ pub(super) struct LocalProvisioner {
     context: Context,
     /// The names of the volumes that this process has created and has not yet seen bound.
     ///
-    /// A volume that was never bound and whose claim is missing may come from saved manifests, so
-    /// its files are normally kept. The volumes in this set are known to have been created here, so
-    /// that rule does not apply to them.
+    /// A volume may come from saved manifests if it was never bound and its claim is missing. Its
+    /// files are then normally kept. The volumes in this set are known to have been created here,
+    /// so that rule does not apply to them.
     pub(super) newly_provisioned: Mutex<BTreeSet<String>>,
 }
 
@@ -72,7 +72,7 @@ impl LocalProvisioner {
         Self { context: context.clone(), newly_provisioned: Mutex::default() }
     }
 
-    /// Creates the PersistentVolume for a claim, on the node that the scheduler selected or else on
+    /// Creates the PersistentVolume for a claim. Uses the node that the scheduler selected, or else
     /// the least used node. `has_own_binder` is false if an external controller binds the volumes.
     pub(super) async fn provision(
         &self,
@@ -128,8 +128,8 @@ impl LocalProvisioner {
         .inspect_err(|why| report_failure(why.to_string()))?;
         if !has_own_binder && is_unfinished(&volume) {
             // Refuse the claim. The volume must be prepared before use, for example by cloning. But
-            // an external controller binds the volumes in this cluster, and it would give the
-            // volume to pods before the preparation is complete.
+            // an external controller binds the volumes in this cluster. It would give the volume to
+            // pods before the preparation is complete.
             report_failure(
                 "clones and enforceSize need Skiff's persistentvolume-binder".to_owned(),
             );

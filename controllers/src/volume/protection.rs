@@ -65,8 +65,8 @@ fn pod_protects_claim(pod: &Pod, claim: &ObjectMeta) -> bool {
     may_use && pods::claim_keys(pod).any(|used| used == Key::of(claim))
 }
 
-/// Returns true if a terminating pod has stopped completely, so that its object exists only because
-/// of finalizers. The node's agent signals this by setting the pod's grace period to zero when all
+/// Returns true if a terminating pod has stopped completely. Its object then exists only because of
+/// finalizers. The node's agent signals this state: it sets the pod's grace period to zero when all
 /// containers have exited.
 fn is_shut_down(pod: &Pod) -> bool {
     meta::is_deleting(&pod.metadata) && pod.metadata.deletion_grace_period_seconds == Some(0)

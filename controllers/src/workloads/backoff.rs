@@ -17,9 +17,8 @@ use tokio::time::Instant;
 /// The back-off after the first failure. Each further failure doubles the back-off.
 const FIRST_BACK_OFF: Duration = Duration::from_secs(1);
 
-/// The number of times in a row that a workload may try to create its missing pods before a
-/// back-off begins. The first tries have no delay, because a user may delete a pending pod a few
-/// times.
+/// A workload may try this many times in a row to create its missing pods. Then a back-off begins.
+/// The first tries have no delay, because a user may delete a pending pod a few times.
 const ATTEMPTS_WITHOUT_BACK_OFF: usize = 5;
 /// The longest back-off between two attempts to create a workload's pods.
 const MAX_CREATION_BACK_OFF: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@
 //! - It *releases* the objects that refer to it but no longer match.
 //!
 //! Before an adoption, the owner is read again from the API server. A stale cache might not show
-//! that the owner is being deleted, and an object that was adopted then would be deleted together
-//! with the owner.
+//! that the owner is being deleted. An adopted object would then be deleted together with the
+//! owner.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Finds the pods whose IP addresses a user has written into a Service or its endpoints, and tells
-//! the gateway in which namespaces these pods are.
+//! A user may write the IP addresses of pods into a Service or its endpoints. This module finds
+//! these pods, and tells the gateway their namespaces.
 //!
 //! The gateway must keep a route from reaching pods of another namespace, but it does not read
 //! those pods. It already knows the pods that a Service selects. Other pods can be reached only
@@ -29,8 +29,8 @@ use crate::framework::queue::Queue;
 const MAX_ADDRESSES: usize = 1500;
 
 /// The IP addresses that users have written into manually created endpoints or into a Service's
-/// `externalName`, as the gateway controller last saw them. When a pod changes, the controller must
-/// check these addresses again only if the pod has one of them.
+/// `externalName`. These are the addresses as the gateway controller last saw them. When a pod
+/// changes, the controller must check them again only if the pod has one of them.
 #[derive(Clone, Default)]
 pub(super) struct ManualEndpointAddresses(Arc<Mutex<BTreeSet<IpAddr>>>);
 
@@ -65,8 +65,8 @@ impl ManualEndpointAddresses {
     }
 
     /// Returns the desired value of the annotation `POD_ADDRESSES`, which is a JSON map from
-    /// namespaces to pod IPs. The map lists the pods that no Service selects, but whose IP appears
-    /// in manually created endpoints or in an `externalName`. Returns `None` if there are no such
+    /// namespaces to pod IPs. The map lists a pod if no Service selects it, but its IP appears in
+    /// manually created endpoints or in an `externalName`. Returns `None` if there are no such
     /// pods.
     pub(super) fn desired_pod_addresses_annotation(&self, caches: &Caches) -> Option<String> {
         let addresses = |generated: bool| -> BTreeSet<IpAddr> {

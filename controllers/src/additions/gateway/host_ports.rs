@@ -1,5 +1,5 @@
-//! Computes the annotation that tells each gateway pod which host ports other pods use on its node.
-//! This file does no I/O.
+//! Computes an annotation for each gateway pod. It lists the host ports that other pods use on the
+//! same node. This file does no I/O.
 //!
 //! A `hostPort` is a forwarding rule, not a socket. The gateway could therefore bind such a port
 //! without an error, but would receive none of its traffic.

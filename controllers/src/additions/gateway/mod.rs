@@ -6,8 +6,8 @@
 //! annotations of the gateway's pods. It also writes the status of GatewayClasses, because users
 //! wait for that status before any gateway pod runs. The gateway's pods write all other statuses.
 //!
-//! If an Ingress refers to a class that does not exist, this controller records the Event, because
-//! possibly no gateway pod runs that could record it.
+//! If an Ingress refers to a class that does not exist, this controller records the Event. There
+//! may be no running gateway pod that could record it.
 
 mod addresses;
 mod authority;
@@ -55,8 +55,7 @@ pub(crate) struct GatewayController {
     gateway_classes: Cache<DynamicObject>,
     listener_sets: Cache<DynamicObject>,
     referenced_addresses: ManualEndpointAddresses,
-    /// The uid and the class name of each Ingress for which the Event `UnknownClass` was already
-    /// recorded.
+    /// The uid and the class name of each Ingress that already got the Event `UnknownClass`.
     warned: Mutex<BTreeSet<(Option<String>, String)>>,
     daemon: ManagedDaemonSet,
 }

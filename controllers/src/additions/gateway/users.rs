@@ -1,6 +1,6 @@
-//! Saves memory in the caches of Ingresses, Gateways and ListenerSets. Of each object's spec, only
-//! the host names and the name of its IngressClass, GatewayClass or parent Gateway are kept. This
-//! file does no I/O.
+//! Saves memory in the caches of Ingresses, Gateways and ListenerSets. Only two parts of each
+//! object's spec are kept: the host names, and the name of its IngressClass, GatewayClass or parent
+//! Gateway. This file does no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -11,8 +11,8 @@ use skiff_api::untyped::{items, text};
 
 use crate::framework::meta;
 
-/// The maximum number of host names of one Ingress, Gateway or ListenerSet that get a certificate
-/// from the ingress CA. The limit leaves room for the certificates of other objects.
+/// The ingress CA issues certificates for at most this many host names of one Ingress, Gateway or
+/// ListenerSet. The limit leaves room for the certificates of other objects.
 const MAX_HOSTS: usize = 5000;
 
 /// Returns the name of an Ingress's IngressClass, or of a Gateway's GatewayClass. For a

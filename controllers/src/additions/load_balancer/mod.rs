@@ -38,8 +38,7 @@ use plan::{AddressAssignment, ClusterSnapshot, is_load_balancer, plan_addresses,
 use settings::LoadBalancerSettings;
 
 const COMPONENT: &str = "service-controller";
-/// The delay after which the controller tries again if the Service cache does not show the
-/// controller's last write yet.
+/// The retry delay if the Service cache does not show the controller's last write yet.
 const STALE_CACHE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct LoadBalancerController {

@@ -160,8 +160,8 @@ impl<'a> PortUsageOnNodeIp<'a> {
         Ok(is_reserved)
     }
 
-    /// Skiff's gateway creates Services for the ports that it listens on for Ingresses and
-    /// Gateways. Returns the key of such a Service if it uses the port of `frontend` on every node.
+    /// Skiff's gateway listens on ports for Ingresses and Gateways, and creates Services for these
+    /// ports. Returns the key of such a Service if it uses the port of `frontend` on every node.
     fn gateway_service_on_port(&self, frontend: &Frontend) -> Option<Key> {
         let service = self.cluster.services.iter().find(|service| {
             meta::label(&service.metadata, gateway::MANAGED_BY) == Some(gateway::NAME)

@@ -38,8 +38,8 @@ pub(super) struct ClusterSnapshot {
 pub(super) struct AddressAssignment {
     pub(super) from_pool: bool,
     pub(super) addresses: Vec<IpAddr>,
-    /// An explanation for the user of why an address could not be assigned to the Service, such as
-    /// a port conflict. If there are several reasons, only one is kept.
+    /// Explains to the user why the Service could not get an address, for example because of a port
+    /// conflict. If there are several reasons, only one is kept.
     pub(super) obstacle: Option<String>,
 }
 
@@ -62,8 +62,8 @@ impl AddressAssignment {
 /// A function that returns true if a Service has a ready endpoint on the node with the given name.
 pub(super) type HasReadyEndpointFn<'a> = &'a dyn Fn(&Service, &str) -> bool;
 
-/// Returns each Service that Skiff is responsible for, with its addresses. A Service that Skiff was
-/// responsible for earlier is returned with `None`, so that its status is cleared.
+/// Returns each Service that Skiff is responsible for, with its addresses. If Skiff is no longer
+/// responsible for a Service, that Service is returned with `None`, so that its status is cleared.
 pub(super) fn plan_addresses<'a>(
     cluster: &'a ClusterSnapshot,
     settings: &LoadBalancerSettings,

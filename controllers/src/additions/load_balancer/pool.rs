@@ -2,8 +2,8 @@
 //! reads MetalLB's annotations.
 //!
 //! Services that already have an address are handled first. Next come the Services that request a
-//! specific address, and then all others. If an annotation requests another address for a Service,
-//! the Service gives up its current address only if it gets the new address.
+//! specific address, and then all others. An annotation may request another address for a Service.
+//! The Service then gives up its current address only if it gets the new address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

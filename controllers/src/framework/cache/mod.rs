@@ -166,8 +166,8 @@ impl<K: Resource + Clone + Send + Sync + 'static> Cache<K> {
     }
 
     /// Returns a future that applies the `events` of a watch to the cache, until `cancel` is
-    /// cancelled. If the connection is lost, the watch reconnects with a back-off, and the cache
-    /// keeps its objects in the meantime.
+    /// cancelled. If the connection is lost, the watch reconnects with a back-off. The cache keeps
+    /// its objects in the meantime.
     pub(crate) fn update_cache_from_watch(
         self,
         kind: &str,

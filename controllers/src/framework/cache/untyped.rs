@@ -37,8 +37,8 @@ pub(super) type AnyObject = Arc<dyn CachedObject>;
 /// `None` for a creation, and the new object is `None` for a deletion.
 pub(super) type Subscriber<K> = Box<dyn Fn(Option<&Arc<K>>, Option<&Arc<K>>) + Send + Sync>;
 
-/// A function that returns the strings by which an object can be looked up in the cache's index,
-/// such as a string for a pod's node.
+/// A function that returns an object's lookup strings for the cache's index, such as a string for a
+/// pod's node.
 type IndexFunction = Box<dyn Fn(&AnyObject) -> Vec<String> + Send + Sync>;
 
 /// Cached objects, sorted by namespace and name.
@@ -59,7 +59,7 @@ pub(crate) struct UntypedCache {
 struct CacheState {
     /// All objects in the cache.
     objects: ObjectsByKey,
-    /// The function that returns the strings under which `index` stores an object.
+    /// The function that returns an object's lookup strings in `index`.
     index_keys_of: IndexFunction,
     /// Maps a lookup string, such as `node/worker-1`, to the objects that belong to it. The index
     /// stores the objects and not only their names, because each reconciliation of a large workload
@@ -69,7 +69,7 @@ struct CacheState {
     revision: u64,
 }
 
-/// A difference between the cache and a new list, which the subscribers have to learn about.
+/// A difference between the cache and a new list. The subscribers must be told about it.
 struct ObjectChange {
     /// The object that was in the cache, or `None` if the object is new.
     old: Option<AnyObject>,
@@ -271,9 +271,9 @@ impl CacheState {
         Some(old)
     }
 
-    /// Removes the object `old` from the index. `new_terms` are the strings under which the caller
-    /// will index the object's new version. Entries under these strings may remain, because the
-    /// caller overwrites them.
+    /// Removes the object `old` from the index. The caller will index the object's new version
+    /// under the strings `new_terms`. Entries under these strings may remain, because the caller
+    /// overwrites them.
     fn remove_from_index(&mut self, key: &Key, old: &AnyObject, new_terms: &[String]) {
         let old_terms = (self.index_keys_of)(old);
         for (position, term) in old_terms.iter().enumerate() {

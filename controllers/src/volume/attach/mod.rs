@@ -1,9 +1,9 @@
-//! Attach/detach controller, which creates a VolumeAttachment for each CSI volume on each node
-//! where a pod needs the volume.
+//! Attach/detach controller. If a pod needs a CSI volume on a node, this controller creates a
+//! VolumeAttachment for that volume and node.
 //!
 //! The controller reads pods, claims, volumes, CSIDrivers and Nodes. It writes
-//! `Node.status.volumesAttached` and VolumeAttachments, on which the driver's attacher then acts.
-//! Each pass handles one volume of a CSI driver.
+//! `Node.status.volumesAttached` and VolumeAttachments. The driver's attacher then acts on the
+//! VolumeAttachments. Each pass handles one volume of a CSI driver.
 //!
 //! Three rules ensure that an exclusive volume is used on only one node:
 //!
@@ -52,14 +52,14 @@ use crate::framework::queue::Queue;
 use crate::framework::runner::{Controller, NextReconcile};
 use crate::framework::{meta, pods};
 
-/// The name under which this controller appears as the source of Events.
+/// This controller's name as the source of Events.
 const COMPONENT: &str = "attachdetach-controller";
-/// The time after which a volume is detached by force from a lost node, if no pod there needs it.
+/// A volume is detached by force from a lost node after this time, if no pod there needs it.
 /// Kubernetes uses the same value. The countdown starts again when the leading master restarts or
 /// changes.
 const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(6 * 60);
-/// The interval at which the controller repeats a warning Event about a pod that waits for its
-/// volume. The warning is repeated because the cluster deletes old Events.
+/// While a pod waits for its volume, the controller repeats a warning Event at this interval. The
+/// warning is repeated because the cluster deletes old Events.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 pub(crate) struct AttachDetachController {
@@ -135,9 +135,9 @@ impl AttachDetachController {
         self.context.api()
     }
 
-    /// Updates the timers after which the volume is detached by force from nodes that are not ready
-    /// or no longer exist. Returns the nodes whose timer has expired, and the time after which the
-    /// other timers must be updated again.
+    /// Updates the timers for detaching the volume by force from nodes that are not ready or no
+    /// longer exist. Returns the nodes whose timer has expired, and the time until the other timers
+    /// must be updated again.
     fn advance_detach_countdowns(&self, volume: &CsiVolume) -> (Vec<String>, Option<Duration>) {
         let mut countdowns = self.countdowns.lock();
         let mut before = countdowns.remove(&volume.name).unwrap_or_default();

@@ -23,20 +23,18 @@ pub(super) struct CsiVolume {
     /// The pods that need the volume. Pods earlier in the list get the volume first.
     pub(super) users: Vec<VolumeUser>,
     pub(super) attachments: Vec<Arc<VolumeAttachment>>,
-    /// The existing nodes that have a pod or an attachment of this volume, or that list the volume
-    /// as attached.
+    /// The existing nodes that are involved with this volume. Such a node has a pod or an
+    /// attachment of this volume, or lists the volume as attached.
     pub(super) nodes: BTreeMap<String, Arc<Node>>,
 }
 
-/// A pod that needs a CSI volume, and the name of the PersistentVolume through which the pod uses
-/// it.
+/// A pod that needs a CSI volume, and the name of the PersistentVolume that the pod uses for it.
 pub(super) struct VolumeUser {
     pub(super) pod: Arc<Pod>,
     pub(super) source: String,
 }
 
-/// One action of the attach/detach controller. Each variant contains the name of the node to which
-/// it applies.
+/// One action of the attach/detach controller. Each variant contains the name of the affected node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AttachStep<'a> {
     /// Creates the VolumeAttachment for the node.
@@ -116,8 +114,7 @@ impl CsiVolume {
         reason.applies_to_volume_on_node(&self.name, self.nodes.get(node).map(Arc::as_ref))
     }
 
-    /// Returns the nodes that have an attachment that this controller created and that is not
-    /// terminating.
+    /// Returns the nodes that have a non-terminating attachment from this controller.
     fn nodes_with_attachment(&self) -> Vec<&str> {
         let is_active = |attachment: &&Arc<VolumeAttachment>| {
             meta::name(&attachment.metadata) == self.attachment_name(&attachment.spec.node_name)
@@ -130,8 +127,8 @@ impl CsiVolume {
             .collect()
     }
 
-    /// Returns the nodes that have an attachment but no pod that needs the volume, and that are not
-    /// ready or do not exist. Such a node cannot report that it has released the volume.
+    /// Returns the lost nodes, which cannot report that they have released the volume. Such a node
+    /// is not ready or does not exist. It has an attachment, but no pod that needs the volume.
     pub(super) fn lost_nodes(&self) -> Vec<&str> {
         let mut nodes = self.nodes_with_attachment();
         nodes.retain(|node| {
@@ -142,9 +139,8 @@ impl CsiVolume {
     }
 }
 
-/// Decides to which nodes a CSI volume must be attached, and from which it must be detached.
-/// `overdue` contains the nodes that have been unready or missing for so long that the volume may
-/// be detached from them by force.
+/// Decides where a CSI volume must be attached and detached. `overdue` contains the nodes that have
+/// been unready or missing for too long. The volume may be detached from them by force.
 pub(super) fn plan_attach_steps<'a>(
     volume: &'a CsiVolume,
     overdue: &[String],
@@ -154,9 +150,9 @@ pub(super) fn plan_attach_steps<'a>(
     let is_unreported =
         |node: &str| volume.detach_reason_applies_on_node(DetachReason::NotAllowedToMount, node);
 
-    // First plan the detaches. If a volume that allows only one node is attached to several nodes,
-    // only the first node after this sort keeps it. The sort prefers nodes that may already mount
-    // the volume, and then nodes whose pods need it.
+    // First plan the detaches. A volume that allows only one node may be attached to several nodes.
+    // Only the first node after this sort then keeps it. The sort prefers nodes that may already
+    // mount the volume, and then nodes whose pods need it.
     let mut attached_nodes = volume.nodes_with_attachment();
     attached_nodes.sort_by_key(|node| (is_unreported(node), !is_wanted(node), *node));
     for (place, node) in attached_nodes.into_iter().enumerate() {

@@ -57,8 +57,8 @@ const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(20);
 pub(crate) struct RestoredVolumeUnblocker {
     context: Context,
     start: Instant,
-    /// The uids of the nodes that need not be asked again. Each of them has reported that it runs
-    /// no pod that uses a claim and that the restore removed from the API.
+    /// The uids of the nodes that need not be asked again. Each of them has reported that none of
+    /// its removed pods uses a claim. A removed pod is one that the restore removed from the API.
     cleared: Mutex<HashSet<String>>,
 }
 
@@ -174,9 +174,9 @@ impl RestoredVolumeUnblocker {
         Some(removed)
     }
 
-    /// A restore removes the pods that are newer than the backup from the API. Returns those of
-    /// these pods that have already terminated, but whose CSI volumes are still mounted on `node`.
-    /// Such volumes may have unwritten data.
+    /// A restore removes the pods that are newer than the backup from the API. Returns the removed
+    /// pods that have already terminated, but whose CSI volumes are still mounted on `node`. Such
+    /// volumes may have unwritten data.
     fn removed_pods_still_mounted(&self, node: &Node, api_pods: &[Arc<Pod>]) -> Vec<RemovedPod> {
         let needed = Vec::from_iter(api_pods.iter().flat_map(|pod| pods::claim_keys(pod)));
         let mounted = volumes_in_use(node)
@@ -227,7 +227,7 @@ impl RestoredVolumeUnblocker {
     /// says that pods from before the restore may still use the claim's files.
     ///
     /// If `is_held` is true, such pods may still be running. The annotation is then first put on
-    /// the claim's new volume, because that volume may contain the same files that those pods use.
+    /// the claim's new volume, because that volume may contain the files of those pods.
     async fn move_restore_annotation_to_volume(
         &self,
         claim: &PersistentVolumeClaim,

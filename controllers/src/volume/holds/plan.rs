@@ -1,6 +1,6 @@
 //! After a restore from a backup, pods that the API no longer knows may still use a volume. This
-//! file finds the nodes on which that may be the case. The volume stays blocked until no such node
-//! is left. This file does no I/O.
+//! file finds the nodes where that may be the case. The volume stays blocked until no such node is
+//! left. This file does no I/O.
 
 use std::sync::Arc;
 
@@ -25,16 +25,16 @@ pub(super) struct RemovedPod {
 /// list of pods is `None` if the node did not respond.
 pub(super) type NodeResponse = (Arc<Node>, Option<Vec<RemovedPod>>);
 
-/// A restore may have removed pods from the API that are still running. Returns the nodes on which
-/// such a pod may still use `volume`. Each node comes with the name of that pod, if it is known.
+/// A restore may have removed running pods from the API. Returns the nodes where such a pod may
+/// still use `volume`. Each node comes with the name of that pod, if it is known.
 ///
 /// If `volume` has no name, pods that use any volume are considered.
 pub(super) fn plan_holders(volume: &PersistentVolume, responses: &[NodeResponse]) -> Holders {
     let home = responses.iter().map(|response| &response.0).find(|node| is_home(volume, node));
     let before = Holders::of(volume).unwrap_or_default().0;
     // A node that does not respond normally keeps the volume blocked. There is an exception for a
-    // shared volume, which one node serves to the others over NFS. If an unready client node fails
-    // to respond for the second time, it is ignored, because the serving node then ends that
+    // shared volume, which one node serves to the others over NFS. An unready client node is
+    // ignored when it fails to respond for the second time. The serving node then ends that
     // client's access.
     let is_cut_off = |node: &Node| {
         is_shared(volume)

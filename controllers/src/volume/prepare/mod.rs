@@ -1,13 +1,14 @@
 //! The volume preparer, which works on the volumes that Skiff provisions. It tells a volume's node
-//! to reserve disk space for the volume, to fill it with a copy of another volume, or to expand it.
+//! to do one of three things: reserve disk space for the volume, fill it with a copy of another
+//! volume, or expand it.
 //!
 //! The controller writes the annotations and the capacity of volumes, and the capacity and the
 //! conditions of claims.
 //!
 //! The provisioner records the pending work in annotations of the new volume, and the binder waits
 //! until these annotations are gone. A claim therefore never gets an incomplete clone. Everything
-//! that a node has created also has a PersistentVolume through which it can be reclaimed. Each
-//! request to a node is safe to repeat.
+//! that a node has created also has a PersistentVolume, so it can be reclaimed. Each request to a
+//! node is safe to repeat.
 
 pub(super) mod plan;
 
@@ -73,8 +74,8 @@ impl VolumePreparationController {
     ) -> Result<(), Error> {
         let name = meta::name(&cached.metadata);
         // Read the volume from the API server. The cache may still say that the volume needs its
-        // space reserved or its content cloned, although that is done and a pod already writes to
-        // it.
+        // space reserved or its content cloned. But that work may be done, and a pod may already
+        // write to the volume.
         let Some(volume) = self.fetch_volume(name).await?.filter(plan::is_unfinished) else {
             return Ok(());
         };
@@ -139,8 +140,8 @@ impl VolumePreparationController {
         Ok(true)
     }
 
-    /// Expands the volume's file system if it has one, then updates the capacity of the
-    /// PersistentVolume, and then the capacity of the claim.
+    /// Expands the volume's file system if it has one. Then updates the capacity of the
+    /// PersistentVolume, and finally the capacity of the claim.
     async fn expand_volume(
         &self,
         claim: &PersistentVolumeClaim,

@@ -27,7 +27,7 @@ pub(in crate::volume) fn source_claim(claim: &PersistentVolumeClaim) -> Option<K
     is_claim.then(|| Key::new(meta::namespace(&claim.metadata), &source.name))
 }
 
-/// Returns the name of the volume from which `volume` still has to be cloned, if any.
+/// If `volume` still has to be cloned, returns the name of its source volume.
 pub(in crate::volume) fn source_volume(volume: &PersistentVolume) -> Option<String> {
     match Transfer::of(volume)? {
         Transfer::Clone { source } => Some(source),
@@ -136,7 +136,7 @@ fn check_clone_source(
     }
 }
 
-/// Returns the size to which the volume of a bound claim must grow, or `None` if it needs no
+/// Returns the new size for the volume of a bound claim, or `None` if the volume needs no
 /// expansion.
 pub(super) fn plan_volume_expansion(
     claim: &PersistentVolumeClaim,

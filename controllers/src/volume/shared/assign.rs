@@ -54,9 +54,9 @@ use crate::volume::{local, volume_name};
 /// again after this delay. A timer is needed because no watch event reports that somebody has
 /// installed a missing NFS server.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// The time that a node gets to unmount a shared volume after a pod has terminated by itself or was
-/// deleted by force. In these cases, the pod object never shows when the unmount is done, so the
-/// controller waits for a fixed time.
+/// The time that a node gets to unmount a shared volume. It applies after a pod has terminated by
+/// itself or was deleted by force. In these cases, the pod object never shows when the unmount is
+/// done, so the controller waits for a fixed time.
 const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A claim that may still be mounted on a node, because its pod has just terminated by itself or
@@ -103,8 +103,8 @@ fn claims_needed_by(pod: &Pod) -> Vec<Key> {
     pods::claim_keys(pod).filter(|_| is_needed).collect()
 }
 
-/// Returns the claims that the pod no longer needs after this change from `old` to `new`, but that
-/// may still be mounted.
+/// Returns the claims that may still be mounted, although the pod no longer needs them after its
+/// change from `old` to `new`.
 fn plan_unmounts_after_pod_change(
     old: Option<&Arc<Pod>>,
     new: Option<&Arc<Pod>>,
@@ -118,9 +118,9 @@ fn plan_unmounts_after_pod_change(
     pods::claim_keys(pod).map(pending_unmount).collect()
 }
 
-/// After a restore, an annotation of the volume lists the nodes on which pods from before the
-/// restore still use it. If a node has just left that list, its pod has terminated, but the volume
-/// may still be mounted there. Returns a pending unmount for each such node.
+/// After a restore, pods from before the restore may still use a volume. An annotation of the
+/// volume lists their nodes. If a node has just left that list, its pod has terminated, but the
+/// volume may still be mounted there. Returns a pending unmount for each such node.
 fn plan_unmounts_of_pods_from_before_restore(
     old: &PersistentVolume,
     new: &PersistentVolume,
@@ -214,9 +214,8 @@ impl SharedVolumeController {
         pods
     }
 
-    /// Returns the key of the claim to which the volume is currently bound. The name in `claimRef`
-    /// is not enough, because a retained volume still refers to its deleted claim, and a new claim
-    /// may have the same name.
+    /// Returns the key of the volume's currently bound claim. The name in `claimRef` is not enough.
+    /// A retained volume still refers to its deleted claim, and a new claim may have the same name.
     fn bound_claim_key(&self, volume: &PersistentVolume) -> Option<Key> {
         let claims = &self.context.caches.claims;
         claim_key(volume)
@@ -323,8 +322,8 @@ impl SharedVolumeController {
         if is_done { NextReconcile::OnChange } else { NextReconcile::After(RETRY_DELAY) }
     }
 
-    /// Changes `desired` so that a node is given new NFS access to a volume only if the API shows a
-    /// pod on that node that needs the volume.
+    /// Restricts new NFS access in `desired`. A node gets new access to a volume only if the API
+    /// shows a pod on that node that needs the volume.
     ///
     /// Any other node may keep the access that it already has. But it cannot gain access only by
     /// claiming that it uses the volume.
@@ -362,9 +361,9 @@ impl SharedVolumeController {
         Ok(AgentResponse { blocked_servers: desired.servers, report })
     }
 
-    /// Records a warning Event for the pods on `node` that use `volume`, if there is a problem that
-    /// the node's agent does not report itself. `response` is the result of the latest request to
-    /// that agent, and `before` is the result of the previous request.
+    /// Records a warning Event for the pods on `node` that use `volume`. This is done only for a
+    /// problem that the node's agent does not report itself. `response` is the result of the latest
+    /// request to that agent, and `before` is the result of the previous request.
     fn warn_pods(
         &self,
         node: &str,

@@ -1,10 +1,10 @@
 //! The provisioner `skiff.dev/shared`, which provides volumes that pods on several nodes can use at
 //! the same time.
 //!
-//! A shared volume is first planned like a local volume. It then either stays on the chosen node,
-//! which is its *home node*, or becomes a directory on the NAS that its StorageClass specifies (see
-//! `nas`). For the volumes with a home node, `plan` computes what each node must do, and `assign`
-//! sends that assignment to the agents.
+//! A shared volume is first planned like a local volume. It may then stay on the chosen node, which
+//! is its *home node*. Otherwise it becomes a directory on the NAS that its StorageClass specifies
+//! (see `nas`). For the volumes with a home node, `plan` computes what each node must do, and
+//! `assign` sends that assignment to the agents.
 
 mod assign;
 pub(super) mod nas;

@@ -19,8 +19,8 @@ const CREATED_ON: &str = "skiff.dev/created-on";
 const MAX_NODES_TRIED: usize = 3;
 
 /// Returns the NAS server and path that a shared StorageClass specifies, or `Ok(None)` if it
-/// specifies no NAS. Unknown parameters are an error, because a misspelled parameter must not put
-/// data on a node when it was meant for the NAS.
+/// specifies no NAS. Unknown parameters are an error. Otherwise a misspelled parameter could put
+/// data on a node instead of the NAS.
 pub(in crate::volume) fn server_and_path_of_class(
     class: &StorageClass,
 ) -> Result<Option<(&str, &str)>, &'static str> {
@@ -55,8 +55,8 @@ pub(in crate::volume) fn is_on_nas(volume: &PersistentVolume) -> bool {
 }
 
 /// Creates the directory on the NAS for a new volume, before its PersistentVolume is created. The
-/// agent of some node does this work. If `selected` contains the name of the node that was chosen
-/// for the volume's first pod, that node is preferred.
+/// agent of some node does this work. `selected` may name the node that was chosen for the volume's
+/// first pod. That node is then preferred.
 pub(in crate::volume) async fn create_directory(
     context: &Context,
     volume: &mut PersistentVolume,
@@ -89,9 +89,9 @@ async fn ensure_directory_state(
     let mut nodes = context.caches.nodes.all();
     nodes.retain(|node| is_ready(node) && !is_hollow(node) && !is_quarantined(node));
     nodes.sort_by_key(|node| node.metadata.name.as_deref() != preferred);
-    // If the directory is created for a pod that already has a node, try only the first node in the
-    // list, which is normally the pod's node. If that node cannot reach the NAS, the pod could not
-    // use the volume anyway, so asking other nodes would not help.
+    // If the directory is for a pod that already has a node, try only the first node in the list.
+    // That is normally the pod's node. If that node cannot reach the NAS, the pod could not use the
+    // volume anyway, so asking other nodes would not help.
     nodes.truncate(if exists && preferred.is_some() { 1 } else { MAX_NODES_TRIED });
     let desired = NasDirectory { volume: volume.clone(), exists };
     let mut failure = None;

@@ -14,11 +14,12 @@ use skiff_api::volume::{LOCAL_VOLUMES_DIR, home};
 use crate::framework::indexes::claim_key;
 use crate::framework::meta;
 
-/// An agent's response to the last request that told it which shared volumes to export or mount.
+/// An agent's response to the last request. The request told the agent which shared volumes to
+/// export or mount.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct AgentResponse {
-    /// The NFS servers that the agent keeps its pods from reaching directly. The map's key is the
-    /// name of the node that runs the server, and its value is that node's address.
+    /// The agent keeps its pods from reaching these NFS servers directly. The map's key is the name
+    /// of the node that runs the server, and its value is that node's address.
     pub(super) blocked_servers: BTreeMap<String, IpAddr>,
     pub(super) report: Report,
 }

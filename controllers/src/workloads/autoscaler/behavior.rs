@@ -19,8 +19,8 @@ use crate::framework::meta;
 
 /// The stabilization window for scaling down, if the autoscaler does not specify a window.
 const DEFAULT_SCALE_DOWN_WINDOW: Duration = Duration::from_secs(300);
-/// The time for which the history keeps an entry. The API accepts no stabilization window and no
-/// policy period that is longer.
+/// The time that the history keeps an entry. The API rejects a stabilization window or policy
+/// period that is longer.
 const HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 
 /// The recent recommendations of one autoscaler, and its recent changes of the replica count.

@@ -49,8 +49,7 @@ use crate::workloads::scale::ScaleClient;
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
-/// The interval at which the controller reads an autoscaler's metrics and reconciles the
-/// autoscaler.
+/// The controller reads an autoscaler's metrics and reconciles the autoscaler at this interval.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// The interval that is used instead of `SYNC_PERIOD` while the scaled workload is starting and has
 /// no metrics yet.

@@ -21,8 +21,8 @@ use crate::framework::{meta, pods};
 /// For this long after a pod has started, its CPU usage may be caused by its start-up and not by
 /// its work.
 const CPU_INITIALIZATION_PERIOD: Duration = Duration::from_secs(300);
-/// If a pod's `Ready` condition last became false within this time after the pod started, the pod
-/// counts as never having been ready.
+/// A pod counts as never having been ready if its `Ready` condition last became false within this
+/// time after the pod's start.
 const INITIAL_READINESS_DELAY: Duration = Duration::from_secs(30);
 
 /// The deviations from a metric's target that cause no scaling. They are fractions of the target,
@@ -82,8 +82,7 @@ pub(super) enum TargetUsagePerPod<'a> {
     Utilization(i32, HashMap<&'a str, i64>),
 }
 
-/// The combined usage, such as of CPU, of the pods that are ready and for which the metric has a
-/// value.
+/// The combined usage, such as of CPU, of the ready pods that have a value for the metric.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct CombinedUsage {
     /// The usage divided by the target. A ratio above 1 means that more replicas are needed.
@@ -283,9 +282,9 @@ pub(super) fn replicas_for_value_target(
     Ok(round_up(ratio * ready_pods as f64))
 }
 
-/// Computes the number of replicas for a metric that has a single value, if the target applies to
-/// each pod's share of the value (target type `AverageValue`). Returns the number of replicas and
-/// the current share per pod.
+/// Computes the number of replicas for a metric with the target type `AverageValue`. Such a metric
+/// has a single value, and the target applies to each pod's share of the value. Returns the number
+/// of replicas and the current share per pod.
 pub(super) fn replicas_for_average_value_target(
     workload: ScaledWorkload<'_>,
     value: i64,

@@ -97,8 +97,8 @@ impl CronJobs {
         (Arc::new(controller), queue)
     }
 
-    /// Fetches the Jobs that `status.active` lists and that exist on the API server, but that the
-    /// cache does not show yet.
+    /// Fetches the Jobs in `status.active` that exist on the API server but are not in the cache
+    /// yet.
     async fn fetch_uncached_active_jobs(
         &self,
         key: &Key,

@@ -40,7 +40,7 @@ use crate::workloads::revisions::{
 };
 
 const COMPONENT: &str = "daemonset-controller";
-/// The annotation in which the API server counts how many pod templates a DaemonSet has had.
+/// The API server uses this annotation to count how many pod templates a DaemonSet has had.
 const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 /// The longest back-off before a failed pod is replaced.
 const MAX_BACK_OFF: Duration = Duration::from_secs(15 * 60);
@@ -89,7 +89,7 @@ impl DaemonSets {
         (Arc::new(controller), queue)
     }
 
-    /// Returns the key under which the failures of the DaemonSet's pod on `node` are counted.
+    /// Returns the key for counting the failures of the DaemonSet's pod on `node`.
     fn back_off_key(set: &DaemonSet, node: &str) -> BackOffKey {
         let generation = set.metadata.generation.unwrap_or(0);
         (meta::uid(&set.metadata).to_owned(), generation, node.to_owned())

@@ -1,5 +1,5 @@
-//! Decides on which nodes a DaemonSet's pods run, and pins each pod to its node. This module does
-//! no I/O.
+//! Decides which nodes run a DaemonSet's pods, and pins each pod to its node. This module does no
+//! I/O.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
@@ -106,8 +106,8 @@ pub(crate) fn pin_to_node(spec: &mut PodSpec, node: &str) {
     });
 }
 
-/// Returns the name of the node to which a daemon pod is bound. If the pod is not bound yet,
-/// returns the node to which it is pinned.
+/// Returns the name of the node that a daemon pod is bound to. If the pod is not bound yet, returns
+/// the node that it is pinned to.
 pub(crate) fn target_node_name(pod: &Pod) -> Option<&str> {
     let bound_node = pods::node_name(pod);
     if !bound_node.is_empty() {

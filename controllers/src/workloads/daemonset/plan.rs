@@ -17,7 +17,7 @@ use crate::framework::pods::{self, Availability};
 /// The pods that the controller must now create and delete for a DaemonSet.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct DaemonSetPlan {
-    /// The names of the nodes on which a pod is created.
+    /// The names of the nodes that get a new pod.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Arc<Pod>>,
     /// The names of the nodes whose failed pod is deleted now. A replacement pod is created when

@@ -2,7 +2,7 @@
 //! now. This module does no I/O.
 //!
 //! Without `maxSurge`, the old pod is deleted first, and a later pass creates the new pod. With
-//! `maxSurge`, the new pod is created next to the old pod, and the old pod is deleted when the new
+//! `maxSurge`, the new pod is created next to the old pod. The old pod is then deleted when the new
 //! pod is available. Old pods that are not available are replaced regardless of these limits.
 //!
 //! On a node with an untolerated taint, the old pod is deleted and no new pod is created. The

@@ -2,8 +2,8 @@
 //! certificates.
 //!
 //! The controller reads the hosts of Ingresses and listeners. It writes the CA's Secret (only
-//! once), the ConfigMap with the CA's certificate, and the *shards*. A shard is one of the Secrets
-//! over which the hosts' certificates are distributed.
+//! once), the ConfigMap with the CA's certificate, and the *shards*. The hosts' certificates are
+//! distributed over several Secrets, and each of these Secrets is a shard.
 //!
 //! Browsers that trust this CA trust it for any name. Only the masters therefore sign, and the
 //! gateway gets only the finished certificates. The CA is created when the first host or the CA's
@@ -40,8 +40,8 @@ use crate::framework::runner::{Controller, NextReconcile};
 /// The controller that creates the ingress CA and issues the certificates of the gateway's hosts.
 pub(crate) struct IngressCaController {
     gateways: Arc<GatewayController>,
-    /// The time that the controller waits after a change before it runs, so that one run handles
-    /// many changes. The delay grows with the number of hosts, because each run then costs more.
+    /// The controller waits this long after a change before it runs, so that one run handles many
+    /// changes. The delay grows with the number of hosts, because each run then costs more.
     delay_ms: Arc<AtomicU64>,
 }
 

@@ -23,8 +23,8 @@ use uuid::Uuid;
 
 use crate::framework::meta;
 
-/// The size at which a shard (a Secret with certificates) accepts no new host. A Secret may have 1
-/// MiB. The remaining space is reserved, because renewed certificates may be longer.
+/// A shard (a Secret with certificates) of this size accepts no new host. A Secret may have 1 MiB.
+/// The remaining space is reserved, because renewed certificates may be longer.
 const SHARD_FULL_BYTES: usize = 800_000;
 const SHARD_MAX_BYTES: usize = 1_000_000;
 
@@ -64,8 +64,8 @@ pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error>
     Ok(new_secret(NAME, "kubernetes.io/tls", secret_data(data)))
 }
 
-/// The reason why a Secret cannot serve as the ingress CA, which signs the TLS certificates for the
-/// gateway's hosts.
+/// The reason why a Secret cannot serve as the ingress CA. This CA signs the TLS certificates for
+/// the gateway's hosts.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidCa {
     #[error("tls.crt is not a certificate in PEM format")]
@@ -179,9 +179,8 @@ impl Signer {
         Ok((shard, left(later(issued, RENEW_AFTER), now)))
     }
 
-    /// Takes a Secret with host certificates. Returns the private key that these certificates
-    /// share, and the time at which they were issued. Returns `None` if the certificates must be
-    /// renewed.
+    /// Takes a Secret with host certificates. Returns their shared private key and their issue
+    /// time. Returns `None` if the certificates must be renewed.
     fn reusable_key_and_issue_time(
         &self,
         shard: &Secret,

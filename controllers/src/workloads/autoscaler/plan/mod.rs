@@ -30,8 +30,8 @@ use crate::framework::events::Severity::Warning;
 use crate::framework::meta;
 use crate::workloads::autoscaler::error::MetricError;
 
-/// The deviation from a metric's target that causes no scaling (10%), if the autoscaler does not
-/// specify a tolerance.
+/// The default tolerance (10%), for an autoscaler that specifies none. A deviation from a metric's
+/// target causes no scaling if it is within the tolerance.
 const DEFAULT_TOLERANCE: f64 = 0.1;
 
 /// While an autoscaler or a pod is younger than this, a missing target or metric is expected to
@@ -47,9 +47,9 @@ pub(super) struct AutoscalerPlan {
     /// The new number of replicas and the reason for the change, or `None` if the target is not
     /// scaled.
     pub(super) rescale: Option<(i32, String)>,
-    /// True if the scaled workload or its metrics are missing, but will probably appear soon
-    /// because the autoscaler or one of the pods was just created. The controller then checks again
-    /// sooner than usual.
+    /// True if the scaled workload or its metrics are missing, but will probably appear soon. That
+    /// is the case if the autoscaler or one of the pods was just created. The controller then
+    /// checks again sooner than usual.
     pub(super) is_starting_up: bool,
     now: Timestamp,
 }

@@ -126,8 +126,9 @@ fn propose_replicas_for_single_value_metric(
     Ok(ReplicaProposal { replicas, status, metric_name })
 }
 
-/// Builds the result for a metric that is measured per pod. It contains the number of `replicas`
-/// that this metric asks for, the metric's name, and the current usage for the autoscaler's status.
+/// Builds the result for a metric that is measured per pod. It contains the metric's name and the
+/// number of `replicas` that the metric asks for. It also contains the current usage, for the
+/// autoscaler's status.
 fn build_replica_proposal_for_per_pod_metric(
     metric: &MetricSpec,
     status: MetricStatus,

@@ -16,7 +16,7 @@ use crate::framework::events::PlannedEvent;
 use crate::framework::events::Severity::{Normal, Warning};
 use crate::framework::meta;
 
-/// The annotation of a Job that contains the time for which its run was scheduled.
+/// This annotation of a Job contains the scheduled time of its run.
 const SCHEDULED_AT_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// If more runs than this were missed, the controller records a warning Event.
 const MISSED_RUNS_WARNING_THRESHOLD: usize = 100;
@@ -27,8 +27,8 @@ pub(super) struct CronJobPlan {
     /// The running Jobs to delete, because the new Job replaces them (concurrency policy
     /// `Replace`).
     pub(super) replaced: Vec<Arc<Job>>,
-    /// The Job to create and the time for which it is scheduled, if the CronJob's schedule says
-    /// that a Job must start now.
+    /// The Job to create and its scheduled time, if the CronJob's schedule says that a Job must
+    /// start now.
     pub(super) start: Option<ScheduledRun>,
     /// The CronJob's new status. If the controller starts a run, it adds the run to this status.
     pub(super) status: CronJobStatus,
@@ -42,7 +42,7 @@ pub(super) struct CronJobPlan {
 /// One run of a CronJob, with the Job that performs the run.
 #[derive(Debug, PartialEq)]
 pub(super) struct ScheduledRun {
-    /// The time for which the run is scheduled.
+    /// The scheduled time of the run.
     pub(super) scheduled_at: Timestamp,
     pub(super) job: Job,
 }
@@ -80,8 +80,7 @@ impl CronJobPlan {
             let name = meta::name(&job.metadata);
 
             // The controller may have created this Job but then failed to write the CronJob's
-            // status. In that case, update `lastScheduleTime` now from the time for which the Job
-            // was scheduled.
+            // status. In that case, update `lastScheduleTime` now from the Job's scheduled time.
             let scheduled_at = scheduled_time_of_job(meta::name(&cron.metadata), job);
             let unrecorded_run = scheduled_at.filter(|time| Some(*time) > last_recorded);
             if let Some(time) = unrecorded_run
@@ -161,9 +160,9 @@ impl CronJobPlan {
             PlannedEvent::new(Warning, reasons::UNPARSEABLE_SCHEDULE, message)
         })?;
 
-        // Find the time `since`, after which scheduled times are considered. It is the time of the
-        // last scheduled Job, or the CronJob's creation time if there was none. If the schedule was
-        // changed later than that, it is the time of that change.
+        // Find the time `since`. Only scheduled times after it are considered. It is the time of
+        // the last scheduled Job, or the CronJob's creation time if there was none. If the schedule
+        // was changed later than that, it is the time of that change.
         let created_at = cron.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let last_run_or_creation = last_schedule_time(&self.status).or(created_at);
         let since = last_run_or_creation.max(schedule_changed_at).unwrap_or(now);
@@ -298,7 +297,7 @@ fn last_schedule_time(status: &CronJobStatus) -> Option<Timestamp> {
     status.last_schedule_time.as_ref().map(|time| time.0)
 }
 
-/// Returns the scheduled time of the run for which the CronJob `cron_job_name` created `job`.
+/// Returns the scheduled time of `job`, if the CronJob `cron_job_name` created it for a run.
 /// Returns `None` if somebody else created the Job.
 pub(super) fn scheduled_time_of_job(cron_job_name: &str, job: &Job) -> Option<Timestamp> {
     let scheduled_at: Timestamp =
