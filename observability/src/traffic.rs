@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::object::{Object, array_items};
 
-/// Maximum age of a gateway's response that still counts as evidence of a route's current health.
+/// A gateway's response counts as evidence of a route's current health only up to this age.
 const MAX_RESPONSE_AGE: SignedDuration = SignedDuration::from_mins(10);
 
 /// The traffic report of each node, keyed by node name. An `Err` explains why a node sent no
@@ -35,8 +35,8 @@ pub struct Report {
     routes: Vec<Served>,
 }
 
-/// Statistics about the HTTP responses that a node's gateway has sent for one Ingress or Gateway
-/// API route, counted since the gateway started.
+/// Statistics about the HTTP responses of a node's gateway for one Ingress or Gateway API route.
+/// They are counted since the gateway started.
 #[derive(Debug, Clone, Deserialize)]
 struct Served {
     kind: String,
@@ -101,7 +101,7 @@ pub(crate) enum RuleLoadState {
     /// The node has not loaded the rules yet.
     Behind,
     /// The node has loaded up-to-date forwarding rules for the Services. The value is the time of
-    /// loading, or `None` if the history that the node reports does not reach back that far.
+    /// loading, or `None` if the node's reported history is too short to show it.
     Applied(Option<Timestamp>),
 }
 
@@ -116,16 +116,15 @@ impl Report {
         let covers = |pass: &Pass| pass.services >= wanted.services && pass.slices >= wanted.slices;
         match self.passes.iter().position(covers) {
             None => RuleLoadState::Behind,
-            // Even the oldest rule load that the node reports is up to date. The node may have had
-            // these rules earlier still, so the time is unknown.
+            // Even the oldest rules in the node's report are up to date. The node may have loaded
+            // them earlier, so the time is unknown.
             Some(0) => RuleLoadState::Applied(None),
             Some(index) => RuleLoadState::Applied(self.time_of_rule_load(&self.passes[index])),
         }
     }
 
-    /// Copies the times at which the node loaded its Service rules from an `earlier` report of the
-    /// same node. Each report arrives with a different delay, so a recomputed time would change
-    /// with every report.
+    /// Copies the load times of the Service rules from an `earlier` report of the same node. Each
+    /// report arrives with a different delay, so a recomputed time would change with every report.
     pub(crate) fn copy_rule_load_times_from(&mut self, earlier: &Self) {
         let known: HashMap<_, _> =
             earlier.passes.iter().map(|pass| ((pass.services, pass.slices), pass)).collect();

@@ -207,8 +207,8 @@ fn diagnose_unscheduled_pod(
     }
 }
 
-/// Returns a failure for the `skiffctl trace` report if the pod's node cannot run the pod's
-/// containers, for example because the node is not ready or cannot mount a volume.
+/// Returns a failure for the `skiffctl trace` report if the node cannot run the pod's containers.
+/// For example, the node may not be ready, or may be unable to mount a volume.
 fn diagnose_node_problem(lookup: ReferenceLookup<'_>, events: &[&Object]) -> Option<Step> {
     let ReferenceLookup { cluster, referrer: pod, .. } = lookup;
     let step = Step::new(Stage::Node, pod, "");

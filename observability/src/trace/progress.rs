@@ -189,8 +189,8 @@ fn governing_service_warning(scope: &Scope<'_>, stateful_set: &Object) -> Option
     )
 }
 
-/// Returns an entry for the `skiffctl trace` report that lists the nodes on which a DaemonSet runs
-/// no pod, because its pod template excludes these nodes.
+/// Returns a `skiffctl trace` entry that lists the nodes excluded by a DaemonSet's pod template.
+/// The DaemonSet runs no pod on these nodes.
 fn describe_nodes_excluded_by_daemon_set(scope: &Scope<'_>) -> Option<Step> {
     let root = scope.root;
     let has_all_pods =

@@ -14,23 +14,23 @@ use crate::facts::{Facts, Wanted};
 use crate::kind::Kind;
 use crate::traffic::{Reports, Revisions};
 
-/// For the kind and name of each missing object, the other namespaces that contain an object with
-/// that kind and name.
+/// Maps the kind and name of each missing object to the other namespaces that contain such an
+/// object.
 pub type Elsewhere = BTreeMap<(Kind, String), Vec<String>>;
 
-/// Lists what the API server must fetch from the scheduler and the nodes for one `skiffctl trace`
-/// report, such as scheduling explanations and container logs.
+/// The information needed for one `skiffctl trace` report, such as scheduling explanations and
+/// container logs. The API server must fetch it from the scheduler and the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Questions {
     /// The pods whose placement the scheduler should explain.
     pub pods: Vec<PodQuestion>,
-    /// The names of the nodes from which traffic reports are needed.
+    /// The names of the nodes to ask for traffic reports.
     pub nodes: Vec<String>,
     /// The store revisions of the latest changes to the traced Services and their EndpointSlices. A
     /// node's forwarding rules are up to date if they include these changes.
     pub revisions: Revisions,
-    /// The pods for which the API server should ask the nodes which ports the pods listen on, and
-    /// which images they run.
+    /// The pods whose listening ports and images are needed. The API server should ask the nodes
+    /// for them.
     pub facts: Wanted,
     /// The container logs to read. Each item contains the pod's name, the container's name, and
     /// whether to read the log of the container's previous run.
@@ -71,8 +71,8 @@ pub struct Answers {
     pub elsewhere: Elsewhere,
     /// The IP address of the cluster's DNS Service.
     pub dns: Option<IpAddr>,
-    /// Whether the report now needs different information (see [`Questions`]) than this struct
-    /// contains, and the API server is still fetching it.
+    /// Whether the API server is still fetching new information, because the report's needs (see
+    /// [`Questions`]) no longer match this struct.
     pub is_pending: bool,
     /// The current time.
     pub now: Option<jiff::Timestamp>,

@@ -1,5 +1,5 @@
-//! Builds the advice for references to objects that do not exist, and to keys that a ConfigMap or
-//! Secret does not contain.
+//! Builds the advice for broken references: a missing object, or a missing key of a ConfigMap or
+//! Secret.
 
 use skiff_api::messages::{self, NO_KEY_FOR_VARIABLE, NO_KEY_FOR_VOLUME};
 
@@ -10,7 +10,7 @@ use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::Object;
 
-/// Searches for the object or key that a broken reference was probably meant to refer to.
+/// Searches for the object or key that the user probably meant in a broken reference.
 #[derive(Clone, Copy)]
 pub(super) struct ReferenceLookup<'a> {
     pub(super) cluster: &'a Cluster,

@@ -17,8 +17,8 @@ use crate::object::{Object, array_items};
 /// During this time after its creation, it is normal that a pod has no metrics yet.
 const FIRST_METRICS_SECONDS: i64 = 90;
 
-/// Checks the PersistentVolumeClaims, PodDisruptionBudgets and HorizontalPodAutoscalers that
-/// concern the traced object, and returns the results as entries for the `skiffctl trace` report.
+/// Checks the traced object's PersistentVolumeClaims, PodDisruptionBudgets and
+/// HorizontalPodAutoscalers. Returns the results as entries for the `skiffctl trace` report.
 pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
     let cluster = scope.cluster;
     let root = scope.root;
@@ -103,9 +103,9 @@ fn claim_step(scope: &Scope<'_>, answers: &Answers, claim: &Object) -> Option<St
     let warning = newest_event.filter(|event| event.r#type == "Warning");
     let recreate_remedy = "Fix the cause of this error, or create the claim again with another \
                            spec or StorageClass: skiffctl get storageclasses";
-    // If a pod cannot be scheduled because of this claim, the report already shows the scheduler's
-    // explanation, so the claim needs no entry of its own. That explanation is more helpful,
-    // because the scheduler knows the StorageClasses and volumes.
+    // The claim needs no entry of its own if it keeps a pod from being scheduled. The report then
+    // already shows the scheduler's explanation. That explanation is more helpful, because the
+    // scheduler knows the StorageClasses and volumes.
     let is_explained_by_scheduler = || {
         scope.pods_shown_in_trace().any(|pod| {
             let explanation = answers.explanations.get(&pod.metadata.uid);
@@ -285,8 +285,8 @@ fn diagnose_autoscaler(scope: &Scope<'_>, answers: &Answers, autoscaler: &Object
     }
 }
 
-/// Finds a container that lacks a resource request which the autoscaler needs to compute
-/// utilization. Returns the names of the container and the resource.
+/// The autoscaler needs resource requests to compute utilization. Finds a container that lacks such
+/// a request, and returns the names of the container and the resource.
 fn find_missing_resource_request<'a>(
     scaler: &'a Object,
     pod: &'a Object,

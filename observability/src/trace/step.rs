@@ -10,8 +10,8 @@ use crate::object::Object;
 /// longer text is truncated.
 const MAX_TEXT_CHARACTERS: usize = 600;
 
-/// The trace of an object: the steps from the API request that created the object to the packets
-/// that reach its pods.
+/// The trace of an object. Its steps begin with the API request that created the object, and end
+/// with the packets that reach its pods.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trace {
@@ -19,9 +19,8 @@ pub struct Trace {
     pub object: String,
     /// The UID of the traced object. It is empty if the object does not exist.
     pub uid: String,
-    /// The overall result of the report, which is the worst state among the entries in `steps`.
-    /// Warnings about related objects, such as the Service that sends traffic to a Deployment, do
-    /// not count.
+    /// The overall result of the report: the worst state in `steps`. Warnings about related
+    /// objects, such as a Deployment's Service, do not count.
     #[serde(flatten, with = "super::wire::trace_state")]
     pub state: State,
     /// A short summary of the trace, such as `2 of 3 pods ready.`
@@ -52,17 +51,16 @@ pub struct Step {
     /// A suggested fix, if this entry of the `skiffctl trace` report describes a problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The time of the event that this report entry describes, such as a container's start, if that
-    /// time is known.
+    /// The time of this report entry's event, such as a container's start, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time: Option<Timestamp>,
     /// Whether `time` is exact. Otherwise it comes from a timestamp that is rounded to seconds.
     pub exact: bool,
-    /// The number of milliseconds between the last API request (such as `kubectl apply`) and the
-    /// event that this report entry describes. It is set only if the exact times of both are known.
+    /// The milliseconds between the last API request (such as `kubectl apply`) and this report
+    /// entry's event. It is set only if both times are known exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub elapsed_millis: Option<i64>,
-    /// The store revision of the write that recorded the event described by this report entry.
+    /// The store revision of the write that recorded this report entry's event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
@@ -80,9 +78,9 @@ pub enum Stage {
     Scheduler,
     /// The node admits the pod and sets up its network.
     Node,
-    /// The stage of a pod's start in which its node mounts the pod's volumes.
+    /// The node mounts the volumes of a starting pod.
     Volume,
-    /// The stage of a pod's start in which its node finds or pulls a container image.
+    /// The node finds or pulls a container image for a starting pod.
     Image,
     /// A container starts.
     Container,
@@ -121,8 +119,8 @@ pub enum State {
 }
 
 impl Step {
-    /// Returns whether this entry of the `skiffctl trace` report could not be checked only because
-    /// there is no traffic to examine. Such an entry does not affect the report's overall result.
+    /// Returns whether this `skiffctl trace` entry is unchecked only because there is no traffic to
+    /// examine. Such an entry does not affect the report's overall result.
     pub fn is_idle(&self) -> bool {
         (self.stage, self.state) == (Stage::Packets, State::Unchecked)
     }

@@ -2,8 +2,8 @@
 //! read.
 //!
 //! Released clients reject enum values that they do not know. A newer value is therefore sent as
-//! the most similar released value, together with a boolean field from which newer clients restore
-//! the real value.
+//! the most similar released value, together with a boolean field. Newer clients use this field to
+//! restore the real value.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

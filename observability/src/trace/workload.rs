@@ -25,8 +25,8 @@ pub(super) fn steps(scope: &Scope<'_>, answers: &Answers) -> Vec<Step> {
             );
         }
     }
-    // Report at most one problem of the controller. A failure to create pods is the most useful, so
-    // it wins over the warning that the controller has not processed the current spec yet.
+    // Report at most one problem of the controller. A failure to create pods is the most useful. It
+    // therefore wins over the warning that the current spec is not processed yet.
     let controller_step = match pod_creation_problem(scope, answers) {
         Some(step) if step.state == State::Failed => Some(step),
         other => warn_if_controller_has_not_processed_spec(scope.root, answers)
@@ -124,9 +124,8 @@ fn failed_job_remedy(scope: &Scope<'_>, reason: &str) -> &'static str {
     }
 }
 
-/// Returns an entry for the `skiffctl trace` report that explains why the controller has not
-/// created all of the workload's pods. Returns `None` if there is nothing to explain, or if another
-/// entry explains it.
+/// Returns a `skiffctl trace` entry that explains why the controller has not created all of the
+/// workload's pods. Returns `None` if there is nothing to explain, or if another entry explains it.
 fn pod_creation_problem(scope: &Scope<'_>, answers: &Answers) -> Option<Step> {
     let root = scope.root;
     let owner = scope.intermediate.unwrap_or(scope.root);

@@ -13,8 +13,8 @@ pub(super) const MAX_PORTS: usize = 20;
 /// the container is still starting.
 const STARTUP_ALLOWANCE_SECONDS: i64 = 3;
 
-/// A pod that the Service selects, together with the listening sockets that the pod's node has
-/// reported for it. `number` is the pod's port to which the Service forwards.
+/// A pod that the Service selects, with its listening sockets as reported by its node. The Service
+/// forwards to the pod's port `number`.
 struct TargetPod<'a> {
     pod: &'a Object,
     number: i64,
@@ -45,8 +45,8 @@ pub(super) fn steps(
         .collect()
 }
 
-/// Returns the number of the pod's port to which a Service port forwards. Returns `None` if
-/// `targetPort` is a name that the pod does not declare.
+/// Returns the Service port's target port on `pod`, as a number. Returns `None` if `targetPort` is
+/// a name that the pod does not declare.
 pub(super) fn target_port_number(port: &Port, pod: &Object) -> Option<i64> {
     match &port.target_port {
         Value::String(name) => named_port_number(pod, name, port.protocol()),
@@ -68,8 +68,8 @@ impl ServicePortCheck<'_> {
         Step::new(stage, self.service, &format!("{}/{}", self.port.port, self.port.protocol()))
     }
 
-    /// Checks whether the ready `pods` listen on the `targetPort` of this Service port, and returns
-    /// the result as an entry for the `skiffctl trace` report.
+    /// Checks whether the ready `pods` listen on the `targetPort` of this Service port. Returns the
+    /// result as an entry for the `skiffctl trace` report.
     fn check_pods_listen_on_target_port(&self, pods: &[&Object]) -> Option<Step> {
         let protocol = self.port.protocol();
         let pods_with_port =
@@ -151,9 +151,9 @@ impl ServicePortCheck<'_> {
         Some(step.failed(&format!("No selected pod has a port named {name}"), &advice))
     }
 
-    /// Returns the entry of the `skiffctl trace` report for the case that we could not find out on
-    /// which ports `pod` listens. `listening_pods` is the number of other pods that are known to
-    /// listen on the target port.
+    /// Returns the entry of the `skiffctl trace` report for a `pod` whose listening ports are
+    /// unknown. `listening_pods` is the number of other pods that are known to listen on the target
+    /// port.
     fn unknown_sockets_step(
         &self,
         pod: &Object,
@@ -188,16 +188,16 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// Returns the entry of the `skiffctl trace` report for a Service port on whose target port all
-    /// ready pods listen. Returns `None` if no pod is ready.
+    /// Returns a `skiffctl trace` entry which reports that all ready pods listen on the Service's
+    /// target port. Returns `None` if no pod is ready.
     fn all_pods_listen_step(&self, open: &[&TargetPod<'_>]) -> Option<Step> {
         let step = self.new_step(Stage::Socket);
         let port = self.port.port;
         let protocol = self.port.protocol();
         let &&TargetPod { pod, number, sockets, .. } = open.first()?;
         // Clients of a headless Service connect directly to the pods, so `port` is not translated
-        // to `targetPort`. The only exception is a request through an Ingress or route, for which
-        // the gateway translates the port.
+        // to `targetPort`. The only exception is a request through an Ingress or route, because the
+        // gateway translates the port.
         if self.is_headless_without_route()
             && sockets.reach(protocol, port, &pod.status.pod_ip) != Reach::Open
         {
@@ -238,8 +238,8 @@ impl ServicePortCheck<'_> {
             && route::routes_leading_to(self.scope, self.service, self.port).next().is_none()
     }
 
-    /// Returns the entry of the `skiffctl trace` report for a Service port on whose target port
-    /// some pods do not listen. The message describes one of these pods, `worst`.
+    /// Returns a `skiffctl trace` entry which reports that some pods do not listen on the Service's
+    /// target port. The message describes one of these pods, `worst`.
     fn connection_refused_step(
         &self,
         worst: &TargetPod<'_>,
@@ -274,9 +274,9 @@ impl ServicePortCheck<'_> {
             (None, []) => self.remedy_if_no_pod_listens(worst),
             (None, _) => self.remedy_if_some_pods_listen(worst, &pods_of(closed), &pods_of(open)),
         };
-        // If possibly nobody uses this port, report a warning instead of a failure. A headless
-        // Service often has a port only as a placeholder. And if the user asked about a route, only
-        // the ports to which that route refers matter.
+        // Report a warning instead of a failure if the port may be unused. A headless Service often
+        // has a port only as a placeholder. And if the user asked about a route, only that route's
+        // ports matter.
         let root = self.scope.root;
         let is_unused =
             root.kind.is_route() && !route::uses_service_port(root, self.service, self.port);
@@ -287,8 +287,9 @@ impl ServicePortCheck<'_> {
         }
     }
 
-    /// Some pods refuse the Service's connections. Returns true if the user must fix this in the
-    /// pods' workload, and false if a change of the Service's port or selector could fix it.
+    /// Decides what is at fault when some pods refuse the Service's connections. Returns true if
+    /// the user must fix the pods' workload. Returns false if changing the Service's port or
+    /// selector could help.
     fn is_fault_of_workload(
         &self,
         worst: &TargetPod<'_>,
