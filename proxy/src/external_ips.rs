@@ -27,9 +27,9 @@ use socket2::{Domain, Socket, Type};
 
 use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, Service, View};
 
-/// Resolves conflicts about the ports at the external IPs of Services. For each such port, it
-/// decides whether other Services or servers have priority, and whether the Service gets nftables
-/// rules for the port.
+/// Resolves port conflicts at the external IPs of Services. For each port, it decides whether other
+/// Services or servers have priority. It also decides whether the Service gets nftables rules for
+/// the port.
 pub(crate) struct ExternalIpConflictResolver {
     client: Client,
     /// The names of the Services that have external IPs.
@@ -54,8 +54,8 @@ impl ExternalIpConflictResolver {
         }
     }
 
-    /// Waits until the address of a node changes, or until the set of namespaces that belong to
-    /// `skiff user` accounts changes. This method is cancel-safe.
+    /// Waits for a change of a node's address, or of the set of `skiff user` account namespaces.
+    /// This method is cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
         let Some((node_watch, account_watch)) = &mut self.watches else {
             return std::future::pending().await;
@@ -147,9 +147,9 @@ impl ExternalIpConflictResolver {
         self.watches = Some((nodes.logging(warnings!()), accounts.logging(warnings!())));
     }
 
-    /// Returns the ports at one Service's external IPs for which the Service must give way to other
-    /// Services or servers, each with its priority. `observed` is the previous result for this
-    /// Service.
+    /// At its external IPs, a Service may have to give way to other Services or servers. Returns
+    /// the affected ports of one Service, each with its priority. `observed` is the previous result
+    /// for this Service.
     fn plan_port_priorities(
         &self,
         name: &ObjectName,
@@ -233,8 +233,8 @@ fn is_port_in_use(ip: IpAddr, protocol: Protocol, port: u16) -> bool {
     try_bind(ip, protocol, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// Returns `true` if the kernel lets sockets bind to any address in the IP family of `ip`, even to
-/// an address that this machine does not have.
+/// Returns `true` if the kernel lets sockets bind to addresses that this machine does not have.
+/// Only the IP family of `ip` is checked.
 fn allows_nonlocal_bind(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));

@@ -1,10 +1,10 @@
-//! Serves the health check node ports, which tell external load balancers which nodes have
+//! Serves the health check node ports. External load balancers use them to find the nodes that have
 //! endpoints of a Service.
 //!
 //! A LoadBalancer Service with `externalTrafficPolicy: Local` has such a port on every node. Any
 //! HTTP request to the port gets the status 200 if the node has a ready endpoint, and 503
 //! otherwise. The body and the weight header are the same as those of kube-proxy. Terminating
-//! endpoints do not count, so that the load balancer stops sending traffic to a node while its
+//! endpoints do not count. This way, the load balancer stops sending traffic to a node while its
 //! endpoints can still serve.
 //!
 //! The response does not depend on the request, so this module needs no HTTP parser.

@@ -92,8 +92,8 @@ fn connect_to_netlink() -> Result<Handle, HostError> {
     Ok(handle)
 }
 
-/// Adds the missing routes for one service range, and removes the proxy's route to the range if
-/// that route is not needed. Returns `true` if a route was missing.
+/// Adds the missing routes for one service range. Removes the proxy's route to the range if that
+/// route is not needed. Returns `true` if a route was missing.
 pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, HostError> {
     let handle = connect_to_netlink()?;
     let routes = observe_routes(&handle, Family::of(service_cidr)).await?;
@@ -118,8 +118,7 @@ pub async fn ensure_routes(service_cidr: IpNet, node_ips: Ips) -> Result<bool, H
     }
 
     // Remove the proxy's route to the service range if the route is not needed. Also remove it if
-    // its metric (the route's priority) is outdated, because a new route replaces only a route with
-    // the same metric.
+    // its metric (priority) is outdated. A new route replaces only a route with the same metric.
     for route in observed {
         let has_current_metric =
             route.attributes.contains(&RouteAttribute::Priority(route::LAST_RESORT));
@@ -190,8 +189,9 @@ async fn ensure_routes_with_source_ip(
     Ok(())
 }
 
-/// Returns `true` if the best of the `routes` that cover the whole `range` can deliver packets. A
-/// route with a type such as `unreachable` or `blackhole` cannot.
+/// Returns `true` if the best route to `range` can deliver packets. Only `routes` that cover the
+/// whole range count. A route with a type such as `unreachable` or `blackhole` cannot deliver
+/// packets.
 fn has_usable_route_to(range: IpNet, routes: &[RouteMessage]) -> bool {
     let covering_routes =
         routes.iter().filter(|route| route::is_main(route) && route::covers(route, range));
@@ -216,8 +216,8 @@ pub(crate) async fn observe_host_networks(
     Ok((IpNet::aggregate(&networks_in_range), LocalSets::of(&routes)))
 }
 
-/// Subscribes to the kernel's notifications about changes of the host's addresses, and of routes
-/// that lead into the service ranges in `networks`.
+/// Subscribes to the kernel's notifications about changed addresses and routes of the host. Only
+/// routes into the service ranges in `networks` count.
 pub(crate) fn subscribe_to_route_changes(networks: Vec<IpNet>) -> anyhow::Result<RouteNotices> {
     // Ignore the interfaces of pods and containers, because they do not affect the proxy's routes.
     let interest = Interest {

@@ -71,7 +71,7 @@ pub struct Config {
     pub node_ips: Ips,
     /// The address range of all pods (default 10.244.0.0/16).
     pub cluster_cidr: Cidrs,
-    /// The service range, from which all cluster IPs are allocated (default 10.96.0.0/16).
+    /// The service range, which contains all cluster IPs (default 10.96.0.0/16).
     pub service_cidr: Cidrs,
     /// The cluster's DNS address (default 10.96.0.10).
     pub cluster_dns: IpAddr,
@@ -97,14 +97,14 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let serve_result = serve_until_cancelled(&config, client, ready, cancel).await;
 
-    // Restore the kernel setting `route_localnet`, which allows routing of loopback addresses, even
-    // if the proxy has failed.
+    // Restore the kernel setting `route_localnet` even if the proxy has failed. This setting allows
+    // routing of loopback addresses.
     let restore_result = loopback::restore_settings_except_for_pods(&config.data_dir).await;
     serve_result.and(restore_result)
 }
 
-/// Starts the proxy, and then runs its three tasks: the DNS server, the main loop that updates the
-/// rules, and the repair of routes.
+/// Starts the proxy, and then runs its three tasks. They serve DNS, update the rules (the main
+/// loop), and repair routes.
 async fn serve_until_cancelled(
     config: &Config,
     client: Client,
@@ -136,8 +136,8 @@ async fn serve_until_cancelled(
     let health = HealthChecks::new(&config.node_name, config.service_cidr);
     info!(service_cidr = %config.service_cidr, dns = %server.address(), "proxy started");
 
-    // When one task stops, it cancels the other two tasks, because a node without DNS or
-    // without updates of its rules should restart.
+    // When one task stops, it cancels the other two tasks. A node should restart if it has no DNS,
+    // or if its rules are no longer updated.
     let cancel = cancel.child_token();
     let dns_settings_file = config.data_dir.join("network/dns.json");
     let serving = server.serve_and_watch_dns_settings(
@@ -222,8 +222,8 @@ async fn set_up_ip_family(
     Ok(rules)
 }
 
-/// Removes the proxy's tables and routes, and restores the kernel settings that the proxy with this
-/// data directory has changed. Anything that is already missing is skipped.
+/// Removes the proxy's tables and routes. Also restores the kernel settings that were changed by
+/// the proxy with this data directory. Anything that is already missing is skipped.
 pub async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     let routes_result =
         host::remove_service_routes().await.context("cannot remove the route to the service range");

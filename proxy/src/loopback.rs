@@ -38,8 +38,8 @@ pub fn close_loopback() -> Result<(), SettingError> {
 
 /// Restores the host's earlier `route_localnet` setting when the proxy stops.
 ///
-/// If the setting is enabled now, it remains enabled on the interfaces of the existing pods, so
-/// that the pods' ports can still be reached on `localhost`.
+/// If the setting is enabled now, it remains enabled on the interfaces of the existing pods. The
+/// pods' ports can then still be reached on `localhost`.
 pub(crate) async fn restore_settings_except_for_pods(data_dir: &Path) -> anyhow::Result<()> {
     let saved_settings = read_saved_settings(&former_settings_file(data_dir)).await?;
     for setting in saved_settings.unwrap_or_default() {
@@ -99,8 +99,8 @@ pub async fn restore_settings(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the saved earlier values of the kernel settings. They are read from the chain `saved` in
-/// the proxy's nftables table or, if that chain does not exist, from `file`. Returns `None` if no
-/// values were saved.
+/// the proxy's nftables table. If that chain does not exist, they are read from `file`. Returns
+/// `None` if no values were saved.
 async fn read_saved_settings(file: &Path) -> anyhow::Result<Option<Vec<Setting>>> {
     let Some(listing) = nft::observe(&["list", "chain", "ip", TABLE, "saved"]).await? else {
         return Ok(noted_former(file));

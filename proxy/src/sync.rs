@@ -99,7 +99,7 @@ impl Rules {
     /// Reads the host's networks and addresses from the kernel.
     ///
     /// If they have changed, the next pass loads the whole table. That pass also deletes the UDP
-    /// flows that began before the rules contained a new address.
+    /// flows that began before a new address was in the rules.
     pub(crate) async fn refresh_host_networks(&mut self) {
         let (networks, addresses) =
             match host::observe_host_networks(self.base_config.service_cidr).await {
@@ -121,8 +121,8 @@ impl Rules {
         }
 
         // The whole table can be loaded only after a master has sent the list of Services. But the
-        // masters may be in a host network within the service range, which the rules would block.
-        // So update the rules for the host's networks now, to keep the masters reachable.
+        // masters may be in a host network within the service range, and the rules would block that
+        // network. So update the rules for the host's networks now, to keep the masters reachable.
         if let Err(err) = self.apply_base().await {
             warn!(
                 error = chain(&err),
@@ -133,7 +133,7 @@ impl Rules {
 
     /// Returns the cluster IPs whose connections never leave this machine.
     ///
-    /// These are the DNS address, and the address of the API if this machine is the only master.
+    /// These are the DNS address and, if this machine is the only master, the address of the API.
     /// An address is left out if it belongs to another IP family or to a network of the host.
     pub(crate) fn locally_served_ips(&self, view: &View) -> Vec<IpAddr> {
         let masters = observe_masters(view);
@@ -224,8 +224,8 @@ impl Rules {
         }
     }
 
-    /// Updates the nftables rules of the changed Services, whose names are in `dirty`. If it is
-    /// unknown which rules the kernel has, replaces the proxy's whole nftables table instead.
+    /// Updates the nftables rules of the changed Services in `dirty`. If the kernel's current rules
+    /// are unknown, replaces the proxy's whole nftables table instead.
     pub async fn apply(
         &mut self,
         view: &RwLock<View>,
@@ -295,9 +295,9 @@ impl Rules {
         Ok(flows_to_check)
     }
 
-    /// Adds the nftables rule that gives a server on this host priority over a `skiff user`
-    /// account's Service with the same address and port. A failure is only logged, because the rule
-    /// needs an optional feature of the kernel.
+    /// Adds the nftables rule that gives servers on this host priority over the Services of
+    /// `skiff user` accounts. It applies if both use the same address and port. A failure is only
+    /// logged, because the rule needs an optional feature of the kernel.
     async fn add_rule_preferring_host_servers(&self) {
         if let Err(err) = nft::apply(plan_rule_preferring_host_servers(self.family())).await {
             debug!(

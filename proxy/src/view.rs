@@ -25,7 +25,8 @@ use skiff_ip::Family;
 /// older form of the field `loadBalancerSourceRanges`.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// The time-out of session affinity if a Service specifies no valid time-out: three hours.
+/// The default time-out of session affinity: three hours. It applies if a Service specifies no
+/// valid time-out.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
 /// If a Service has one of these labels, the proxy creates no rules for the Service.
@@ -110,7 +111,7 @@ pub struct Service {
     pub cluster_ips: Vec<IpAddr>,
     /// Whether the Service is headless, which means that it has `clusterIP: None`.
     pub headless: bool,
-    /// For an ExternalName Service, the DNS name to which its CNAME record points.
+    /// For an ExternalName Service, the target of its CNAME record.
     pub external_name: Option<String>,
     /// The ports of the Service.
     pub ports: Vec<ServicePort>,
@@ -192,13 +193,13 @@ pub struct Entry {
     pub slices: BTreeMap<String, Slice>,
 }
 
-/// The ports at one Service's external IPs for which the Service must give way to other Services or
-/// servers. The key is the address, protocol and port. A port without such a restriction has no
-/// entry.
+/// At its external IPs, a Service may have to give way to other Services or servers. This map lists
+/// the affected ports of one Service. The key is the address, protocol and port. A port without
+/// such a restriction has no entry.
 pub(crate) type ExternalIpPriorities = BTreeMap<(IpAddr, Protocol, u16), ExternalIpPriority>;
 
-/// A Service can request a port at an external IP that another Service or a server on a node also
-/// uses. This type says to whom the Service must give way.
+/// A Service can request a port at an external IP, although another Service or a server on a node
+/// also uses that port. This type says who has priority over the Service.
 ///
 /// The module `external_ips` assigns these values. Most of them apply only to Services in the
 /// namespace of a `skiff user` account.
@@ -207,13 +208,14 @@ pub(crate) enum ExternalIpPriority {
     /// The Service gets this address and port only if no Service of an administrator requests them,
     /// not even a newer one.
     AfterServices,
-    /// The external IP belongs to this node. The Service gets a connection only if nothing else on
-    /// the node accepts it, and no Service of an administrator requests the same address and port.
+    /// The external IP belongs to this node. The Service gets a connection only if two conditions
+    /// hold. Nothing else on the node accepts the connection, and no Service of an administrator
+    /// requests the same address and port.
     AfterNode,
     /// A server on this node already uses the port, so the Service gets no rules for the port.
     Served,
-    /// The Service gets no rules for the port, because the port is the node port of another
-    /// Service, or because the address belongs to another node.
+    /// The Service gets no rules for the port. Either the port is another Service's node port, or
+    /// the address belongs to another node.
     Ignored,
 }
 
@@ -232,8 +234,8 @@ pub struct View {
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// The number of Services in each namespace that has any.
     services_per_namespace: HashMap<String, u32>,
-    /// For each Service with external IPs, the addresses and ports at which the Service must give
-    /// way to other Services or to servers on a node.
+    /// For each Service with external IPs, the addresses and ports where other Services or servers
+    /// on a node have priority.
     pub(crate) external_ip_priorities: BTreeMap<ObjectName, ExternalIpPriorities>,
 }
 
@@ -469,7 +471,8 @@ fn read_cluster_ips(spec: &core::ServiceSpec) -> Vec<IpAddr> {
     unique_ips.into_iter().collect()
 }
 
-/// Returns the load balancer addresses in the Service's status for which the proxy creates rules.
+/// Returns the load balancer addresses that get rules from the proxy. They come from the Service's
+/// status.
 fn read_balancer_ips(service: &core::Service, spec: &core::ServiceSpec) -> BTreeSet<IpAddr> {
     let mut ips = BTreeSet::new();
     if spec.type_.as_deref() != Some("LoadBalancer") {

@@ -51,7 +51,7 @@ const MAX_BATCH_SIZE: usize = 4096;
 /// The label that specifies the zone of a Node.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The channels through which the main loop reports how far the proxy's start has progressed.
+/// The channels that the main loop uses to report the progress of the proxy's start.
 pub(crate) struct StartupProgressSenders {
     /// Becomes true when the proxy's cache contains all Services and EndpointSlices.
     pub(crate) listed_tx: tokio::sync::watch::Sender<bool>,
@@ -70,8 +70,8 @@ struct ClusterWatches {
     services: Reflector<Service, ObjectName>,
     /// The watch on all EndpointSlices.
     slices: Reflector<EndpointSlice, ObjectName>,
-    /// Decides at which ports of its external IPs a Service must give way to other Services or to
-    /// servers on a node.
+    /// Resolves port conflicts at external IPs. It decides where a Service must give way to other
+    /// Services or to servers on a node.
     external_ips: ExternalIpConflictResolver,
     /// The highest revisions of Services and EndpointSlices that were received. Traces use them.
     newest_revisions: passes::Revisions,
@@ -314,13 +314,13 @@ struct ProxyState {
     /// The delays before retries and repairs.
     schedule: RuleUpdateSchedule,
     /// This machine serves some cluster IPs itself, such as the DNS address, and needs a route to
-    /// each. These are the addresses from the last attempt to add the routes. `None` means that the
-    /// kernel's routes are unknown, and must be checked again.
+    /// each. This field has the addresses from the last attempt to add the routes. `None` means
+    /// that the kernel's routes are unknown, and must be checked again.
     routed_ips: Option<Vec<IpAddr>>,
 }
 
-/// Delays the next update of the nftables rules if the previous update has failed, or if another
-/// process has changed the proxy's rules.
+/// Delays the next update of the nftables rules after a failed update, or after another process has
+/// changed the proxy's rules.
 struct RuleUpdateSchedule {
     /// The earliest time for the next update of the nftables rules, or `None` if an update may
     /// start now.
@@ -404,8 +404,8 @@ impl ProxyState {
         if self.schedule.paused_until.is_some() {
             return false;
         }
-        // A repair of the nftables table does not wait for the list of Services, because the rules
-        // that do not depend on Services can be restored without that list.
+        // A repair of the nftables table does not wait for the list of Services. The rules that do
+        // not depend on Services can be restored without that list.
         if self.schedule.needs_repair {
             return true;
         }
@@ -509,8 +509,8 @@ impl ProxyState {
 }
 
 /// Ensures that the host has routes to the cluster IPs that this machine serves itself.
-/// `routed_ips` remembers the addresses of the previous call, so that the kernel is contacted only
-/// if the addresses have changed.
+/// `routed_ips` remembers the addresses of the previous call. The kernel is contacted only if the
+/// addresses have changed.
 async fn ensure_routes_to_local_services(
     tables: &[Rules],
     view: &RwLock<View>,

@@ -31,13 +31,13 @@ use crate::view::{ObjectName, Protocol, View};
 pub(crate) struct AppliedRules {
     /// The rules of each Service that has any rules.
     service_rules: HashMap<ObjectName, Fragment>,
-    /// The nftables chains that select an endpoint, and that the rules of all Services share.
+    /// The nftables chains that select an endpoint. The rules of all Services share them.
     shared_chains: SharedChains,
     /// Maps each address and port, and each node port, to the Service that currently uses it.
     frontend_owners: HashMap<Key, ObjectName>,
-    /// The Services that did not get a requested address and port or node port, for example because
-    /// an older Service uses it. Every update plans the rules of these Services again, because the
-    /// port may have become free.
+    /// The Services that did not get a requested address and port, or a requested node port. For
+    /// example, an older Service may use it. Every update plans the rules of these Services again,
+    /// because the port may have become free.
     contested: BTreeSet<ObjectName>,
     /// The addresses of the API servers, which no Service may use as an external address.
     masters: BTreeSet<SocketAddr>,
@@ -74,8 +74,8 @@ pub(crate) fn plan_rules_for_all_services(
 ) -> CompleteRulesetPlan {
     let mut applied = AppliedRules { masters: observe_masters(view), ..AppliedRules::default() };
 
-    // Compute the rules of every Service. These rules refer to chains that select an endpoint and
-    // that all Services share, so compute those chains too.
+    // Compute the rules of every Service. These rules use shared chains to select an endpoint, so
+    // compute those chains too.
     let names: BTreeSet<_> = view.entries().map(|(name, _)| name.clone()).collect();
     let services = applied.plan_services(view, node, &names);
     let (_, shared_chains) =
@@ -214,8 +214,8 @@ impl AppliedRules {
     /// Updates the addresses of the API servers from the endpoints of the Service `kubernetes`. If
     /// no such endpoints are known, the previous addresses are kept.
     ///
-    /// A Service that uses the address and port of an API server, or has that port as its node
-    /// port, needs new rules. Such Services are added to `dirty`.
+    /// Adds Services to `dirty` if they need new rules. These are the Services that use an API
+    /// server's address and port, or that have its port as their node port.
     fn update_master_addresses(&mut self, view: &View, dirty: &mut BTreeSet<ObjectName>) {
         let masters = observe_masters(view);
         if masters.is_empty() {
@@ -258,11 +258,11 @@ impl AppliedRules {
     }
 }
 
-/// The sort key that decides between two Services that request the same address and port. The
-/// Service with the smaller key wins. The fields are compared from top to bottom.
+/// The sort key for resolving port conflicts. If two Services request the same address and port,
+/// the one with the smaller key wins. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PortConflictSortKey<'a> {
-    /// Whether the Service belongs to a `skiff user` account, and therefore loses if another
+    /// Whether the Service belongs to a `skiff user` account. Such a Service loses if another
     /// Service requests the same address and port.
     has_low_priority: bool,
     /// The Service's creation time in seconds. If two Services request the same address and port,
@@ -295,8 +295,8 @@ pub(crate) fn plan_full_udp_conntrack_cleanup(ruleset: &Fragment, node: &NodeCon
     flows
 }
 
-/// Returns the UDP addresses and node ports whose conntrack entries may be outdated after an
-/// update. These are the ones that have lost an endpoint, or that have got their first endpoint.
+/// Returns the UDP addresses and node ports that have lost an endpoint, or have got their first
+/// endpoint. Their conntrack entries may be outdated after the update.
 fn plan_partial_udp_conntrack_cleanup(observed: &Fragment, desired: &Fragment) -> Judged {
     let mut flows = Judged::default();
     let no_endpoints = BTreeSet::new();

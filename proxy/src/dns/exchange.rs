@@ -62,8 +62,8 @@ impl From<ResponseCode> for DnsResponse {
 }
 
 impl DnsResponse {
-    /// Returns `true` if the response reports success or that the name does not exist. In both
-    /// cases, no other server needs to be asked.
+    /// Returns `true` if the response reports success or a nonexistent name. In both cases, no
+    /// other server needs to be asked.
     pub(super) fn is_success_or_nxdomain(&self) -> bool {
         matches!(self.reply.code, ResponseCode::NoError | ResponseCode::NXDomain)
     }

@@ -10,7 +10,7 @@
 //!
 //! A resolver on the host's loopback interface also answers from `/etc/hosts`. A loopback address
 //! from that file would make a pod connect to itself. For such a name, the forwarder therefore asks
-//! the servers that systemd-resolved forwards to (its uplinks).
+//! the upstream servers (uplinks) of systemd-resolved.
 
 use std::convert::Infallible;
 use std::fs;
@@ -31,10 +31,11 @@ use super::own_names::{self, CustomDnsSettingsState};
 use super::places::{ClientQuota, PerClientLimiter};
 use super::upstream::{UpstreamServer, query_with_failover};
 
-/// The file that lists the name servers to which systemd-resolved forwards queries.
+/// The file that lists the upstream name servers of systemd-resolved.
 const SYSTEMD_RESOLVED_UPLINKS_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The parts of a DNS response that the server decides, rather than copies from the request.
+/// The parts of a DNS response that the server decides. The other parts are copied from the
+/// request.
 #[derive(Debug, Clone, Default)]
 pub struct Reply {
     /// The response code, such as NOERROR or NXDOMAIN.
@@ -149,16 +150,16 @@ impl Forwarder {
         query_host_servers(&servers, || self.systemd_resolved_uplinks(), question, &sockets).await
     }
 
-    /// Returns the upstream name servers to which systemd-resolved forwards queries. The list is
-    /// empty if the host does not use systemd-resolved.
+    /// Returns the upstream name servers of systemd-resolved. The list is empty if the host does
+    /// not use systemd-resolved.
     ///
     /// The forwarder asks these servers to avoid answers from `/etc/hosts`. It cannot use the proxy
     /// of systemd-resolved at 127.0.0.54 for this, because that proxy also answers from
     /// `/etc/hosts`.
     fn systemd_resolved_uplinks(&self) -> Vec<Arc<UpstreamServer>> {
         // Return upstream servers only if the host uses systemd-resolved. A different local
-        // resolver may return a loopback address on purpose, to block a name, so its answer must
-        // not be replaced.
+        // resolver may block a name on purpose by returning a loopback address. Its answer must not
+        // be replaced.
         let systemd_resolved_ip = IpAddr::from([127, 0, 0, 53]);
         let host_servers = self.current_host_servers();
         if !host_servers.iter().any(|server| server.address.ip() == systemd_resolved_ip) {
@@ -241,7 +242,7 @@ fn remove_loopback_answers_for_hostname(
             has_same_first_label || is_debian_host_ip
         } else {
             // The response does not seem to come from `/etc/hosts`. But the name server could be a
-            // dnsmasq on this machine that serves that file, so still remove the clear cases.
+            // local dnsmasq that serves that file, so still remove the clear cases.
             has_same_first_label && (is_debian_host_ip || queried_name == host_name)
         }
     };

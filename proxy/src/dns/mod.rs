@@ -51,8 +51,8 @@ use places::PerClientLimiter;
 /// keeps existing conntrack entries valid after a restart.
 pub(crate) const PREFERRED_PORT: u16 = 10053;
 
-/// The time after the server's start during which queries wait for the list of Services. After this
-/// time, such queries fail at once.
+/// Queries wait for the list of Services only this long after the server's start. Later, such
+/// queries fail at once.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
 
 /// A DNS server whose sockets are already bound. It starts to answer queries when `serve` is
@@ -119,7 +119,7 @@ impl DnsServer {
         Ok(Self { udp, tcp, address, handler })
     }
 
-    /// Returns the address and port to which the server is bound.
+    /// Returns the address and port that the server listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

@@ -29,7 +29,7 @@ use super::answer::{
 use super::forward::Reply;
 use super::upstream::UpstreamServer;
 
-/// The shortest and the longest delay before a failed list of the ConfigMap is retried.
+/// The minimum and maximum retry delay after listing the ConfigMap has failed.
 const LIST_DELAYS: Delays = Delays::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Whether the custom DNS settings are available. Without the settings, no query may be forwarded,
@@ -62,8 +62,8 @@ impl CustomNames {
         Self { settings, servers }
     }
 
-    /// Returns the reply if `name` is a custom host name, the reverse name of such a host's
-    /// address, or a name under `localhost`. Returns `None` if the query must be forwarded.
+    /// Returns the reply for a custom host name, for the reverse lookup of such a host's address,
+    /// or for a name under `localhost`. Returns `None` if the query must be forwarded.
     pub(super) fn reply_for_host_name(&self, name: &Name, kind: RecordType) -> Option<Reply> {
         let text = to_lowercase_text(name);
 
@@ -114,7 +114,7 @@ impl CustomNames {
 /// Watches the ConfigMap with the custom DNS settings, and publishes each version of the settings
 /// on `names_tx`.
 ///
-/// The settings are also saved in `settings_file`, so that they are available after a start when no
+/// The settings are also saved in `settings_file`. They are then available after a start even if no
 /// master can be reached.
 pub(super) async fn watch_dns_settings(
     client: Client,

@@ -39,8 +39,8 @@ pub(super) struct ClientPermit {
     client: IpAddr,
 }
 
-/// A handle through which one DNS client gets permits for pending queries or open sockets from a
-/// shared limiter.
+/// One DNS client's handle to a shared limiter. It gives the client permits for pending queries or
+/// open sockets.
 #[derive(Debug, Clone)]
 pub(super) struct ClientQuota {
     limiter: PerClientLimiter,
@@ -58,9 +58,8 @@ impl PerClientLimiter {
         Self { total_limit, per_client_limit, permits_by_client: Arc::default() }
     }
 
-    /// Creates a limiter for the number of open sockets, either for TCP connections from DNS
-    /// clients or for sockets to other name servers. Its limits are derived from the number of
-    /// files that this process may open.
+    /// Creates a limiter for open sockets: either TCP connections from DNS clients, or sockets to
+    /// other name servers. Its limits are derived from the process's limit on open files.
     pub(super) fn for_sockets() -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Self::for_open_file_limit(usize::try_from(open_files).unwrap_or(usize::MAX))
@@ -100,8 +99,8 @@ impl PerClientLimiter {
 }
 
 impl ClientQuota {
-    /// Acquires a permit with which this DNS client may have one more pending query or open socket.
-    /// Returns `None` if the client's limit or the total limit is reached.
+    /// Acquires a permit for one more pending query or open socket of this DNS client. Returns
+    /// `None` if the client's limit or the total limit is reached.
     pub(super) fn try_acquire(&self) -> Option<ClientPermit> {
         self.limiter.try_acquire(self.client)
     }

@@ -117,7 +117,8 @@ async fn encoded_response_for(
         let refusal = Message::error_msg(metadata.id, metadata.op_code, ResponseCode::FormErr);
         return refusal.to_vec().ok();
     };
-    // The handler writes its response into a channel, from which the encoded bytes are read back.
+    // The handler writes its response into a channel. The encoded bytes are then read from that
+    // channel.
     let (response_tx, mut response_rx) = BufDnsStreamHandle::new(client);
     handler
         .respond_to_request(&request, ResponseHandle::new(client, response_tx, Protocol::Tcp))

@@ -4,8 +4,8 @@
 //! The servers are queried in their configured order. The next server is queried as soon as the
 //! previous server has failed or is slow. A server that does not respond is marked as silent, and
 //! moves to the end of the order. From time to time, a silent server gets a copy of a query as a
-//! probe, for which no client waits. When the server responds again, it returns to its original
-//! position.
+//! probe. No client waits for this probe. When the server responds again, it returns to its
+//! original position.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,17 +25,17 @@ use super::places::ClientQuota;
 
 /// If a name server has not responded within this time, the query is also sent to the next server.
 const FAILOVER_DELAY: Duration = Duration::from_secs(1);
-/// The time after which a query to one name server fails. It is shorter than the five seconds for
-/// which clients wait.
+/// The timeout for a query to one name server. It is shorter than the clients' timeout of five
+/// seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum time between two probes that test whether a silent name server responds again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum TTL of forwarded records in seconds, which limits how long clients cache them.
 /// CoreDNS has the same limit in a kubeadm cluster.
 const MAX_TTL: u32 = 30;
-/// The maximum number of seconds for which a response is served from the cache. The time is short,
-/// because a name server's address may give different answers after the machine moves to another
-/// network.
+/// A response is served from the cache for at most this many seconds. The time is short, because
+/// the machine may move to another network. The same name server address may then give different
+/// answers.
 const MAX_CACHE_AGE_SECONDS: u32 = 5;
 /// The maximum number of cached responses for each name server. When the cache is full, it is
 /// emptied completely.
@@ -89,7 +89,7 @@ pub(super) async fn query_with_failover(
     }
 }
 
-/// Another name server to which queries are forwarded, with a cache of its responses.
+/// An upstream name server that receives forwarded queries, with a cache of its responses.
 pub(super) struct UpstreamServer {
     pub(super) address: SocketAddr,
     /// The server's recent responses, each with the time at which it arrived.

@@ -1,4 +1,4 @@
-//! Validates DNS requests, and sends responses that are shortened to the size that the client
+//! Validates DNS requests and sends responses. A response is shortened to the size that the client
 //! accepts.
 
 use hickory_proto::op::{Edns, Metadata, OpCode, ResponseCode};

@@ -152,9 +152,9 @@ const ALWAYS_ALLOWED_PORTS: [u16; 5] = [53, 6443, 8472, 8473, 10250];
 pub struct BaseConfig {
     /// The address range of all pods.
     pub cluster_cidr: IpNet,
-    /// The service range, from which all cluster IPs are allocated.
+    /// The service range, which contains all cluster IPs.
     pub service_cidr: IpNet,
-    /// The cluster IP to which pods send their DNS queries.
+    /// The cluster IP for the pods' DNS queries.
     pub cluster_dns: IpAddr,
     /// The address of this node's DNS server.
     pub dns_server: SocketAddr,
@@ -196,7 +196,7 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     let mut fragment = Fragment::default();
     add_base_chains(&mut fragment, config);
 
-    // Declare the nftables maps and the set in which the base chains look up a packet's
+    // Declare the nftables maps and the set that the base chains use to look up a packet's
     // destination. They start empty, and the rules of each Service add elements.
     for scope in [Scope::Address, Scope::NodePort] {
         fragment.sets.insert(MapName::Frontends(scope).to_string(), SetType::Verdicts(scope));
@@ -312,8 +312,7 @@ fn rename_dns_chain(fragment: &mut Fragment) {
     }
 }
 
-/// Adds rules that masquerade a connection if it goes from one of the host's VPN addresses through
-/// a Service to a pod.
+/// Adds rules that masquerade connections from the host's VPN addresses through a Service to a pod.
 ///
 /// The WireGuard tool wg-quick drops packets to a VPN address unless they come from the VPN.
 /// Without masquerading, the pod would reply to the VPN address, and the reply would be lost.
@@ -326,8 +325,8 @@ pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpA
     }
 }
 
-/// Returns the rules for incoming packets. They mark connections from outside the cluster to a
-/// cluster IP for masquerading, and then jump to the chain `dispatch`.
+/// Returns the rules for incoming packets. A connection from outside the cluster to a cluster IP is
+/// marked for masquerading. The rules then jump to the chain `dispatch`.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let mark_outside_clients = vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
@@ -338,8 +337,8 @@ fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     vec![mark_outside_clients.into(), vec![jump("dispatch")].into()]
 }
 
-/// Returns the rules for Service connections that only pass through this node, because neither the
-/// client nor the endpoint is in the pod network.
+/// Returns the rules for Service connections that only pass through this node. In such a
+/// connection, neither the client nor the endpoint is in the pod network.
 ///
 /// The host's firewall accepts packets that have the mark for masquerading. These rules therefore
 /// copy that mark from the first packet of a connection to all later packets.
@@ -425,8 +424,8 @@ fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     }
 
     // A real machine, such as a master or a name server, may have an address in the service range.
-    // Accept packets to the ports that a node needs on such a machine, before the chain `refuse`
-    // rejects them.
+    // A node needs some ports on such a machine. Accept packets to these ports before the chain
+    // `refuse` rejects them.
     rules.push(Rule::from(vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
         matches(meta("oifname"), "!=", "lo"),
@@ -440,8 +439,8 @@ fn output_filter_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
 }
 
 /// Returns the rule for packets to this host. A Service's external IP may be an address of the
-/// node. If the Service has no endpoints, its clients must be rejected, so that they do not reach a
-/// process on the host instead.
+/// node. If the Service has no endpoints, its clients must be rejected. Otherwise, they could reach
+/// a process on the host instead.
 fn input_rules(family: Family) -> Vec<Rule> {
     let is_new = matches(connection_state(), "in", "new");
     let has_no_endpoints =
@@ -449,8 +448,8 @@ fn input_rules(family: Family) -> Vec<Rule> {
     vec![Rule::from(vec![is_new, has_no_endpoints, goto("rejection")])]
 }
 
-/// Returns the rules that find new connections to a Service address that has no endpoint, and send
-/// these connections to the chain `rejection`.
+/// Returns the rules for Service addresses without endpoints. They send new connections to the
+/// chain `rejection`.
 fn rules_for_services_without_endpoints(family: Family, config: &BaseConfig) -> Vec<Rule> {
     const SYN: i32 = 0x02;
     const ACK: i32 = 0x10;
@@ -462,8 +461,8 @@ fn rules_for_services_without_endpoints(family: Family, config: &BaseConfig) -> 
     let has_no_endpoints =
         matches(packet_destination_key(family, Scope::Address), "==", "@refused");
     let rules = [
-        // Allow connections that are already open. Conntrack does not know a connection that began
-        // before the first rule was loaded, so the second rule recognizes it by its TCP flags.
+        // Allow connections that are already open. Conntrack does not know connections that began
+        // before the first rule was loaded. So the second rule recognizes them by their TCP flags.
         vec![is_established, verdict("return")],
         vec![not_from_pod, not_first_segment, verdict("return")],
         // Allow connections that DNAT has redirected to an endpoint.

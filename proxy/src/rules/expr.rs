@@ -27,8 +27,8 @@ pub(super) fn goto_chain_for_destination(family: Family, scope: Scope, map: MapN
     json!({"vmap": {"key": packet_destination_key(family, scope), "data": format!("@{map}")}})
 }
 
-/// Redirects a connection to an endpoint (DNAT). The packet's destination is looked up in the map
-/// `addresses` to get the endpoint's address, and in the map `ports` to get its port: `dnat to
+/// Redirects a connection to an endpoint (DNAT). The packet's destination is the key for two maps:
+/// `addresses` gives the endpoint's address, and `ports` gives its port. In `nft` syntax: `dnat to
 /// DESTINATION map @ADDRESSES : DESTINATION map @PORTS`.
 pub(super) fn dnat_to_endpoint_from_maps(
     family: Family,

@@ -254,7 +254,7 @@ pub struct Fragment {
     pub sets: BTreeMap<String, SetType>,
     /// Chains by name.
     pub chains: BTreeMap<String, Chain>,
-    /// The elements of all maps and sets, by the name of the map and the element's key.
+    /// The elements of all maps and sets, keyed by the map's name and the element's key.
     pub elements: BTreeMap<(MapName, Key), Element>,
     /// The endpoints of each UDP Service address and node port, even if there are none. This data
     /// does not become a rule. The proxy compares conntrack entries with it, to find outdated UDP
@@ -271,7 +271,7 @@ impl Fragment {
         self.datagrams.extend(other.datagrams);
     }
 
-    /// Returns the chains to which the map elements in this part of the ruleset send packets.
+    /// Returns the target chains of the map elements in this part of the ruleset.
     pub fn targets(&self) -> impl Iterator<Item = &shared::Target> {
         self.elements.values().filter_map(|element| match &element.value {
             Value::Verdict(target) => Some(target),
@@ -293,8 +293,8 @@ pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
     commands
 }
 
-/// Plans the commands that replace the content of the proxy's table with `desired`, but keep the
-/// sets of clients for session affinity. `listing` is the current table in the JSON format of
+/// Plans the commands that replace the content of the proxy's table with `desired`. The sets of
+/// clients for session affinity are kept. `listing` is the current table in the JSON format of
 /// `nft`.
 pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
     let table = Table::of(family, TABLE);
@@ -340,8 +340,8 @@ fn names_in_listing<'a>(listing: &'a Json, kind: &'a str) -> impl Iterator<Item 
 /// Plans the commands that change `observed` into `desired`. Parts that are equal in both get no
 /// command.
 ///
-/// The order of the commands keeps all references valid: a set or chain is created before anything
-/// refers to it, and is deleted only when nothing refers to it any more.
+/// The order of the commands keeps all references valid. A set or chain is created before anything
+/// refers to it. It is deleted only when nothing refers to it any more.
 pub fn plan_changes(family: Family, observed: &Fragment, desired: &Fragment) -> Vec<Json> {
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();

@@ -54,9 +54,9 @@ pub fn observe_masters(view: &View) -> BTreeSet<SocketAddr> {
     masters
 }
 
-/// Returns whether the address and port or the node port in `key` is reserved, so that no Service
-/// may use it. `external` is false for a cluster IP, and true for an external IP, a load balancer
-/// address or a node port.
+/// Returns whether `key` is reserved, so that no Service may use it. `key` is an address and port,
+/// or a node port. `external` is false for a cluster IP, and true for an external IP, a load
+/// balancer address or a node port.
 pub fn is_reserved(
     key: &Key,
     external: bool,
@@ -66,8 +66,8 @@ pub fn is_reserved(
     match *key {
         // This node's DNS server uses port 53 of the cluster's DNS address.
         Key::Address(ip, _, 53) if ip == node.cluster_dns => true,
-        // A cluster IP needs no further check. The API server allocates it from the service range,
-        // so a Service cannot use it to intercept connections that are meant for another server.
+        // A cluster IP needs no further check, because the API server allocates it from the service
+        // range. A Service therefore cannot use it to intercept another server's connections.
         Key::Address(..) if !external => false,
         Key::Address(ip, protocol, port) => {
             let is_tcp = protocol == Protocol::Tcp;
@@ -92,8 +92,8 @@ fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
 }
 
 /// Returns whether a Service gets no rules on this node for the external IP and port in `key`. This
-/// is the case if a server or another Service's node port already uses the port, or if only another
-/// node can decide whether the port is free.
+/// happens if a server or another Service's node port already uses the port. It also happens if
+/// only another node can decide whether the port is free.
 pub(crate) fn is_external_ip_port_unavailable(view: &View, name: &ObjectName, key: &Key) -> bool {
     let Key::Address(ip, protocol, port) = *key else { return false };
     let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
@@ -143,9 +143,9 @@ pub(crate) fn move_external_ips_to_fallback_chains(
     }
 }
 
-/// Returns whether any Service has an external IP at which it may get only the connections that
-/// nothing else on this node accepts. Only such an address needs the nftables chains that
-/// [`add_external_ip_fallback_chains`] adds.
+/// Returns whether any Service needs the nftables chains that [`add_external_ip_fallback_chains`]
+/// adds. They are needed only for some external IPs. At such an IP, the Service gets a connection
+/// only if nothing else on this node accepts it.
 pub(crate) fn needs_external_ip_fallback_chains(view: &View) -> bool {
     let mut all_priorities =
         view.external_ip_priorities.values().flat_map(ExternalIpPriorities::values);
@@ -171,9 +171,9 @@ pub(crate) fn add_external_ip_fallback_chains(ruleset: &mut Fragment, family: Fa
     }
 }
 
-/// Plans the rule that gives a server on this host priority over a `skiff user` account's Service
-/// with the same address and port, even if the server starts later. The rule needs a separate
-/// transaction, because the kernel module `nft_socket` may be missing.
+/// Plans the rule that gives servers on this host priority over the Services of `skiff user`
+/// accounts. A server with the same address and port wins even if it starts later. The rule needs a
+/// separate transaction, because the kernel module `nft_socket` may be missing.
 pub(crate) fn plan_rule_preferring_host_servers(family: Family) -> Vec<Json> {
     let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
     let rule = Rule::from(vec![has_socket, verdict("accept")]);

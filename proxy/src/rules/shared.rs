@@ -95,8 +95,8 @@ impl std::fmt::Display for Target {
 const SMALL_CHAIN_MAX_ENDPOINTS: u16 = 16;
 
 impl Target {
-    /// Returns the nftables chains that must exist before packets can be sent to this chain: the
-    /// chains that select a random endpoint for it, and this chain itself.
+    /// Returns the nftables chains that must exist before packets can be sent to this chain. These
+    /// are this chain itself, and the chains that select a random endpoint for it.
     ///
     /// Only chains that several Services can share are returned. The chains that do the final
     /// redirection to one endpoint are not included.
@@ -181,15 +181,15 @@ pub struct SharedChains {
     /// For each shared chain, the number of map elements that lead to the chain, directly or
     /// through another chain.
     reference_counts: HashMap<Target, usize>,
-    /// Each position in a list of endpoints needs its own chain and maps. This is the number of
-    /// positions for which they exist, counted separately for Service addresses and for node ports.
+    /// Each position in a list of endpoints needs its own chain and maps. This field counts the
+    /// positions that have them, separately for Service addresses and for node ports.
     endpoint_chain_counts: HashMap<Scope, u16>,
 }
 
 impl SharedChains {
     /// Updates the reference counts of the chains after the rules of Services have changed.
-    /// `dropped` lists the chains to which the old rules led, and `added` lists the chains to which
-    /// the new rules lead.
+    /// `dropped` lists the target chains of the old rules, and `added` lists those of the new
+    /// rules.
     ///
     /// Returns two parts of a ruleset: first the chains to delete, and then the chains and maps to
     /// create. The cost depends only on the size of the change.
@@ -199,8 +199,8 @@ impl SharedChains {
         added: impl Iterator<Item = &'a Target>,
         cluster_cidr: IpNet,
     ) -> (Fragment, Fragment) {
-        // Increase the reference counts before decreasing any, so that a chain that is in both
-        // `added` and `dropped` is not deleted.
+        // Increase the reference counts before decreasing any. Otherwise, a chain in both `added`
+        // and `dropped` could be deleted.
         let mut to_create = Fragment::default();
         for target in added.flat_map(Target::required_endpoint_selection_chains) {
             self.add_reference(target, cluster_cidr, &mut to_create);

@@ -28,20 +28,20 @@ use skiff_ip::Cidrs;
 
 use crate::view::{Endpoint, Entry, ObjectName, Protocol, Service, View};
 
-/// The time in seconds for which clients may cache the cluster's records. The time is short because
+/// Clients may cache the cluster's records for this many seconds. The time is short because
 /// endpoints change often. Repeated queries are cheap, because they never leave the node.
 const TTL_SECONDS: u32 = 5;
 
 /// The maximum number of aliases (ExternalName Services) that one query follows within the cluster.
 const MAX_ALIASES: usize = 8;
 
-/// The cluster's DNS domain and address ranges, for which this server is authoritative.
+/// The cluster's DNS domain and address ranges. This server is authoritative for them.
 #[derive(Debug, Clone)]
 pub struct Zone {
     /// The cluster's domain, such as `cluster.local`. It is in lower case, and has no leading or
     /// trailing dot.
     domain: String,
-    /// The cluster IP to which pods send their DNS queries, such as 10.96.0.10.
+    /// The cluster IP for the pods' DNS queries, such as 10.96.0.10.
     pub cluster_dns: IpAddr,
     pub(super) cluster_cidr: Cidrs,
     service_cidr: Cidrs,
@@ -107,7 +107,7 @@ pub enum Answer {
         /// The records that answer the question.
         answers: Vec<Record>,
         /// Extra DNS records that the client will probably need next, such as the addresses of the
-        /// hosts that SRV records name.
+        /// hosts in SRV records.
         additionals: Vec<Record>,
     },
     /// The name is an alias for a name outside the cluster. The caller must resolve that external
@@ -247,8 +247,8 @@ fn answer_query_for_external_name(
     }
     for _ in 0..MAX_ALIASES {
         let Some(next) = external_name_of_service(&target, zone, view) else {
-            // The CNAME record points to a name that is not another ExternalName Service, so
-            // resolve that name in the normal way.
+            // The target of the CNAME record is not another ExternalName Service, so resolve it in
+            // the normal way.
             return match answer(&target, kind, zone, view) {
                 Answer::Elsewhere => Answer::Alias { records, target },
                 Answer::Records { answers, additionals } => {
@@ -264,8 +264,8 @@ fn answer_query_for_external_name(
         records.push(record_with_default_ttl(&target, RData::CNAME(CNAME(next.clone()))));
         target = next;
     }
-    // The ExternalName Services that point to each other form a loop or too long a chain, or one of
-    // them has an invalid `externalName`.
+    // The ExternalName Services form a loop or too long a chain, or one of them has an invalid
+    // `externalName`.
     Answer::NoData
 }
 
@@ -288,7 +288,7 @@ fn answer_with_srv_records(
     targets: &[ResolvedAddress<'_>],
     zone: &Zone,
 ) -> Answer {
-    // Each SRV record gets an equal share of a total weight of 100, but at least the weight 1.
+    // The SRV records share a total weight of 100 equally, but each gets at least 1.
     let record_count: usize = targets.iter().map(|target| target.ports.len().max(1)).sum();
     let weight = u16::try_from(100 / record_count).unwrap_or(0).max(1);
     let mut answers = Vec::new();
@@ -346,7 +346,7 @@ fn answer_reverse(name: &Name, ip: IpAddr, kind: RecordType, zone: &Zone, view: 
     Answer::Records { answers, additionals: Vec::new() }
 }
 
-/// One address to which a Service's DNS name resolves, with the ports at that address.
+/// One address behind a Service's DNS name, with the ports at that address.
 struct ResolvedAddress<'a> {
     /// The endpoint's host name within its Service, or `None` if the address is a cluster IP.
     host: Option<String>,
@@ -355,8 +355,8 @@ struct ResolvedAddress<'a> {
     ports: Vec<(&'a str, Protocol, u16)>,
 }
 
-/// Returns the addresses to which the Service's name resolves: its endpoints if the Service is
-/// headless, and its cluster IPs otherwise.
+/// Returns the addresses behind the Service's name: its endpoints if the Service is headless, and
+/// its cluster IPs otherwise.
 fn service_targets<'a>(entry: &'a Entry, service: &'a Service) -> Vec<ResolvedAddress<'a>> {
     if service.headless {
         return endpoint_targets(entry, service).collect();
@@ -407,8 +407,8 @@ pub(super) fn to_lowercase_text(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Returns the IP address that a reverse lookup name under `in-addr.arpa` or `ip6.arpa` stands for.
-/// Returns `None` for any other name.
+/// Parses the IP address from a reverse lookup name under `in-addr.arpa` or `ip6.arpa`. Returns
+/// `None` for any other name.
 pub(super) fn parse_reverse_name(name: &str) -> Option<IpAddr> {
     // An IPv4 name lists the four bytes of the address in reverse order.
     if let Some(reversed_octets) = name.strip_suffix(".in-addr.arpa") {

@@ -39,7 +39,7 @@ pub(super) struct SessionAffinity {
     /// The text `namespace/name/protocol/port`, which is part of the names of the port's chains and
     /// sets. The text is unique, because the names of objects contain no slashes.
     port_id: String,
-    /// The number of seconds for which a client is remembered after its last connection.
+    /// A client is remembered for this many seconds after its last connection.
     timeout_seconds: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses the endpoints to which this node sends the connections of a Service port.
+//! Chooses the endpoints that receive this node's connections to a Service port.
 //!
 //! EndpointSlices list all pods of a Service, but not every pod should get new connections. The
 //! proxy uses the ready endpoints. If no endpoint is ready, the proxy uses the endpoints that are
@@ -19,7 +19,7 @@ use super::NodeContext;
 use crate::rules::shared::Span;
 use crate::view::{Endpoint, Entry, Hints, Service, ServicePort};
 
-/// The endpoints to which this node sends the connections for one port of a Service.
+/// The endpoints that receive this node's connections to one port of a Service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EndpointChoice {
     /// All endpoints that may receive new connections for the Service port. The endpoints on this
@@ -34,8 +34,8 @@ pub(super) struct EndpointChoice {
 }
 
 impl EndpointChoice {
-    /// Changes each endpoint that has this node's IP to the fixed address at which the node serves
-    /// itself and its pods ([`Family::private`], 127.0.0.115 for IPv4).
+    /// Replaces this node's IP in the endpoints by a fixed address: [`Family::private`], which is
+    /// 127.0.0.115 for IPv4. The node serves itself and its pods at this address.
     ///
     /// The proxy does this for an API server on this node, because the DNS server already listens
     /// at that address. The host's firewall may drop incoming packets. A single firewall rule can

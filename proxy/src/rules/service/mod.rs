@@ -5,8 +5,8 @@
 //! Service's traffic policies limit which endpoints it may use.
 //!
 //! [`plan_service`] first chooses one list of endpoints for each port. The endpoints on this node
-//! come first in the list, so that each traffic policy uses one contiguous part of the list. Then
-//! each frontend gets a map element that leads to a shared chain for its part of the list, and
+//! come first, so that each traffic policy uses one contiguous part of the list. Then each frontend
+//! gets a map element that leads to a shared chain for its part of the list. The frontend also gets
 //! elements with the address and port of each endpoint. `sync` loads the result into the kernel.
 //!
 //! The submodules contain the details:
@@ -45,7 +45,7 @@ pub struct NodeContext {
     pub ips: Vec<IpAddr>,
     /// The address range of all pods.
     pub cluster_cidr: IpNet,
-    /// The service range, from which all cluster IPs are allocated.
+    /// The service range, which contains all cluster IPs.
     pub service_cidr: IpNet,
     /// The cluster's DNS address. Each node serves port 53 of this address itself.
     pub cluster_dns: IpAddr,
@@ -54,7 +54,7 @@ pub struct NodeContext {
 }
 
 impl NodeContext {
-    /// Returns the IP family of the table for which the rules are planned.
+    /// Returns the IP family of the table that is being planned.
     pub fn family(&self) -> Family {
         Family::of(self.service_cidr)
     }
@@ -103,8 +103,8 @@ enum TrafficPolicy {
     InternalLocal,
     /// Connections to an external address or a node port may go to the endpoints on all nodes.
     External,
-    /// Connections from outside the cluster to an external address or a node port may go only to
-    /// the endpoints on this node (`externalTrafficPolicy: Local`).
+    /// `externalTrafficPolicy: Local`. Connections from outside the cluster may go only to the
+    /// endpoints on this node. This applies to external addresses and node ports.
     ExternalLocal,
 }
 
@@ -143,15 +143,15 @@ pub fn plan_service(
 ) -> Fragment {
     let mut fragment = Fragment::default();
 
-    // A Service needs no rules if it does not exist, if another proxy handles it, if it is
-    // headless, or if it does not use this IP family.
+    // A Service needs no rules if it does not exist, is handled by another proxy, is headless, or
+    // does not use this IP family.
     let Some(service) = &entry.service else { return fragment };
     if service.foreign_proxy || service.headless || !service.has_family(node.family()) {
         return fragment;
     }
 
     for port in &service.ports {
-        // Endpoints: choose the pods to which this node sends the port's connections.
+        // Endpoints: choose the pods that receive this node's connections to the port.
         let backend = PortBackend::new(name, entry, service, port, node);
 
         // Add the rules that send connections from each address and node port to the chosen
@@ -175,8 +175,7 @@ pub fn plan_service(
     fragment
 }
 
-/// Returns all addresses, and the node port, at which clients reach one port of a Service in one IP
-/// family.
+/// Returns all addresses and the node port of one Service port, in one IP family.
 fn addresses_of_service_port(
     service: &Service,
     port: &ServicePort,
@@ -209,8 +208,8 @@ fn addresses_of_service_port(
     frontends
 }
 
-/// The endpoints and the session affinity of one Service port. They are the same for all addresses
-/// at which clients reach the port, and for its node port.
+/// The endpoints and the session affinity of one Service port. All addresses of the port, and its
+/// node port, share them.
 struct PortBackend {
     /// The text `namespace/name:port`. `nft list` shows it as a comment next to each address and
     /// node port of this Service port.
@@ -274,8 +273,8 @@ impl PortBackend {
             return;
         }
 
-        // Without session affinity, packets go to a chain that several Services share, and that
-        // selects a random endpoint index. Two nftables maps then provide the address and port of
+        // Without session affinity, packets go to a chain that selects a random endpoint index.
+        // Several Services share this chain. Two nftables maps then provide the address and port of
         // the endpoint with that index.
         let target = match policy {
             TrafficPolicy::Internal => Target::Pick(scope, all),
@@ -303,9 +302,9 @@ impl PortBackend {
         }
     }
 
-    /// If the Service address or node port `key` uses UDP, records which endpoints may keep their
-    /// existing clients. The proxy later deletes the conntrack entries that lead to any other
-    /// endpoint.
+    /// Records which endpoints may keep their existing UDP clients. Does nothing unless the Service
+    /// address or node port `key` uses UDP. The proxy later deletes the conntrack entries that lead
+    /// to any other endpoint.
     fn record_udp_endpoints(&self, fragment: &mut Fragment, key: Key, has_endpoints: bool) {
         let (Key::Address(_, protocol, _) | Key::NodePort(protocol, _)) = key;
         if protocol != Protocol::Udp {

@@ -20,8 +20,8 @@ use crate::rules::shared::Target;
 use crate::rules::{Chain, Element, Fragment, Key, MapName, Rule, Value};
 use crate::view::{ObjectName, Service};
 
-/// Adds rules that check the client's address for connections to the Service address `key`, if only
-/// some clients may connect to it.
+/// If only some clients may connect to the Service address `key`, adds rules that check the
+/// client's address.
 pub(super) fn restrict_clients(
     fragment: &mut Fragment,
     name: &ObjectName,
