@@ -68,11 +68,10 @@ pub struct Term {
     pub topology_key: String,
     /// The namespace of the pod whose spec contains this pod affinity or anti-affinity term.
     own_namespace: String,
-    /// The namespaces in which this affinity term looks for pods, as listed in its field
-    /// `namespaces`.
+    /// The affinity term's field `namespaces`. The term looks for pods in these namespaces.
     namespaces: Vec<String>,
-    /// The affinity term's `namespaceSelector`, which selects by label the namespaces in which to
-    /// look for pods. They are added to the namespaces that are listed by name.
+    /// The affinity term's `namespaceSelector`, which selects namespaces by label. The term looks
+    /// for pods in these namespaces, in addition to those listed by name.
     ///
     /// `None` means that the term has no such selector, and `Some(None)` means that the selector is
     /// invalid.

@@ -30,8 +30,8 @@ use crate::topology::{PodCountsByTopologyDomain, Topology};
 enum InterPodRule {
     /// A topology spread constraint with `DoNotSchedule`.
     ///
-    /// Pods that wait for a preemption to make room on a node normally count as running there. But
-    /// they must not raise the number of pods in the emptiest topology domain. So
+    /// A pod that waits for a preemption to make room on a node normally counts as running there.
+    /// But it must not raise the number of pods in the emptiest topology domain. So
     /// `without_nominees` has the pod counts without these waiting pods.
     HardSpread { constraint: SpreadConstraint, without_nominees: PodCountsByTopologyDomain },
     /// The pod's required affinity. The rule counts the other pods that match all required terms at
@@ -47,9 +47,9 @@ enum InterPodRule {
     /// One preferred affinity term of the pod, with its weight. An anti-affinity term has a
     /// negative weight.
     Preferred(Term, i64),
-    /// The affinity and anti-affinity terms of existing pods that raise or lower a node's score for
-    /// the new pod. The string is the topology key of these terms. The rule adds up the weights of
-    /// the terms that select the new pod.
+    /// The affinity and anti-affinity terms of existing pods. They raise or lower a node's score
+    /// for the new pod. The string is the topology key of these terms. The rule adds up the weights
+    /// of the terms that select the new pod.
     ExistingPreferred(String),
 }
 
@@ -144,7 +144,7 @@ impl NodeVerdict {
 /// requirements can reuse these results.
 #[derive(Debug)]
 pub(crate) struct CachedNodeAssessments {
-    /// The pod for which the nodes are checked and scored.
+    /// The nodes are checked and scored for this pod.
     pod: Arc<PodInfo>,
     /// The value of the cluster's change counter when these cached results were last updated.
     seen_version: u64,
@@ -170,7 +170,7 @@ pub(crate) struct CachedNodeAssessments {
 
 impl CachedNodeAssessments {
     /// Creates the cache for the results of checking and scoring the nodes for `pod`. Also counts
-    /// the pods on each node that matter to pod affinity and to topology spread constraints.
+    /// the pods on each node, for pod affinity and topology spread constraints.
     pub(crate) fn new(pod: Arc<PodInfo>, cluster: &Cluster) -> Self {
         let default_peers = TopologySpreadPodSelector::for_default_constraints(&pod, cluster);
         let rules = inter_pod_rules_for(&pod, &default_peers, cluster);
@@ -260,9 +260,9 @@ impl CachedNodeAssessments {
         }
     }
 
-    /// Returns the reasons why the pod cannot run on the node at `index`, or else the node's
-    /// scores. Rules that depend on other nodes are not included. The result is calculated on the
-    /// first call, and then cached.
+    /// Returns the reasons why the pod cannot run on the node at `index`. If there are none,
+    /// returns the node's scores. Rules that depend on other nodes are not included. The result is
+    /// calculated on the first call, and then cached.
     pub(crate) fn node_verdict(&self, index: usize, cluster: &Cluster) -> &NodeVerdict {
         let calculate_verdict =
             || NodeVerdict::for_node(&self.pod, &self.image_shares, &cluster.nodes()[index]);
@@ -341,16 +341,15 @@ impl CachedNodeAssessments {
     }
 
     /// Returns `true` if the pod's required affinity selects the pod itself, but no existing pod.
-    /// Such a pod is the first of a group that wants to run together, so it may run on any node
-    /// that has the topology labels.
+    /// Such a pod is the first of a group that wants to run together. It may therefore run on any
+    /// node that has the topology labels.
     fn is_first_of_affinity_group(&self) -> bool {
         let mut affinities =
             self.rules.iter().filter(|(rule, _)| matches!(rule, InterPodRule::Affinity));
         self.matches_itself && affinities.all(|(_, counts)| counts.total() == 0)
     }
 
-    /// Returns the values from which the scores are calculated, for each node whose index is in
-    /// `fitting_nodes`.
+    /// Returns the raw values for calculating the scores of each node in `fitting_nodes`.
     pub(crate) fn raw_scores(&self, fitting_nodes: &[usize], cluster: &Cluster) -> Vec<RawScores> {
         let mut soft_constraints = Vec::new();
         let mut weighted_counts = Vec::new();

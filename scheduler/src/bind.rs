@@ -8,8 +8,8 @@
 //! case, it could overcommit a node or evict a second victim. So a binding or an eviction with an
 //! unknown outcome is repeated for a while.
 //!
-//! An Event costs the API server as much as the binding that the Event reports. Events are
-//! therefore written one at a time, so that the bindings come first when many pods arrive at once.
+//! An Event costs the API server as much as the binding that it reports. Events are therefore
+//! written one at a time. This way, the bindings come first when many pods arrive at once.
 //!
 //! Unlike in Kubernetes, a rejected binding is reported only in an Event, and not in the condition
 //! `PodScheduled`.
@@ -37,9 +37,9 @@ const POD_SCHEDULED: &str = "PodScheduled";
 /// The delay before the first retry of a request whose outcome is unknown. The delay doubles with
 /// each retry.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// How often an API request is retried if it is unknown whether the request took effect, for
-/// example after a timeout. The retries take 20 seconds in total. By then, the scheduler's watch of
-/// pods has shown whether the pod changed.
+/// The maximum number of retries for an API request with an unknown outcome, for example after a
+/// timeout. The retries take 20 seconds in total. By then, the scheduler's watch of pods has shown
+/// whether the pod changed.
 const MAX_RETRIES: u32 = 11;
 
 /// The changes to a pod's status that tell users why no node fits the pod.
@@ -171,7 +171,7 @@ impl SchedulingDecisionWriter {
         Ok(())
     }
 
-    /// Annotates `claim` with the `node` for which the provisioner must create a new volume.
+    /// Annotates `claim` with `node`, so that the provisioner creates a new volume for that node.
     async fn select_node_for_claim(
         &self,
         claim: &PersistentVolumeClaim,
@@ -199,8 +199,8 @@ impl SchedulingDecisionWriter {
         let patch = refusal_status_patch(pod, &report, jiff::Timestamp::now());
         let succeeded = self.patch_pod_status(pod, patch).await;
 
-        // Record an Event only if the explanation why the pod is unschedulable has not been
-        // reported yet.
+        // Record an Event only if this explanation has not been reported for the unschedulable pod
+        // yet.
         if report.kind.is_some() {
             self.record_failed_scheduling(pod, report.message);
         }
@@ -295,8 +295,8 @@ impl SchedulingDecisionWriter {
     }
 }
 
-/// Sends a request, and repeats it for as long as it is unknown whether the request took effect.
-/// The request must be idempotent. After [`MAX_RETRIES`] retries, the last result is returned.
+/// Sends a request, and repeats it while its outcome is unknown. The request must be idempotent.
+/// After [`MAX_RETRIES`] retries, the last result is returned.
 async fn retry_while_outcome_unknown<T, F: Future<Output = Result<T, kube::Error>>>(
     send_request: impl Fn() -> F,
 ) -> Result<T, kube::Error> {

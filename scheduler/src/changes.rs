@@ -19,8 +19,8 @@ impl ClusterChangeKinds {
     /// A pod was assigned to a node, or its labels changed.
     pub(crate) const POD_PLACED: Self = Self(1);
     /// A pod no longer counts as it did before: it was deleted, began to terminate, or reduced its
-    /// resource requests. A change of the pod's labels is included, because the pod is then gone
-    /// for selectors that match only the old labels.
+    /// resource requests. A change of the pod's labels also counts. For selectors that match only
+    /// the old labels, the pod is then gone.
     pub(crate) const POD_GONE: Self = Self(2);
     /// A node was added or removed, or a node changed in a way that affects which pods fit on it.
     pub(crate) const NODE: Self = Self(4);
@@ -35,8 +35,8 @@ impl ClusterChangeKinds {
         self.0 & other.0 != 0
     }
 
-    /// Returns the kinds of changes after which a pod that was refused for these reasons may become
-    /// schedulable.
+    /// Returns the kinds of changes that may make a pod schedulable after it was refused for these
+    /// reasons.
     pub(crate) fn from_unschedulable_reasons(refused: &Unschedulable) -> Self {
         if refused.problem.is_some() {
             return Self::ALL;

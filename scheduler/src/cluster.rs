@@ -1,4 +1,4 @@
-//! The scheduler's cache of the cluster, on which all decisions are based.
+//! The scheduler's cache of the cluster. All decisions are based on this cache.
 //!
 //! To place a pod, the scheduler must know every node, and the pods that already use each node.
 //! Reading them from the API server for each decision would be far too slow. So [`Cluster`] keeps a
@@ -44,7 +44,7 @@ pub struct Cluster {
     /// The UIDs of the pods whose node is not in the cache. Pods and nodes come from different
     /// watches, so a pod may arrive before its node.
     pods_on_unknown_nodes: BTreeSet<String>,
-    /// The pending pods for which room is reserved on a node, by UID.
+    /// The pending pods that have room reserved on a node, by UID.
     nominees: HashMap<String, NominatedPod>,
     /// The topology keys that pods have used in their pod affinity and anti-affinity.
     topology_keys: TopologyKeys,
@@ -70,8 +70,8 @@ struct ClusterChangeVersions {
     /// The current version of the cached cluster. Each change to a node or to its pods increments
     /// this number.
     latest: u64,
-    /// For each node, the value that the change counter `latest` had when the node last changed.
-    /// The order is the same as in the cluster's list of nodes.
+    /// For each node, the value of the change counter `latest` at the node's last change. The order
+    /// is the same as in the cluster's list of nodes.
     by_node: Vec<u64>,
     /// The value of the change counter `latest` when the cluster's structure last changed. Such a
     /// change affects more than one node. Examples are a new node, and a changed label of a node or
@@ -87,15 +87,15 @@ impl ClusterChangeVersions {
         self.by_node[index] = self.latest;
     }
 
-    /// Records a change, such as a new node, after which the scheduler must filter and score all
-    /// nodes again.
+    /// Records a cluster-wide change, such as a new node. The scheduler must then filter and score
+    /// all nodes again.
     fn record_cluster_wide_change(&mut self) {
         self.latest += 1;
         self.structure = self.latest;
     }
 }
 
-/// A pending pod for which room is reserved on a node.
+/// A pending pod that has room reserved on a node.
 #[derive(Debug, Clone)]
 struct NominatedPod {
     pod: Arc<PodInfo>,
@@ -110,8 +110,8 @@ struct NominatedPod {
 struct TopologyKeys {
     /// The topology keys of required anti-affinity terms, which can forbid a node for a new pod.
     anti_affinity: BTreeSet<String>,
-    /// The topology keys of the pod affinity and anti-affinity terms that raise or lower a node's
-    /// score for a new pod.
+    /// The topology keys of the weighted pod affinity and anti-affinity terms. These terms raise or
+    /// lower a node's score for a new pod.
     weighted: BTreeSet<String>,
 }
 
@@ -150,8 +150,8 @@ impl Cluster {
         self.versions.structure
     }
 
-    /// Returns all pods that have a node. This includes the pods for which the scheduler has chosen
-    /// a node, but whose binding the API does not show yet.
+    /// Returns all pods that have a node. A pod is included as soon as the scheduler has chosen its
+    /// node, even if the API does not show the binding yet.
     pub fn pods(&self) -> impl Iterator<Item = &Arc<PodInfo>> + Clone {
         self.pods.values()
     }
@@ -172,8 +172,8 @@ impl Cluster {
         self.topology_keys.anti_affinity.iter()
     }
 
-    /// Returns the topology keys of the affinity terms with which existing pods raise or lower a
-    /// node's score for a new pod.
+    /// Returns the topology keys of the existing pods' weighted affinity terms. These terms raise
+    /// or lower a node's score for a new pod.
     pub(crate) fn weighted_affinity_keys(&self) -> impl Iterator<Item = &String> {
         self.topology_keys.weighted.iter()
     }
@@ -200,8 +200,8 @@ impl Cluster {
         self.resource_claims.check_resource_claims_exist(pod)?;
 
         // Only one pod may use a claim with the access mode `ReadWriteOncePod`. So collect the pods
-        // that could already have such a claim: all pods that have a node, and the pods that are
-        // nominated for a node and have at least the priority of `pod`.
+        // that could already have such a claim. These are all pods that have a node, and the
+        // nominated pods with at least the priority of `pod`.
         let nominees = self.nominees.values().map(|nominee| &nominee.pod);
         let preceding_nominees = nominees.filter(|nominee| nominee.priority >= pod.priority);
         let competing_pods = self.pods.values().chain(preceding_nominees);

@@ -27,8 +27,8 @@ use crate::place::{Placement, Placer};
 use crate::score::RULES;
 use crate::volumes::Volumes;
 
-/// The scheduler remembers which node it chose for recent pods and why, so that it can explain this
-/// to users. This is the maximum number of stored decisions. Each uses at most about 500 bytes.
+/// The maximum number of stored decisions. The scheduler remembers which node it chose for recent
+/// pods and why, so that it can explain this to users. Each decision uses at most about 500 bytes.
 const MAX_STORED_DECISIONS: usize = 1000;
 /// The maximum number of alternative fixes that [`Explanation::changes`] suggests.
 const MAX_ALTERNATIVE_FIXES: usize = 3;
@@ -38,8 +38,8 @@ const MAX_ALTERNATIVE_FIXES: usize = 3;
 pub(crate) struct RecentPodPlacements {
     /// Each pod's placement and the time of the decision, by the pod's UID.
     by_uid: HashMap<String, (Placement, Timestamp)>,
-    /// The UIDs of the pods in `by_uid`, in the order in which the scheduler chose their nodes. The
-    /// earliest pod comes first.
+    /// The UIDs of the pods in `by_uid`, in the order of their placement. The earliest pod comes
+    /// first.
     uids_by_age: VecDeque<String>,
 }
 
@@ -149,8 +149,8 @@ pub fn explain_absence(object: &Pod, holder: Option<&str>) -> Explanation {
 }
 
 /// Returns the pod's scheduling data if the pod is waiting for the default scheduler. Otherwise,
-/// the error is the finished explanation, for example that the pod already has a node or has
-/// scheduling gates.
+/// the error contains the finished explanation. For example, the pod may already have a node, or
+/// may have scheduling gates.
 fn check_pod_waits_for_scheduler(
     object: &Pod,
     decisions: &RecentPodPlacements,
@@ -203,8 +203,8 @@ pub(crate) fn explain_pod(
         Err(explanation) => return *explanation,
     };
 
-    // Withdraw the pod's nomination for a moment. Otherwise, the room that is reserved for the
-    // pod would look like room that another pod uses.
+    // Withdraw the pod's nomination for a moment. Otherwise, the pod's own reserved room would seem
+    // to be used by another pod.
     let nominated_node = cluster.withdraw(&info.uid);
     let mut explanation = explain_pending_pod(&info, placer, cluster);
     let obstacle =
@@ -327,8 +327,8 @@ fn explain_pending_pod(pod: &Arc<PodInfo>, placer: &mut Placer, cluster: &Cluste
 /// Returns the alternative ways to make the pod fit, beginning with the way that needs the fewest
 /// changes. Nodes that need the same changes form one alternative.
 fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
-    // Group the nodes by the changes that the user must make so that the pod fits there. The map's
-    // key begins with the number of these changes, so that the simplest fix comes first.
+    // Group the nodes by the changes that would make the pod fit there. The map's key begins with
+    // the number of these changes, so that the simplest fix comes first.
     let mut nodes_by_changes: BTreeMap<(usize, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in refused {
         let changes: Vec<&str> = node.reasons.iter().map(|reason| &*reason.change).collect();
@@ -348,8 +348,7 @@ fn alternative_fixes(refused: &[RefusedNode]) -> Vec<String> {
     fixes
 }
 
-/// Returns advice for the user: a change after which `node` would no longer have this `refusal` for
-/// `pod`.
+/// Returns advice for the user: a change that would remove this `refusal` of `pod` on `node`.
 fn suggest_fix_for_failed_filter(
     refusal: &Refusal,
     pod: &PodInfo,

@@ -81,12 +81,12 @@ pub enum Refusal {
     NoVolume,
 }
 
-/// The refusal for a node that would exceed the number of volumes that a CSI driver allows.
+/// The refusal for a node that would exceed a CSI driver's volume limit.
 ///
 /// This refusal reuses the variant `Insufficient`. It cannot be confused with a real resource,
 /// because no resource has a space in its name.
 pub(crate) const TOO_MANY_VOLUMES: Refusal = Refusal::Insufficient(Cow::Borrowed("volume count"));
-/// The refusal for a node on which a CSI driver has too little storage capacity for a new volume.
+/// The refusal for a node where a CSI driver has too little storage capacity for a new volume.
 pub(crate) const NO_CAPACITY: Refusal = Refusal::TooSmall(Cow::Borrowed("volume capacity"));
 
 impl fmt::Display for Refusal {
@@ -196,8 +196,8 @@ impl Refusal {
 /// Checks `node` against the node-local rules, and returns the reasons why `pod` cannot run on the
 /// node. The list is empty if the node passes all of these rules.
 ///
-/// As in Kubernetes, the list contains either the first rule that fails, or every resource of which
-/// the node has too little.
+/// As in Kubernetes, the list contains either the first rule that fails, or every insufficient
+/// resource.
 pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     for rule in RULES {
         if let Some(refusal) = rule(pod, node) {
@@ -229,13 +229,13 @@ pub(crate) fn lacks_room_after_removing_pod(
     let lacks_room = has_too_little(|resources| resources.cpu_milli)
         || has_too_little(|resources| resources.memory_bytes);
 
-    // A new pod of Skiff's gateway or mesh may need no free resources, because it can use the
-    // resources of the old pod that it replaces. So return `false` for such a pod.
+    // A new pod of Skiff's gateway or mesh may need no free resources. It can use the resources of
+    // the old pod that it replaces. So return `false` for such a pod.
     lacks_room && built_in_daemon(&pod.namespace, &pod.spec).is_none()
 }
 
 /// Returns all node-local reasons why `pod` cannot run on `node`. Unlike [`filter`], this function
-/// does not stop at the first rule that fails, so that a user learns everything that must change.
+/// does not stop at the first failed rule. The user then learns everything that must change.
 pub fn every_refusal(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     let mut refusals = Vec::new();
     for rule in RULES {
@@ -288,7 +288,7 @@ fn check_host_ports(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     is_port_taken.then_some(Refusal::HostPort)
 }
 
-/// Returns a [`Refusal`] for each resource of which `node` has too little for `pod`.
+/// Returns a [`Refusal`] for each resource that is insufficient for `pod` on `node`.
 ///
 /// There are two exceptions. A request of zero always fits, even on an overcommitted node. A pod of
 /// Skiff's gateway or mesh fits if it replaces a pod with equal resource requests.
@@ -316,9 +316,9 @@ fn check_free_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<Refusal> {
     refusals
 }
 
-/// Returns `true` if `pod` is a new pod of Skiff's gateway or mesh that replaces an old pod on
-/// `node`, and both pods request the same amounts of resources. The new pod then needs no free
-/// resources on the node (see [`built_in_daemon`]).
+/// Returns `true` if `pod` can reuse the resources of an old pod that it replaces on `node`. `pod`
+/// must belong to Skiff's gateway or mesh, and both pods must request the same amounts. The new pod
+/// then needs no free resources on the node (see [`built_in_daemon`]).
 fn can_reuse_resources_of_replaced_pod(pod: &PodInfo, node: &NodeInfo) -> bool {
     let Some(daemon) = built_in_daemon(&pod.namespace, &pod.spec) else { return false };
 
@@ -338,8 +338,8 @@ fn owned_resource_name(name: &str) -> Cow<'static, str> {
     }
 }
 
-/// Goes through the resources that a pod requests, such as CPU and memory, and calls the closure
-/// `visit` once for each. Resources with a request of zero are skipped.
+/// Calls the closure `visit` once for each resource that a pod requests, such as CPU and memory.
+/// Resources with a request of zero are skipped.
 ///
 /// `visit` receives four arguments:
 /// 1. the resource's name,

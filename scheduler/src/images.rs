@@ -9,13 +9,12 @@ use std::collections::HashMap;
 use crate::node_info::{NodeInfo, Properties};
 use crate::pod_info::PodInfo;
 
-/// A node scores higher if it already has a pod's images. The score is based on their total size,
-/// where each size is multiplied by the fraction of nodes that have the image. Up to this total,
-/// the score is zero.
+/// A node's image score is zero up to this total size. The total covers the pod's images that the
+/// node already has. Each image's size is multiplied by the fraction of nodes that have the image.
 const MIN_SCORED_BYTES: i64 = 23 << 20;
-/// The total image size, per container of the pod, at which a node gets the highest score for
-/// already having the pod's images. In this total, each image's size is multiplied by the fraction
-/// of nodes that have the image.
+/// A node gets the highest image score at this total size per container of the pod. The total
+/// covers the pod's images that the node already has. Each image's size is multiplied by the
+/// fraction of nodes that have the image.
 const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 
 /// For each image name, the number of nodes that have the image.
@@ -23,8 +22,8 @@ const MAX_SCORED_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 pub(crate) struct NodeCountsByImage(HashMap<String, usize>);
 
 impl NodeCountsByImage {
-    /// For each container image on `node`, adds one to the number of nodes that have the image.
-    /// Call this when a node is added or updated.
+    /// Increments the node count of each container image on `node`. Call this when a node is added
+    /// or updated.
     pub(crate) fn add_node(&mut self, node: &Properties) {
         for name in node.images.keys() {
             *self.0.entry(name.clone()).or_default() += 1;

@@ -89,15 +89,15 @@ fn image_sizes(node: &Node) -> HashMap<String, i64> {
 /// A node with its pods and the sum of their resource requests.
 ///
 /// A `NodeInfo` is cheap to clone. The scheduler changes clones to test whether a pod would fit.
-/// For example, it removes the pods that a preemption would evict, or adds the pending pods for
-/// which room is reserved on the node.
+/// For example, it removes the victims of a preemption, or adds the pending pods that have room
+/// reserved on the node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
     /// The fields that were copied from the Node object.
     pub properties: Arc<Properties>,
     /// The pods that are bound to the node or assumed on the node.
     pub pods: Vec<Arc<PodInfo>>,
-    /// The pending pods for which room is reserved on this node.
+    /// The pending pods that have room reserved on this node.
     pub nominees: Vec<Arc<PodInfo>>,
     /// The sum of the resource requests of the node's pods.
     pub requested: Resources,
@@ -119,8 +119,7 @@ impl NodeInfo {
         self.properties.labels.get(key).map(String::as_str)
     }
 
-    /// Returns the node's name and labels, which node selectors and node affinity are matched
-    /// against.
+    /// Returns the node's name and labels, for matching against node selectors and node affinity.
     pub fn view(&self) -> NodeView<'_> {
         NodeView { name: self.name(), labels: &self.properties.labels }
     }
@@ -175,9 +174,9 @@ impl NodeInfo {
         (node, removed)
     }
 
-    /// Returns a copy of the node to which its nominated pods with at least this `priority` are
-    /// added. A nominated pod is a pending pod for which room is reserved on the node. A new pod
-    /// with this priority must not take that room.
+    /// Returns a copy of the node that includes its nominated pods with at least this `priority`. A
+    /// nominated pod is a pending pod that has room reserved on the node. A new pod with this
+    /// priority must not take that room.
     ///
     /// Returns `None` if the node has no such pod, so that the caller can use the node itself.
     pub fn with_nominees(&self, priority: i32) -> Option<Self> {
@@ -185,7 +184,7 @@ impl NodeInfo {
         for nominee in &self.nominees {
             if nominee.priority >= priority {
                 // Copy the node only when the first pod must be added, because most nodes have no
-                // pending pods that are nominated for them.
+                // nominated pods.
                 let node = simulated_node.get_or_insert_with(|| self.clone());
                 node.add(nominee.clone());
             }

@@ -74,7 +74,7 @@ impl std::fmt::Display for Unschedulable {
 }
 
 /// Builds Kubernetes' sentence `0/N nodes are available: …`, where N is `node_count`. Each item of
-/// `reasons` is a reason, with the number of nodes to which the reason applies.
+/// `reasons` is a reason, with the number of affected nodes.
 pub(crate) fn no_nodes_available_message<'a>(
     node_count: usize,
     reasons: impl IntoIterator<Item = (impl ToString, &'a usize)>,
@@ -198,8 +198,8 @@ fn find_or_create_node_check_results<'a>(
     pod: &Arc<PodInfo>,
     cluster: &Cluster,
 ) -> &'a mut CachedNodeAssessments {
-    // Look for an earlier pod with the same requirements, whose results of checking the nodes can
-    // be reused.
+    // Look for an earlier pod with the same requirements. Its results of checking the nodes can be
+    // reused.
     let index = cache.iter().position(|assessment| assessment.is_reusable_for(pod, cluster));
     let cached = index.and_then(|index| cache.remove(index));
     let mut assessment = cached.unwrap_or_else(|| CachedNodeAssessments::new(pod.clone(), cluster));
@@ -219,8 +219,8 @@ fn find_or_create_node_check_results<'a>(
 struct NodeSearch<'a> {
     /// The cached results of checking the nodes for the pod.
     assessment: &'a CachedNodeAssessments,
-    /// One number for each of the pod's topology spread constraints with `DoNotSchedule`. It is the
-    /// number of matching pods in the topology domain (such as a zone) that has the fewest of them.
+    /// For each of the pod's topology spread constraints with `DoNotSchedule`, the lowest number of
+    /// matching pods in any topology domain. A domain is, for example, a zone.
     spread_minimums: Vec<i64>,
     /// The conditions that a node must meet so that the pod can use its claims there.
     claim_requirements: Wants<'a>,
@@ -264,9 +264,9 @@ impl<'a> NodeSearch<'a> {
         local_verdict.refusals.is_empty() && self.check_volumes_and_other_pods(index).is_ok()
     }
 
-    /// Checks whether the pod's volumes, its topology spread constraints, and pod affinity and
-    /// anti-affinity allow the pod on the node at `index`. These checks need data from outside the
-    /// node, such as the pods on other nodes.
+    /// Checks the node at `index` against the pod's volumes, topology spread constraints, and pod
+    /// affinity and anti-affinity. These checks need data from outside the node, such as the pods
+    /// on other nodes.
     #[inline]
     fn check_volumes_and_other_pods(&self, index: usize) -> Result<(), Refusal> {
         if !self.claim_requirements.is_empty() {
@@ -310,8 +310,8 @@ impl<'a> NodeSearch<'a> {
             }
 
             // The pod fits on this node. The search may stop once it has counted enough fitting
-            // nodes. Do not count a node with a `PreferNoSchedule` taint that the pod does not
-            // tolerate, because such a node is a poor choice.
+            // nodes. But a node is a poor choice if the pod does not tolerate its
+            // `PreferNoSchedule` taint, so such a node does not count.
             fitting_nodes.push(index);
             if !local_verdict.points.has_soft_taint() {
                 candidates.count_fitting_node();
@@ -362,17 +362,17 @@ struct ScoredNode {
     points: [i64; RULES.len()],
 }
 
-/// Counts, for each reason, how many nodes cannot run a pod for that reason.
+/// Counts how many nodes refuse a pod for each reason.
 ///
 /// Consecutive nodes often fail for the same reason. They are counted in a plain integer, which is
 /// added to the map when the reason changes. This saves a map lookup for each node.
 #[derive(Default)]
 struct FilterFailureCounter {
-    /// For each reason why the pod cannot run on a node, the number of such nodes. The most recent
-    /// nodes, which are still counted in `current_series`, are not included.
+    /// The number of nodes that refuse the pod for each reason. The most recent nodes are not
+    /// included, because they are still counted in `current_series`.
     counts: BTreeMap<Refusal, usize>,
-    /// The reason why the pod cannot run on the most recently counted node, and the number of nodes
-    /// in a row that had this same reason.
+    /// The reason why the most recently counted node refuses the pod, and the number of consecutive
+    /// nodes with this reason.
     current_series: Option<(Refusal, usize)>,
 }
 
@@ -398,8 +398,7 @@ impl FilterFailureCounter {
         }
     }
 
-    /// Returns each reason why the pod cannot run on a node, with the number of nodes to which the
-    /// reason applies.
+    /// Returns each reason why the pod cannot run on a node, with the number of affected nodes.
     fn into_counts(mut self) -> BTreeMap<Refusal, usize> {
         self.finish_series();
         self.counts

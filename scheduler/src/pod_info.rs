@@ -17,8 +17,8 @@ use skiff_api::pod;
 use crate::affinity::{Term, Terms};
 use crate::resources::Resources;
 
-/// The type of the condition that marks a pod which is about to be deleted because of a disruption,
-/// such as a preemption.
+/// The type of a pod condition. It says that the pod is about to be deleted because of a
+/// disruption, such as a preemption.
 pub(crate) const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// When the scheduler preempts a pod, it gives the pod the condition `DisruptionTarget`. This is
 /// the value of that condition's field `reason`.
@@ -128,8 +128,8 @@ impl PodInfo {
         }
     }
 
-    /// Returns the affinity terms with which this pod attracts or repels new pods, each with its
-    /// weight. A term of the pod's required affinity counts with the weight 1.
+    /// Returns this pod's affinity terms that attract or repel new pods, each with its weight. A
+    /// term of the pod's required affinity has the weight 1.
     pub(crate) fn weighted_affinity_terms(&self) -> impl Iterator<Item = (&Term, i64)> {
         self.terms.iter().flat_map(|terms| {
             let preferred = terms.preferred.iter().map(|(term, weight)| (term, *weight));
@@ -138,8 +138,8 @@ impl PodInfo {
         })
     }
 
-    /// Returns the CPU (in millicores) and the memory (in bytes) that the pod counts as using when
-    /// nodes are scored. A container without a request counts with a default amount.
+    /// Returns the pod's CPU (in millicores) and memory (in bytes), as counted for scoring nodes. A
+    /// container without a request counts with a default amount.
     pub(crate) fn requests_for_scoring(&self) -> (i64, i64) {
         // For scoring, a missing CPU or memory request is replaced by a default amount. If no
         // container lacks one of these requests, use the pod's stored total. This saves parsing the

@@ -47,8 +47,8 @@ use skiff_clock::after;
 use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 
-/// The delay before a pod is scheduled again after its first failure. A failure means that the
-/// pod's binding failed, or that the pod lost the room that a preemption had reserved for it.
+/// The delay before a pod is scheduled again after its first failure. A failure is either a failed
+/// binding, or the loss of the room that a preemption had reserved for the pod.
 const FIRST_FAILURE_BACKOFF: Duration = Duration::from_millis(200);
 /// The back-off after the first attempt in which no node fits a pod.
 const FIRST_REFUSAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -76,8 +76,8 @@ pub(crate) struct Queue {
     active: BTreeMap<SortKey, String>,
     /// The UIDs of the pods that fit on no node and wait for a change in the cluster.
     unschedulable: BTreeMap<SortKey, String>,
-    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time at which the
-    /// scheduler may try each pod again.
+    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time of their next
+    /// allowed attempt.
     timers: BTreeSet<(Instant, String)>,
     /// The number of times that a pod has arrived in the queue. This counter makes each
     /// [`SortKey`] unique.
@@ -116,8 +116,8 @@ enum QueuedPodState {
         /// The time at which the scheduler may try the pod again, even if nothing in the cluster
         /// has changed.
         due: Instant,
-        /// The end of the pod's back-off. The scheduler usually does not try the pod again before
-        /// this time, even after a change in the cluster that may make the pod fit.
+        /// The end of the pod's back-off. The scheduler usually does not retry the pod before this
+        /// time, even if a change in the cluster may make the pod fit.
         backoff_until: Instant,
         /// The changes in the cluster that may make the pod schedulable.
         hint: QueueingHint,
@@ -148,8 +148,7 @@ pub(crate) enum ReportKind {
 
 impl Queue {
     /// Adds a new pod to the queue, or replaces the queue's copy of a known pod. A new or changed
-    /// pod is ready to be scheduled at once, except that a pod in back-off still waits for its
-    /// delay.
+    /// pod is ready to be scheduled at once. However, a pod in back-off still waits for its delay.
     pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
         let Some(queued) = self.pods.get(&pod.uid) else {
             self.add_new_pod(pod);
@@ -297,8 +296,8 @@ impl Queue {
             return None;
         }
 
-        // If it is enough to check the changed nodes, and the pod fits on none of them, the pod
-        // remains unschedulable.
+        // The pod remains unschedulable if it fits on none of the changed nodes, and no other nodes
+        // need to be checked.
         if hint.is_node_local && !may_fit(&queued.pod) {
             // After the change, a shortage of resources may be the only reason why the pod does not
             // fit on a node. An example is a full node that has just lost a taint. So from now on,
@@ -311,8 +310,8 @@ impl Queue {
             return Some(QueuedPodState::Unschedulable { due, backoff_until, hint: wider_hint });
         }
 
-        // The pod will be scheduled again. It skips its back-off in two cases: `may_fit` has found
-        // a node on which the pod may fit, or a Node object has changed, which is rare.
+        // The pod will be scheduled again. It skips its back-off if `may_fit` has found a node
+        // where it may fit. It also skips the back-off if a Node object has changed, which is rare.
         let skips_backoff = hint.is_node_local || changes.intersects(ClusterChangeKinds::NODE);
         if skips_backoff || backoff_until <= now {
             Some(QueuedPodState::Active)

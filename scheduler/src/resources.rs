@@ -1,11 +1,11 @@
 //! Calculates with amounts of resources (such as CPU and memory), and finds the total request of a
 //! pod.
 //!
-//! A pod requests the larger of two amounts: the sum of its containers' requests, and the highest
-//! request at any time while its init containers run. A restartable init container (a sidecar)
-//! keeps running, so its request is added to that of every container that starts later. Finally,
-//! the pod's overhead is added. See "Sidecar containers" in the Kubernetes documentation, in the
-//! section on resource sharing.
+//! A pod requests the larger of two amounts. One is the sum of its containers' requests. The other
+//! is the highest request at any time while its init containers run. A restartable init container
+//! (a sidecar) keeps running, so its request is added to that of every container that starts later.
+//! Finally, the pod's overhead is added. See "Sidecar containers" in the Kubernetes documentation,
+//! in the section on resource sharing.
 //!
 //! While a container is being resized, the larger of its current and its requested resources
 //! counts. A resize that is infeasible on the pod's node does not count. See "Resize CPU and Memory
@@ -82,9 +82,9 @@ impl Resources {
     /// Calculates the total resource requests of a pod. `requests_of` returns the requests of one
     /// container.
     ///
-    /// The total is the sum over the pod's containers and sidecars, or the peak while the init
-    /// containers run, if that is higher. Pod-level requests replace this amount. Finally, the
-    /// pod's overhead is added.
+    /// The total is the sum over the pod's containers and sidecars. If the peak while the init
+    /// containers run is higher, that peak is used instead. Pod-level requests replace this amount.
+    /// Finally, the pod's overhead is added.
     fn total_for_pod(spec: &PodSpec, requests_of: impl Fn(&Container) -> Self) -> Self {
         let mut total = Self::default();
         for container in &spec.containers {
@@ -119,8 +119,8 @@ impl Resources {
         total
     }
 
-    /// Replaces the total of the containers' requests with the pod-level request
-    /// (`spec.resources`), for each resource that has a pod-level request.
+    /// Applies the pod-level requests (`spec.resources`). Each replaces the containers' total
+    /// request for the same resource.
     fn override_with_pod_level(&mut self, requests: Option<&BTreeMap<String, Quantity>>) {
         for (name, amount) in requests.into_iter().flatten() {
             match name.as_str() {
@@ -169,7 +169,7 @@ impl Resources {
 /// Reads from a pod's status which resources the node has allocated to the pod's containers.
 struct AllocatedResources<'a> {
     status: Option<&'a PodStatus>,
-    /// Whether a resize is pending that the node can never provide (reason `Infeasible`).
+    /// Whether the pod has a pending resize that the node can never provide (reason `Infeasible`).
     is_resize_infeasible: bool,
 }
 

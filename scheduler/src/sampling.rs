@@ -11,8 +11,8 @@
 /// number in a cluster of 5,000 nodes.
 pub(crate) const ENOUGH_FITTING_NODES: usize = 500;
 
-/// An iterator over the indexes of the nodes that the scheduler checks when it looks for a node for
-/// one pod. It returns each index at most once.
+/// An iterator over the indexes of the nodes to check for one pod. It returns each index at most
+/// once.
 pub(crate) struct Candidates {
     /// The length of the list of nodes. After the last index, the search continues at index 0.
     node_count: usize,
@@ -88,12 +88,12 @@ impl Iterator for Candidates {
     }
 }
 
-/// The scheduler walks through the list of nodes in steps of equal size, and wraps around at the
-/// end. Returns a step size with which it visits each of the `node_count` nodes exactly once. The
-/// step is long, so that even the first few visited nodes come from different parts of the list.
+/// Returns a step size that visits each of the `node_count` nodes exactly once. The scheduler walks
+/// through the list of nodes in equal steps, and wraps around at the end. The step is long, so that
+/// even the first few visited nodes come from different parts of the list.
 fn step_size_for_node_sampling(node_count: usize) -> usize {
-    // The visited nodes are spread most evenly over the list of nodes if each step skips 61.8% of
-    // the list (the golden ratio).
+    // A step of 61.8% of the list (the golden ratio) spreads the visited nodes most evenly over the
+    // list.
     let ideal_step = node_count * 618 / 1000;
 
     // Stepping through the list of nodes reaches every node only if the step size and `node_count`

@@ -123,9 +123,9 @@ pub(crate) fn node_scores_per_scoring_rule(
         let pod_affinity_points =
             fraction_to_score(above_lowest, pod_affinity.max - pod_affinity.min).unwrap_or(0);
 
-        // `crowding` is a penalty for matching pods on or near the node, from which the new pod
-        // should be spread. The node with the lowest penalty gets the score `MAX`, and a higher
-        // penalty gives a lower score.
+        // `crowding` is a penalty for matching pods on or near the node, because the new pod should
+        // be placed away from them. The node with the lowest penalty gets the score `MAX`, and a
+        // higher penalty gives a lower score.
         let spread_points = match node.crowding {
             Some(cost) => {
                 let inverted_cost = spread_cost.max + spread_cost.min - cost;

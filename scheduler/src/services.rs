@@ -1,5 +1,5 @@
-//! Tracks the selectors of Services. The scheduler uses them to spread the pods behind the same
-//! Services over nodes and zones, as it spreads replicas.
+//! Tracks the selectors of Services. The scheduler uses them to spread pods behind the same
+//! Services over nodes and zones, in the same way as replicas.
 
 use std::collections::HashMap;
 

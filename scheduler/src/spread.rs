@@ -34,8 +34,8 @@ pub(crate) enum TopologySpreadPodSelector {
 }
 
 impl TopologySpreadPodSelector {
-    /// A pod without topology spread constraints gets default constraints. Returns the selector for
-    /// the other pods from which these defaults keep `pod` apart.
+    /// A pod without topology spread constraints gets default constraints, which keep it apart from
+    /// some other pods. Returns the selector for these other pods.
     pub(crate) fn for_default_constraints(pod: &PodInfo, cluster: &Cluster) -> Self {
         // The default constraints apply only to a pod that has no constraints in its spec.
         let constraints = pod.spec.topology_spread_constraints.as_deref().unwrap_or_default();
@@ -65,8 +65,8 @@ pub(crate) struct SpreadConstraint {
     /// The node label that defines the topology domains. Nodes with the same value of this label
     /// are in the same domain.
     pub(crate) topology_key: String,
-    /// The constraint's `maxSkew`. A topology domain, such as a zone, may have at most this many
-    /// more matching pods than the domain with the fewest matching pods.
+    /// The constraint's `maxSkew`. It limits how many more matching pods a topology domain, such as
+    /// a zone, may have than the domain with the fewest.
     pub(crate) max_skew: i64,
     /// The minimum number of domains (`minDomains`). If fewer domains exist, the missing domains
     /// count as empty.
@@ -80,10 +80,10 @@ pub(crate) struct SpreadConstraint {
     /// They are the topology keys of all of the pod's constraints that have the same
     /// `whenUnsatisfiable` as this one. For a default constraint, the list is empty.
     required_node_labels: Arc<[String]>,
-    /// Whether nodes that do not match the pod's node affinity or node selector are ignored
-    /// (`nodeAffinityPolicy: Honor`).
+    /// Whether the constraint ignores nodes that do not match the pod's node affinity or node
+    /// selector (`nodeAffinityPolicy: Honor`).
     honors_affinity: bool,
-    /// Whether nodes with taints that the pod does not tolerate are ignored
+    /// Whether the constraint ignores nodes with taints that the pod does not tolerate
     /// (`nodeTaintsPolicy: Honor`).
     honors_taints: bool,
 }
@@ -121,8 +121,8 @@ impl SpreadConstraint {
     /// Returns the default topology spread constraints for a pod whose spec has none. They only
     /// affect the scores of nodes.
     ///
-    /// `peers` selects the other pods from which the pod is kept apart. If `peers` is the variant
-    /// `None`, no constraints are returned.
+    /// The pod is kept apart from the pods that `peers` selects. If `peers` is the variant `None`,
+    /// no constraints are returned.
     pub(crate) fn default_constraints(
         peers: &TopologySpreadPodSelector,
     ) -> impl Iterator<Item = Self> {
@@ -196,8 +196,8 @@ impl SpreadConstraint {
 /// label of a constraint from the pod's spec.
 ///
 /// Each matching pod adds more to the penalty if there are many domains to choose from. A large
-/// `maxSkew` adds the same amount to the penalty of every node, so that the differences between the
-/// nodes matter less.
+/// `maxSkew` adds the same amount to the penalty of every node. The differences between the nodes
+/// then matter less.
 pub(crate) fn topology_spread_penalties(
     soft_constraints: &[(&SpreadConstraint, &PodCountsByTopologyDomain)],
     fitting_nodes: &[usize],

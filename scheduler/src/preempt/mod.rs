@@ -1,5 +1,5 @@
-//! Preemption: picks pods of lower priority (the victims) whose eviction makes room for a pod that
-//! fits on no node.
+//! Preemption makes room for a pod that fits on no node. It picks pods of lower priority (the
+//! victims) for eviction.
 //!
 //! The search has three steps:
 //!
@@ -13,8 +13,8 @@
 //! is evicted.
 //!
 //! The rules and the messages are those of Kubernetes' plug-in `DefaultPreemption`. Unlike
-//! Kubernetes, Skiff compares all nodes, because a sample could miss a node on which terminating
-//! pods are about to free enough room.
+//! Kubernetes, Skiff compares all nodes. A sample could miss a node where terminating pods are
+//! about to free enough room.
 //!
 //! Left out, as in Kubernetes: picking victims on several nodes, to satisfy a rule that spans these
 //! nodes.
@@ -49,8 +49,8 @@ pub struct Preemption {
 /// pod's `nominated` node. In that case, the pod must not start a second preemption.
 pub fn awaits_victims(pod: &PodInfo, nominated: &str, cluster: &Cluster) -> bool {
     let Some(node) = cluster.node(nominated) else { return false };
-    // Do not wait for the evicted pods to terminate if the pod cannot run on the node anyway, for a
-    // reason that no eviction can remove.
+    // Do not wait for the evicted pods to terminate if no eviction can make the node suitable for
+    // the pod.
     if is_node_unsuitable_despite_preemption(pod, node) {
         return false;
     }
@@ -299,8 +299,8 @@ fn importance_sort_key(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
     (Reverse(pod.priority), pod.started)
 }
 
-/// Finds the pods that must be evicted from the node at `index` so that `pod` fits, sparing as many
-/// pods as possible. The error lists the reasons why no eviction on this node helps.
+/// Finds the pods that must be evicted from the node at `index` so that `pod` fits. As many pods as
+/// possible are spared. The error lists the reasons why no eviction on this node helps.
 fn find_victims_on_node(
     pod: &Arc<PodInfo>,
     index: usize,

@@ -35,8 +35,7 @@ pub(super) struct WaitingForClaims {
     pub(super) next_check: Option<Instant>,
 }
 
-/// A pod for which the scheduler has chosen a node, and which now waits for its
-/// PersistentVolumeClaims to be bound.
+/// A pod that has a chosen node, and now waits for its PersistentVolumeClaims to be bound.
 #[derive(Clone)]
 pub(super) struct WaitingPod {
     pod: Arc<PodInfo>,
@@ -47,9 +46,9 @@ pub(super) struct WaitingPod {
 }
 
 impl Scheduler {
-    /// Decides how each unbound PersistentVolumeClaim of `pod` gets its volume: it takes an
-    /// existing volume, or a new volume is provisioned for the pod's node. Records these decisions
-    /// in the cache, and returns them.
+    /// Decides how each unbound PersistentVolumeClaim of `pod` gets its volume. A claim either
+    /// takes an existing volume, or a new volume is provisioned for the pod's node. Records these
+    /// decisions in the cache, and returns them.
     ///
     /// Returns `None` if the pod need not wait for any claim.
     pub(super) fn reserve_volumes_for_pod(
@@ -68,9 +67,9 @@ impl Scheduler {
         must_wait.then_some(choices)
     }
 
-    /// Makes `pod` wait until its PersistentVolumeClaims are bound. `choices` says for each claim
-    /// which volume it takes, or for which node a volume is provisioned. A background task writes
-    /// this to the API.
+    /// Makes `pod` wait until its PersistentVolumeClaims are bound. For each claim, `choices` names
+    /// either an existing volume, or the node for a new volume. A background task writes these
+    /// choices to the API.
     pub(super) fn start_binding_claims(
         &mut self,
         pod: Arc<PodInfo>,
@@ -82,8 +81,8 @@ impl Scheduler {
         self.waiting_for_claims.pods.insert(pod.uid.clone(), waiting_pod);
         self.schedule_provisioner_check(since);
 
-        // There may be nothing to write to the claims or volumes, for example if the scheduler has
-        // already done so for another pod with the same claims.
+        // There may be nothing to write to the claims or volumes. For example, the scheduler may
+        // have written them already for another pod with the same claims.
         if choices.is_empty() {
             return;
         }
@@ -148,8 +147,8 @@ impl Scheduler {
             );
         }
 
-        // If the pod should no longer wait for its volumes, free the resources that are reserved
-        // for it on the node, and schedule it again after a back-off.
+        // The pod may have to stop waiting for its volumes. In that case, free its reserved
+        // resources on the node, and schedule it again after a back-off.
         if !should_keep_waiting {
             self.waiting_for_claims.pods.remove(&pod.uid);
             self.free_room_of_pod(&pod.uid);
@@ -163,8 +162,8 @@ impl Scheduler {
         !requirements.must_wait() && self.cluster.volumes().filter(&requirements, node).is_ok()
     }
 
-    /// Makes sure that a pod which has waited for its claims since `waiting_since` is checked again
-    /// at its next timeout. A timer is needed because a provisioner that does nothing causes no
+    /// Sets a timer to check a waiting pod again at its next timeout. The pod has waited for its
+    /// claims since `waiting_since`. A timer is needed because an inactive provisioner causes no
     /// watch event.
     fn schedule_provisioner_check(&mut self, waiting_since: Instant) {
         let timeouts = [START_TIMEOUT, PROVISION_TIMEOUT];

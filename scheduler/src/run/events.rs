@@ -1,9 +1,9 @@
 //! Applies updates to the scheduler's cache and queue.
 //!
 //! The scheduler decides from its cache, so the cache must follow every change in the cluster. Each
-//! watch event and each failed background write arrives here as an [`MainLoopMessage`]. Its handler changes
-//! the cache or the queue. The handler also records what kind of change has happened, so that the
-//! next round can retry the unschedulable pods that the change may help.
+//! watch event and each failed background write arrives here as a [`MainLoopMessage`]. Its handler
+//! changes the cache or the queue. The handler also records what kind of change has happened. The
+//! next round can then retry the unschedulable pods that the change may help.
 //!
 //! When a watch starts a new list of pods, nodes, PodDisruptionBudgets or storage objects, that
 //! part of the cache is emptied. No pod is scheduled until the list is complete. So nothing that
@@ -100,9 +100,9 @@ impl Scheduler {
         update: MainLoopMessage,
         quarantine: &ObjectsIgnoredAfterPanic,
     ) -> Result<(), CacheRebuildReason> {
-        // Rebuild the cache if the watch starts to list all pods again while the scheduler is still
-        // binding pods to nodes. The new list may show these pods without a node, and their
-        // resources would then wrongly count as free.
+        // Rebuild the cache if the watch starts to list all pods again while bindings are still in
+        // progress. The new list may show those pods without a node, and their resources would then
+        // wrongly count as free.
         let starts_new_pod_list =
             matches!(&update, MainLoopMessage::Pod(change) if matches!(**change, Change::Listing));
         if starts_new_pod_list && self.has_assumed_pods() {
@@ -118,13 +118,13 @@ impl Scheduler {
         }
 
         // Apply the update, and catch any panic. After a panic, the cache is rebuilt without the
-        // API object (such as a Pod or Node) that the update was about.
+        // update's API object, such as a Pod or Node.
         let result = catch(Work::Scheduling, || subject.name.clone(), || self.apply_update(update));
         result.map_err(|_| CacheRebuildReason::PanicOnObject(subject))
     }
 
-    /// Returns `true` if the scheduler has chosen a node for any pod whose binding the watch has
-    /// not shown yet. Only such pods are in both the cache and the queue.
+    /// Returns `true` if any pod has a chosen node, but the watch has not shown its binding yet.
+    /// Only such pods are in both the cache and the queue.
     fn has_assumed_pods(&self) -> bool {
         self.cluster.pods().any(|pod| self.queue.contains(&pod.uid))
     }
@@ -197,8 +197,8 @@ impl Scheduler {
         }
     }
 
-    /// Puts a new or changed pod into the cache if the pod has a node, or into the queue if the pod
-    /// needs a node.
+    /// Stores a new or changed pod. A pod that has a node goes into the cache, and a pod that needs
+    /// a node goes into the queue.
     fn upsert_pod(&mut self, pod: &Pod) {
         let Some(mut info) = PodInfo::of(pod) else { return };
         self.shared_specs.deduplicate_pod_spec(pod_owner_uid_or_namespace(pod), &mut info);
@@ -257,7 +257,7 @@ impl Scheduler {
         let uid = info.uid.clone();
 
         // Keep the pod's nomination. If the pod is new to this scheduler, an earlier scheduler may
-        // have made room for the pod, and has then recorded the node in the pod's status.
+        // have made room for it. That scheduler has then recorded the node in the pod's status.
         let nominated_node = if self.queue.contains(&uid) {
             self.cluster.nominated_node(&uid)
         } else {
@@ -439,9 +439,9 @@ impl Scheduler {
         self.queue.back_off(pod, Instant::now());
     }
 
-    /// Handles a failure to write to the API which volume or node was chosen for each of the pod's
-    /// `claims`. Removes these reservations from the cache. If the pod still waits for these
-    /// claims, it is scheduled again later.
+    /// Handles a failed API write of the volumes or nodes chosen for the pod's `claims`. Removes
+    /// these reservations from the cache. If the pod still waits for these claims, it is scheduled
+    /// again later.
     fn handle_failed_volume_choice(&mut self, pod: Arc<PodInfo>, claims: Vec<ClaimKey>) {
         self.cluster.volumes_mut().forget_assumed(claims);
         self.changes.record(ClusterChangeKinds::STORAGE);
@@ -454,7 +454,7 @@ impl Scheduler {
     }
 
     /// Handles a failure to evict the pod `victim`. Marks the victim as running in the cache again.
-    /// Later, schedules `pod` again, which is the pod for which the eviction was to make room.
+    /// The preempting `pod` is scheduled again later.
     fn handle_failed_eviction(&mut self, pod: Arc<PodInfo>, victim: Arc<PodInfo>) {
         // When the eviction began, the cache marked the evicted pod as terminating. Restore the
         // original pod, unless the watch has shown its deletion.
@@ -492,8 +492,8 @@ fn has_scheduling_gates(pod: &Pod) -> bool {
 fn changes_caused_by_bound_pod(old: Option<&Arc<PodInfo>>, new: &PodInfo) -> ClusterChangeKinds {
     let Some(old) = old else { return ClusterChangeKinds::POD_PLACED };
 
-    // If the pod's labels or its node have changed, other pods are affected as if the old pod had
-    // been removed and a new pod had been placed.
+    // A change of the pod's labels or node affects other pods as if the old pod were removed and a
+    // new pod were placed.
     if old.labels != new.labels || old.node != new.node {
         return ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::POD_GONE;
     }

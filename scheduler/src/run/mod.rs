@@ -120,8 +120,8 @@ enum MainLoopMessage {
     ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
     /// A user asks why a pod has its node, or why it has no node.
     Question(Question),
-    /// The scheduler chose a volume or a node for each of these PersistentVolumeClaims of the pod,
-    /// but could not write its choices to the API.
+    /// The scheduler could not write its choices for these PersistentVolumeClaims of the pod to the
+    /// API. It had chosen a volume or a node for each claim.
     VolumeChoiceFailed(Arc<PodInfo>, Vec<ClaimKey>),
     /// The scheduler failed to update this pod's status with the reason why the pod is
     /// unschedulable.
@@ -195,7 +195,7 @@ impl RecentChanges {
 
 /// The complete state of a running scheduler. Only the main loop's task accesses this state.
 struct Scheduler {
-    /// The cached nodes, pods and storage objects, on which all decisions are based.
+    /// The cached nodes, pods and storage objects. All decisions are based on them.
     cluster: Cluster,
     /// Lets replicas share one copy of their spec, to save memory.
     shared_specs: PodSpecDeduplicator,
@@ -213,12 +213,12 @@ struct Scheduler {
 
     /// The victims of preemptions whose deletion the watch has not shown yet, by UID.
     evicting: HashMap<String, Arc<PodInfo>>,
-    /// The UIDs of the pending pods that had resources reserved on a node, but lost them to a pod
-    /// with a higher priority. When such a pod is scheduled again, its `status.nominatedNodeName`
-    /// is corrected.
+    /// The UIDs of the pending pods that lost their reserved resources on a node to a pod with a
+    /// higher priority. When such a pod is scheduled again, its `status.nominatedNodeName` is
+    /// corrected.
     displaced_nominees: HashSet<String>,
 
-    /// The pods for which a node is chosen, but which cannot be bound to it until their
+    /// The pods that have a chosen node, but cannot be bound to it until their
     /// PersistentVolumeClaims are bound.
     waiting_for_claims: WaitingForClaims,
     /// Starts the watches that only some clusters need.
@@ -233,7 +233,7 @@ struct Scheduler {
     event_writer: AbortOnDropHandle<()>,
     /// The background tasks that write bindings, pod statuses and evictions.
     writes: BackgroundWrites,
-    /// The channel through which background writes report their failures to the main loop.
+    /// Background writes use this channel to report their failures to the main loop.
     updates_tx: mpsc::Sender<MainLoopMessage>,
 }
 
@@ -299,9 +299,9 @@ impl Scheduler {
                 return CacheRebuildReason::OtherPanic;
             }
 
-            // Wait for a message or for a timer. If the cache is fully loaded and more pods are
-            // ready to be scheduled, the time `next_round` is already in the past, so the loop does
-            // not sleep.
+            // Wait for a message or for a timer. The loop does not sleep if the cache is fully
+            // loaded and more pods are ready. In that case, the time `next_round` is already in the
+            // past.
             let is_idle = self.synced.is_cache_complete() && !self.queue.has_active_pods();
             let next_claim_check = self.waiting_for_claims.next_check;
             tokio::select! {
@@ -348,13 +348,13 @@ impl Scheduler {
         }
     }
 
-    /// Schedules one batch of pods: the pods that are ready to be scheduled, and the unschedulable
-    /// pods that may fit after recent changes in the cluster.
+    /// Schedules one batch of pods. The batch has the ready pods, and the unschedulable pods that
+    /// may fit after recent changes in the cluster.
     ///
     /// Returns the time at which the next batch is due, or `None` if no pod is ready or waiting for
     /// a timer.
     async fn run_scheduling_round(&mut self) -> Result<Option<Instant>, CacheRebuildReason> {
-        // Make the pods whose retry delay is over ready to be scheduled again.
+        // Reactivate the pods whose retry delay is over, so that they can be scheduled again.
         let now = Instant::now();
         let next_timer = self.queue.activate_due_pods(now);
 
@@ -456,8 +456,8 @@ impl Scheduler {
         // reservation, so that the pod does not compete with itself for these resources.
         let nominated_node = self.cluster.withdraw(&pod.uid);
 
-        // If an identical replica has just been found to fit on no node, mark this pod as
-        // unschedulable too, without checking the nodes again.
+        // The scheduler may have just found that an identical replica fits on no node. Then mark
+        // this pod as unschedulable too, without checking the nodes again.
         if nominated_node.is_none()
             && let Some(replica) = refused_replicas.find_equivalent_unschedulable_pod(&pod)
         {

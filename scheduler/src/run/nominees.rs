@@ -43,7 +43,7 @@ pub(super) enum PreemptionOutcome {
 
 impl Scheduler {
     /// Tries to make room for `pod`, which fits on no node for the given `reasons`.
-    /// `nominated_node` is the node for which the pod was nominated before this attempt.
+    /// `nominated_node` is the pod's nominated node from before this attempt.
     pub(super) fn try_preemption(
         &mut self,
         pod: &Arc<PodInfo>,
@@ -106,8 +106,8 @@ impl Scheduler {
         hint
     }
 
-    /// Decides whether to clear `status.nominatedNodeName` of a pod for which no node is reserved
-    /// any more.
+    /// Decides whether to clear `status.nominatedNodeName` of a pod that no longer has a reserved
+    /// node.
     ///
     /// The field must be cleared in two cases:
     ///
@@ -127,7 +127,7 @@ impl Scheduler {
         }
     }
 
-    /// Call this after trying to schedule a `pod` for which a preemption had reserved resources on
+    /// Call this after a scheduling attempt if a preemption had reserved resources for `pod` on
     /// `old_node`. If that reservation has ended, other pods are retried, because they can now use
     /// these resources.
     pub(super) fn handle_ended_node_reservation(

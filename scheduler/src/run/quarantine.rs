@@ -22,17 +22,17 @@ use crate::pod_info::{PodInfo, controlling_owner};
 /// the work panics.
 #[derive(Debug)]
 pub(super) struct PanicSuspectObject {
-    /// The key by which the scheduler ignores the object after a panic. It is usually the object's
-    /// UID. For a pending pod with an owner, such as a ReplicaSet, it is the owner's UID, because
-    /// all pending pods of that owner would cause the same panic.
+    /// After a panic, the scheduler uses this key to ignore the object. It is usually the object's
+    /// UID. For a pending pod with an owner, such as a ReplicaSet, it is the owner's UID. All
+    /// pending pods of that owner would cause the same panic.
     key: String,
     /// A description of the object for the log, with its kind, namespace and name.
     pub(super) name: String,
 }
 
 impl PanicSuspectObject {
-    /// Identifies a pending `pod` for which the scheduler is choosing a node. If that work panics,
-    /// the scheduler ignores the pod for a while.
+    /// Identifies a pending `pod` while the scheduler chooses its node. If that work panics, the
+    /// scheduler ignores the pod for a while.
     pub(super) fn for_placement(pod: &PodInfo) -> Self {
         let key = pod.owner.as_ref().unwrap_or(&pod.uid).clone();
         Self { key, name: format!("placement of Pod {}/{}", pod.namespace, pod.name) }
@@ -62,8 +62,8 @@ impl PanicSuspectObject {
 /// The objects that have recently caused a panic in the scheduler.
 #[derive(Default)]
 pub(super) struct ObjectsIgnoredAfterPanic {
-    /// For each object that has caused a panic, until when the scheduler ignores it. The map's key
-    /// is the UID of the object or of its owner.
+    /// The objects that have caused a panic, each with the time until which it is ignored. The
+    /// map's key is the UID of the object or of its owner.
     entries: HashMap<String, IgnoredObjectState>,
 }
 
@@ -100,8 +100,8 @@ impl ObjectsIgnoredAfterPanic {
         self.entries.values().filter_map(|entry| entry.release_time).min()
     }
 
-    /// Objects that have caused a panic are ignored for a while. Stops ignoring the objects for
-    /// which this time is over.
+    /// Objects that have caused a panic are ignored for a while. Stops ignoring the objects whose
+    /// time is over.
     pub(super) fn stop_ignoring_objects_after_backoff(&mut self) {
         self.entries.retain(|_, entry| {
             if entry.release_time.is_some_and(|time| time <= Instant::now()) {

@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::Pod;
 use skiff_api::scheduling::Explanation;
 use tokio::sync::{mpsc, oneshot};
 
-/// The capacity of the channel through which users ask the scheduler why a pod has or lacks a node.
-/// When the channel is full, callers wait.
+/// The capacity of the channel for users' questions about why a pod has or lacks a node. When the
+/// channel is full, callers wait.
 const QUESTION_CHANNEL_CAPACITY: usize = 16;
 
 /// A request to explain why a pod has its node, or why it has no node.
 pub(super) struct Question {
-    /// The pod whose scheduling the user wants to have explained.
+    /// The user asks about the scheduling of this pod.
     pub(super) pod: Box<Pod>,
     /// The channel through which the main loop sends its explanation back.
     pub(super) answer_tx: oneshot::Sender<Explanation>,
@@ -24,8 +24,8 @@ pub(super) struct Question {
 #[derive(Clone)]
 pub struct Explainer(mpsc::Sender<Question>);
 
-/// The scheduler's end of the channel through which [`Explainer`]s ask why a pod has its node, or
-/// why it has no node.
+/// The scheduler's end of the channel for questions. [`Explainer`]s use the channel to ask why a
+/// pod has its node, or why it has no node.
 pub struct Questions(mpsc::Receiver<Question>);
 
 impl Explainer {
@@ -47,7 +47,7 @@ impl Explainer {
 }
 
 impl Questions {
-    /// Waits until a user asks to have the scheduling of a pod explained. Returns `None` if all
+    /// Waits until a user asks for an explanation of a pod's scheduling. Returns `None` if all
     /// [`Explainer`]s have been dropped.
     pub(super) async fn recv(&mut self) -> Option<Question> {
         self.0.recv().await

@@ -30,8 +30,7 @@ pub(super) struct UnschedulableReplica {
 }
 
 impl UnschedulableReplicaCache {
-    /// Among the pods that are known to fit on no node, finds one with the same labels and
-    /// scheduling requirements as `pod`.
+    /// Finds a known unschedulable pod with the same labels and scheduling requirements as `pod`.
     pub(super) fn find_equivalent_unschedulable_pod(
         &self,
         pod: &PodInfo,

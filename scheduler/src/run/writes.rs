@@ -29,12 +29,12 @@ const MAX_CONCURRENT_WRITES: usize = 128;
 /// The maximum number of preemptions whose evictions are written concurrently.
 const MAX_CONCURRENT_PREEMPTIONS: usize = 8;
 
-/// A future that runs as a background task. The future is boxed so that the code which runs it is
-/// compiled only once, and not for each type of future.
+/// A future that runs as a background task. The future is boxed, so that the code to run it is
+/// compiled only once instead of once per future type.
 pub(super) type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The group to which an API write of the scheduler belongs. Each group has its own limit on
-/// concurrent writes, so a write never waits because the other group is at its limit.
+/// The group of one of the scheduler's API writes. Each group has its own limit on concurrent
+/// writes, so a write never waits because the other group is at its limit.
 #[derive(Clone, Copy)]
 pub(super) enum WriteLane {
     /// Ordinary API writes: binding a pod to a node, choosing volumes for its claims, and updating
@@ -64,8 +64,8 @@ struct PendingPodStatusUpdate {
 /// The scheduler's API writes that are running or waiting in background tasks.
 pub(super) struct BackgroundWrites {
     binder: SchedulingDecisionWriter,
-    /// The channel through which a background task tells the main loop that it could not update the
-    /// status of an unschedulable pod.
+    /// Background tasks use this channel to tell the main loop about a failed status update of an
+    /// unschedulable pod.
     updates_tx: mpsc::Sender<MainLoopMessage>,
     /// Limits the number of concurrent API writes, apart from the evictions for preemptions.
     normal_permits: Arc<Semaphore>,
@@ -74,8 +74,8 @@ pub(super) struct BackgroundWrites {
     /// The background tasks that send API requests for pods, such as bindings and status updates.
     /// Each task returns the UID of its pod.
     tasks: JoinSet<String>,
-    /// The lock and the unsent status update that a pod's background API writes share, by the pod's
-    /// UID. Only pods with such writes have an entry.
+    /// The shared state of each pod's background API writes, by the pod's UID. It consists of the
+    /// lock and the unsent status update. Only pods with such writes have an entry.
     pods: HashMap<String, Arc<PodWriteState>>,
 }
 
@@ -142,7 +142,7 @@ impl BackgroundWrites {
             let _permit = permits.acquire().await;
             let _write_guard = state.write_lock.lock().await;
 
-            // If a status update that marks the pod as unschedulable is waiting, send it first, so
+            // A status update that marks the pod as unschedulable may be waiting. Send it first, so
             // that it cannot arrive after the pod's binding.
             let unwritten_report = state.unwritten_report.lock().take();
             if let Some(PendingPodStatusUpdate { pod, refusal }) = unwritten_report {

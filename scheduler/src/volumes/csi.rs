@@ -29,7 +29,7 @@ pub(crate) struct CsiCache {
     /// For each node, the maximum number of volumes that each driver can attach to the node.
     volume_limits: WatchedValuesByGroupName<HashMap<String, usize>>,
     /// The CSIStorageCapacity objects, grouped by StorageClass. Each entry contains a selector for
-    /// nodes, and the size of the largest volume that can be created for these nodes.
+    /// nodes, and the maximum size of a new volume for these nodes.
     capacities: WatchedValuesByGroupName<(LabelSelector, Quantity)>,
     /// The names of the attached PersistentVolumes, grouped by the name of their node.
     attachments: WatchedValuesByGroupName<String>,

@@ -1,9 +1,9 @@
 //! Finds the nodes on which a pod's PersistentVolumeClaims can be used, and chooses volumes for the
 //! claims that are not bound yet.
 //!
-//! A bound claim can be used on the nodes from which its volume is accessible. A claim with the
-//! binding mode `WaitForFirstConsumer` waits for its first pod. Such a claim can be used on a node
-//! where a free volume exists, or where the claim's StorageClass can provision a volume.
+//! A bound claim can be used on the nodes that can access its volume. A claim with the binding mode
+//! `WaitForFirstConsumer` waits for its first pod. Such a claim can be used on a node where a free
+//! volume exists, or where the claim's StorageClass can provision a volume.
 //!
 //! The scheduler writes its choice either as the volume's `claimRef`, or as an annotation on the
 //! claim that specifies the selected node. It binds the pod only after all claims of the pod are
@@ -142,7 +142,7 @@ fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Returns the UID of the claim for which the volume is reserved (`spec.claimRef.uid`).
+/// Returns the UID of the claim that has reserved the volume (`spec.claimRef.uid`).
 fn reserving_claim_uid(volume: &PersistentVolume) -> Option<&str> {
     let claim_ref = volume.spec.as_ref()?.claim_ref.as_ref()?;
     claim_ref.uid.as_deref().filter(|uid| !uid.is_empty())
@@ -166,9 +166,9 @@ pub fn claims_of(pod: &PodInfo) -> impl Iterator<Item = ClaimKey> {
 }
 
 impl Volumes {
-    /// Adds or replaces a PersistentVolumeClaim in the cache. If the claim is now bound, or the
-    /// provisioner has rejected the selected node, also forgets which volume or node the scheduler
-    /// chose for the claim.
+    /// Adds or replaces a PersistentVolumeClaim in the cache. Also forgets the volume or node
+    /// chosen for the claim, if the claim is now bound or the provisioner has rejected the selected
+    /// node.
     pub fn upsert_claim(&mut self, claim: PersistentVolumeClaim) {
         let key = claim_key(&claim);
         // A provisioner rejects the selected node by removing the claim's annotation.
@@ -195,8 +195,8 @@ impl Volumes {
         self.claims.remove(&key);
     }
 
-    /// Adds or replaces a PersistentVolume in the cache. If the volume was reserved for a claim and
-    /// no longer is, also forgets that the scheduler chose this volume for a claim.
+    /// Adds or replaces a PersistentVolume in the cache. If the volume's reservation for a claim
+    /// has ended, also forgets that the scheduler chose this volume for a claim.
     pub fn upsert_volume(&mut self, volume: PersistentVolume) {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let old_volume = self.volumes.get(&name);
@@ -243,8 +243,8 @@ impl Volumes {
     }
 
     /// Removes all PersistentVolumeClaims from the cache, before the watch lists them again. Also
-    /// forgets which volumes and nodes the scheduler chose for claims, because the watch may have
-    /// missed the event that confirms or rejects such a choice.
+    /// forgets which volumes and nodes the scheduler chose for claims. The watch may have missed
+    /// the event that confirms or rejects such a choice.
     pub fn clear_claims(&mut self) {
         self.claims.clear();
         self.assumed.clear();
@@ -309,8 +309,8 @@ impl Volumes {
     /// if a claim has a problem that rules out every node.
     ///
     /// `pods` is used to check whether another pod already uses a `ReadWriteOncePod` claim. It must
-    /// contain all pods that have a node. It must also contain the pending pods for which a
-    /// preemption has reserved a node, if they have at least the priority of `pod`.
+    /// contain all pods that have a node. It must also contain the nominated pods with at least the
+    /// priority of `pod`. These are pending pods whose node a preemption has reserved.
     pub(crate) fn node_requirements_of_pod_claims<'a>(
         &'a self,
         pod: &PodInfo,
@@ -348,7 +348,7 @@ impl Volumes {
         Ok(requirements)
     }
 
-    /// Returns the PersistentVolume to which `claim` is bound. `name` is the claim's name. Fails if
+    /// Returns the PersistentVolume that is bound to `claim`. `name` is the claim's name. Fails if
     /// the volume is lost, or if pods cannot use it while Skiff transfers its data.
     fn find_bound_volume(
         &self,
@@ -389,7 +389,7 @@ impl Volumes {
         // earlier pod with the same name, and will then be replaced soon.
         //
         // The new pod must stay pending until then. The scheduler selects a node only for the
-        // claims of pending pods, so it would never do so for the new claim of a bound pod.
+        // claims of pending pods. If the pod were bound, its new claim would never get a node.
         let mut owners = claim.metadata.owner_references.iter().flatten();
         let is_owned_by_pod =
             owners.any(|owner| owner.uid == pod.uid && owner.controller == Some(true));
@@ -413,11 +413,11 @@ impl Volumes {
     /// Checks whether a pod's claims can be used on `node`. `wants` are the requirements of these
     /// claims.
     ///
-    /// During preemption, `node` may be a simulated node from which the victims were removed.
+    /// During preemption, `node` may be a simulated node without the victims.
     pub fn filter(&self, wants: &Wants<'_>, node: &NodeInfo) -> Result<(), Refusal> {
         // Refuse the node if another pod uses one of the `ReadWriteOncePod` claims, unless that pod
-        // would be evicted. To test an eviction, preemption passes a copy of the node from which
-        // that pod was removed.
+        // would be evicted. To test an eviction, preemption passes a copy of the node without that
+        // pod.
         let is_victim = |other: &Arc<PodInfo>| {
             let is_bound_here = other.node.as_deref() == Some(node.name());
             is_bound_here && !node.pods.iter().any(|pod| pod.uid == other.uid)
@@ -535,8 +535,8 @@ impl Volumes {
         self.volumes.get(volume.metadata.name.as_ref()?)
     }
 
-    /// Returns `true` if Skiff must fill the claim's volume from the claim's `dataSource`, so that
-    /// the claim cannot use an existing free volume. The controller that binds claims has the same
+    /// Returns `true` if Skiff must fill the claim's volume from the claim's `dataSource`. Such a
+    /// claim cannot use an existing free volume. The controller that binds claims has the same
     /// rule.
     fn must_be_filled_from_data_source(&self, claim: &PersistentVolumeClaim) -> bool {
         let spec = claim.spec.as_ref();

@@ -18,8 +18,8 @@ use crate::filter::{Refusal, every_refusal};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 
-/// A running provisioner is expected to report within this time that it has started on a claim.
-/// After that, the scheduler reports that the provisioner does not respond.
+/// A running provisioner should report within this time that it has started on a claim. Otherwise,
+/// the scheduler reports that the provisioner does not respond.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time that a provisioner may take to create a volume before the scheduler reports the delay.
 pub(crate) const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -240,8 +240,7 @@ impl Volumes {
     }
 }
 
-/// Returns the key under which the Events about a claim are recorded: the claim's namespace and
-/// UID.
+/// Returns the key for recording the Events about a claim: the claim's namespace and UID.
 pub(super) fn claim_events_key(claim: &PersistentVolumeClaim) -> (String, String) {
     let (namespace, _) = claim_key(claim);
     (namespace, claim.metadata.uid.clone().unwrap_or_default())
