@@ -8,12 +8,12 @@
 //!
 //! A checkpoint is due when the log has grown by `snapshot_log_bytes` or by the size of the state,
 //! whichever is larger. This keeps the cost of checkpoints proportional to the writes. A checkpoint
-//! first writes a snapshot, which allows the log entries before the snapshot to be deleted. Then it
-//! writes the differences since the last save to the state tree, so each key is written once,
-//! however often it changed. A clean shutdown saves only the state tree.
+//! first writes a snapshot, so that the earlier log entries can be deleted. Then it writes the
+//! differences since the last save to the state tree. Each key is therefore written once, however
+//! often it changed. A clean shutdown saves only the state tree.
 //!
-//! If the log grows much faster than the checkpointer works, the driver waits for the checkpointer,
-//! because slow writes are better than a full disk.
+//! If the log grows much faster than the checkpointer works, the driver waits for the checkpointer.
+//! Slow writes are better than a full disk.
 //!
 //! If the state tree takes far more disk space than its content needs, the tree is deleted and
 //! rewritten. This is checked after each save and at startup. A tree that could not be saved is
@@ -23,9 +23,9 @@
 //! again. Only a failed write to the log itself stops the store.
 //!
 //! The checkpointer keeps the last saved state in memory, including entries that have been deleted
-//! since. To free that memory, a state that has become much smaller is saved again, even if the log
-//! has hardly grown. The thread wakes the driver after each job, because the state may have shrunk
-//! during the job, and there may be no further write that wakes the driver.
+//! since. To free that memory, it saves a much smaller state again, even if the log has hardly
+//! grown. The state may shrink during a job, and no further write may come to wake the driver. So
+//! the thread wakes the driver after each job.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,12 +46,13 @@ use crate::types::{Revision, StoreError};
 use crate::view::{ReadableStoreState, SharedStoreState};
 
 /// The store saves its data to disk (a checkpoint) each time the Raft log has grown by a threshold.
-/// If the log grows by more than this factor times the threshold during a checkpoint, new writes
-/// wait until the checkpoint has finished.
+/// During a checkpoint, the log may grow by this factor times the threshold. Beyond that, new
+/// writes wait until the checkpoint has finished.
 const MAX_LOG_BACKLOG_FACTOR: u64 = 4;
 
-/// The maximum size, in bytes, of the watch history that is saved in the store's `sled` database,
-/// so that watches can resume after a restart. The store reads this history at every start.
+/// The maximum size of the saved watch history, in bytes. The history is saved in the store's
+/// `sled` database, so that watches can resume after a restart. The store reads this history at
+/// every start.
 const SAVED_HISTORY_BYTES: usize = 4 << 20;
 
 /// The files of the store's `sled` database may take this factor times the size of all keys and
@@ -64,8 +65,8 @@ const TREE_SLACK_BYTES: u64 = 32 << 20;
 const SHRINK_FACTOR: u64 = 4;
 const SHRINK_CHECK_MIN_BYTES: u64 = 4 << 20;
 
-/// A safety margin that is added to the estimate of the store's maximum disk space. It allows for
-/// file sizes that are rounded up, and for the batch of requests that is currently being written.
+/// A safety margin for the estimate of the store's maximum disk space. It allows for rounded-up
+/// file sizes, and for the batch of requests that is being written.
 const DISK_SLACK_BYTES: u64 = 32 << 20;
 
 /// Returns the maximum disk space that a store needs if its live keys and values take
@@ -85,7 +86,7 @@ pub(crate) fn max_disk_bytes(
     // snapshot is complete.
     let snapshots = 2 * state_bytes;
     // Estimate the maximum size of the `sled` database. Its size limit is checked only after a
-    // save, and one save can add a full copy of the store's data, so add 1 to the factor.
+    // save, and one save can add a full copy of the store's data. So add 1 to the factor.
     let tree = TREE_SLACK_BYTES + (MAX_TREE_SIZE_FACTOR + 1) * state_bytes;
     log + snapshots + tree + DISK_SLACK_BYTES
 }
@@ -96,7 +97,7 @@ pub(crate) trait Checkpointer: Send {
     fn record_log_growth(&mut self, bytes: u64);
 
     /// Starts a checkpoint if one is due. If a checkpoint has finished since the last call, returns
-    /// the position up to which the log may be deleted. Otherwise returns `None`.
+    /// a log position. The log may be deleted up to that position. Otherwise returns `None`.
     fn checkpoint_if_due(
         &mut self,
         state_bytes: u64,
@@ -117,8 +118,8 @@ pub(crate) trait Checkpointer: Send {
     /// Makes the snapshot that was received from the leader this member's current snapshot.
     fn adopt_received_snapshot(&mut self) -> Result<(), StoreError>;
 
-    /// Requests that the saved copies of the store's data, which are the snapshot file and the
-    /// `sled` database, are written again from scratch. This is needed when the encryption key is
+    /// Requests that the snapshot file and the `sled` database are written again from scratch.
+    /// These are the saved copies of the store's data. This is needed when the encryption key is
     /// rotated.
     fn request_rewrite(&mut self) {}
 
@@ -327,7 +328,7 @@ impl Checkpointer for DiskCheckpointer {
         let checkpoint_threshold = self.snapshot_log_bytes.max(state_bytes).max(1);
         let mut covered = None;
         // If the background thread is saving the store's data, check whether it has finished. Wait
-        // for it only if the log has already grown far more than is needed to start the next save.
+        // for it only if the log has already grown far beyond the threshold for the next save.
         if self.is_job_running {
             let job_result = if self.log_bytes_since_checkpoint
                 > checkpoint_threshold.saturating_mul(MAX_LOG_BACKLOG_FACTOR)
@@ -343,8 +344,8 @@ impl Checkpointer for DiskCheckpointer {
             covered = self.record_job_result(job_result)?;
         }
 
-        // Start saving the store's data if a rewrite of the files was requested, if the log has
-        // grown enough, or if the data has become much smaller.
+        // Start saving the store's data in three cases: a rewrite of the files was requested, the
+        // log has grown enough, or the data has become much smaller.
         let has_shrunk = self.saved_bytes >= SHRINK_CHECK_MIN_BYTES
             && self.saved_bytes / SHRINK_FACTOR > state_bytes;
         if self.rewrite_progress == DataFileRewriteProgress::Due {
@@ -443,8 +444,8 @@ impl CheckpointWorker {
                         "the disk has no room for a snapshot; keeping the log instead"
                     );
                     // Report a saved size of zero. The store saves its data again whenever the data
-                    // is much smaller than the reported size, so on a full disk it could otherwise
-                    // retry endlessly.
+                    // is much smaller than the reported size. With any other size, it could retry
+                    // endlessly on a full disk.
                     return Ok(JobOutcome { covered: None, saved_bytes: 0 });
                 }
                 Err(error) => return Err(StoreError::Disk(error.to_string())),

@@ -106,8 +106,8 @@ impl Cipher {
         fingerprint_to_key_id(self.current_fingerprint())
     }
 
-    /// Returns eight bytes that identify the current key. They are saved in the data directory, so
-    /// that a wrong key is detected when the store is opened, and not only when the first Secret is
+    /// Returns eight bytes that identify the current key. They are saved in the data directory. A
+    /// wrong key is then detected when the store is opened, and not only when the first Secret is
     /// read.
     pub(crate) fn current_fingerprint(&self) -> [u8; 8] {
         self.keys.read()[0].fingerprint

@@ -4,7 +4,7 @@
 //!
 //! [`Members`] copies the five fields of Raft's configuration (for joint consensus), so that the
 //! store's own encoding can write them to disk. It also has the address of each member. The group
-//! assigns the members' ids and never reuses an id, so that a member that has lost its disk cannot
+//! assigns the members' ids and never reuses an id. So a member that has lost its disk cannot
 //! return and vote twice.
 //!
 //! [`Members::plan_change`] decides whether a [`Change`] may be proposed.
@@ -25,7 +25,7 @@ pub const MAX_VOTERS: usize = 5;
 /// Address and name of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Contact {
-    /// The `HOST:PORT` to which the other members connect.
+    /// The `HOST:PORT` that the other members connect to.
     pub address: String,
     /// A human-readable name for the member, such as its hostname.
     pub name: String,
@@ -168,8 +168,8 @@ impl Members {
     }
 
     /// Returns whether `id` was a member and has been removed. An id above all assigned ids does
-    /// not count as removed, because it may belong to a new member whose addition this member has
-    /// not applied yet.
+    /// not count as removed. It may belong to a new member, and this member may not have applied
+    /// that addition yet.
     pub(crate) fn has_removed(&self, id: u64) -> bool {
         id <= self.last_id && !self.contains(id)
     }
@@ -287,8 +287,8 @@ impl Members {
         members
     }
 
-    /// Appends the members to a record. The fields `group`, `last_id` and `contacts` are written
-    /// only if at least one of them differs from the value that the decoder would assume.
+    /// Appends the members to a record. The fields `group`, `last_id` and `contacts` are left out
+    /// if they all have the values that the decoder assumes.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for ids in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
             put_u32(out, ids.len() as u32);

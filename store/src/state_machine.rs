@@ -1,9 +1,10 @@
 //! The state machine: applies committed transactions to the store's data.
 //!
 //! Raft only makes the members agree on the order of the transactions. Each member must then
-//! compute the same data from them. Therefore the state machine is deterministic: the same
-//! transactions in the same order give the same entries, revisions, events and digest, on every
-//! member and in every replay of the log. It uses no clock, no disk and no randomness.
+//! compute the same data from them. Therefore the state machine is deterministic. The same
+//! transactions in the same order give the same entries, revisions, events and digest. This is true
+//! on every member and in every replay of the log. The state machine uses no clock, no disk and no
+//! randomness.
 //!
 //! Invariants:
 //!
@@ -16,8 +17,8 @@
 //!
 //! The *digest* is a checksum of all data: the wrapping sum of one hash for each entry. Each write
 //! updates the digest at constant cost, and the order of writes to different keys does not matter.
-//! The digest verifies a whole state tree that was loaded from disk, because even a key that has
-//! silently disappeared changes the sum.
+//! The digest verifies a whole state tree after loading from disk. Even a silently lost key changes
+//! the sum.
 
 use std::ops::Bound;
 use std::sync::Arc;

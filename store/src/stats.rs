@@ -31,8 +31,8 @@ pub struct Stats {
     pub leader: u64,
     /// The number of members, including both voters and learners.
     pub members: u64,
-    /// The number of log entries by which the slowest follower is behind the leader. Only the
-    /// leader knows this number.
+    /// The slowest follower is this many log entries behind the leader. Only the leader knows this
+    /// number.
     pub lag: u64,
     /// Index of the newest log entry.
     pub last_index: u64,
@@ -45,7 +45,7 @@ pub struct Stats {
     pub loaded_index: u64,
     /// The newest revision.
     pub revision: Revision,
-    /// The oldest revision from which a watch may resume.
+    /// The oldest revision that a watch may resume from.
     pub compacted: Revision,
     /// A hash of all live entries. Members with the same `applied_index` have the same hash.
     pub digest: u128,

@@ -1,8 +1,8 @@
 //! The data types of the store: keys, revisions, entries, transactions, events and errors.
 //!
-//! Several clients may change the same key at the same time, and none of them may overwrite a
-//! change that it has not seen. So a client sends a transaction ([`Txn`]) with conditions, such as
-//! "this key was last written at revision 7". If the conditions are met, the writes get the next
+//! Several clients may change the same key at the same time. No client may overwrite a change that
+//! it has not seen. So a client sends a transaction ([`Txn`]) with conditions, such as "this key
+//! was last written at revision 7". If the conditions are met, the writes get the next
 //! [`Revision`], and watches receive an [`Event`] for each changed key.
 
 use std::sync::Arc;
@@ -255,7 +255,7 @@ pub enum StoreError {
     Compacted {
         /// The requested revision.
         wanted: Revision,
-        /// The oldest revision from which a watch may resume.
+        /// The oldest revision that a watch may resume from.
         oldest: Revision,
     },
     /// The revision does not exist yet. Try again later.

@@ -42,8 +42,7 @@ struct RecordedOperation {
 #[derive(Debug)]
 pub enum Operation {
     /// Commits a transaction. The value of each put must be the operation's number from
-    /// [`History::next_call`], so that each stored value can be traced to the operation that wrote
-    /// it.
+    /// [`History::next_call`]. Each stored value can then be traced to the operation that wrote it.
     Write(Txn),
     /// Reads the newest state of all keys.
     Read,
@@ -198,8 +197,8 @@ impl History {
             .count()
     }
 
-    /// Checks that a watch of the key prefix `prefix` has received exactly the changes that the
-    /// store made to those keys. The checked range of revisions excludes `after` and includes `to`.
+    /// Checks that a watch of the key prefix `prefix` has received exactly the store's changes to
+    /// those keys. The checked range of revisions excludes `after` and includes `to`.
     pub fn check_watch(
         &self,
         prefix: &str,
@@ -408,8 +407,9 @@ impl History {
         })
     }
 
-    /// Checks that each change of a key was caused by a client's operation, and that each operation
-    /// took effect at most once. Each written value is the number of the operation that wrote it.
+    /// Checks that a client's operation caused each change of a key. Also checks that each
+    /// operation took effect at most once. Each written value is the number of the operation that
+    /// wrote it.
     fn check_each_write_was_requested(&self, acknowledged_deletes: &[u64]) -> Result<(), String> {
         let acknowledged: BTreeSet<u64> = acknowledged_deletes.iter().copied().collect();
         let mut revision_by_value: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
@@ -434,10 +434,10 @@ impl History {
                 }
             }
         }
-        // A deletion stores no value, so it cannot be traced to the request that caused it. Compare
-        // counts instead. If no client was told about a deletion, a delete request without a known
-        // outcome must have caused it. So each key needs at least as many such requests as such
-        // deletions.
+        // A deletion stores no value, so it cannot be traced to its request. Compare counts
+        // instead. If no client was told about a deletion, a delete request with an unknown outcome
+        // must have caused it. So for each key, there must be at least one such request per
+        // unacknowledged deletion.
         for (key, count) in unacknowledged_deletes {
             let deletes_key = |write: &Write| matches!(write, Write::Delete(k) if **k == *key);
             let may_have_deleted_key = |call: &&RecordedOperation| {
@@ -531,7 +531,7 @@ fn is_condition_true(compare: &Compare, modified: Option<u64>) -> bool {
 /// `None` for a deletion.
 type KeyHistory = Vec<(u64, Option<Vec<u8>>)>;
 
-/// The changes of each key, from which the store's state at any revision can be looked up.
+/// The changes of each key. They allow looking up the store's state at any revision.
 struct StateHistory(BTreeMap<String, KeyHistory>);
 
 impl StateHistory {
@@ -569,9 +569,8 @@ impl StateHistory {
             .chain(later.iter().map(|(changed_at, value)| value.is_some().then_some(*changed_at)))
     }
 
-    /// Returns whether the key's last write had the revision `modified` at some point, at the
-    /// revision `from` or later. If `modified` is `None`, returns whether the key was absent at
-    /// such a point.
+    /// Returns whether the key had the state `modified` at the revision `from` or at any later
+    /// point. `modified` is the revision of the key's last write, or `None` for an absent key.
     fn had_state_since(&self, key: &str, modified: Option<u64>, from: u64) -> bool {
         self.key_versions_since(key, from).any(|state| state == modified)
     }

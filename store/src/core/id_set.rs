@@ -22,7 +22,7 @@ impl IdSet {
             return;
         }
         // The set stores ranges of consecutive ids. If a range begins right after `number`, remove
-        // that range, because it becomes part of the range that contains `number`.
+        // that range. It becomes part of the range that contains `number`.
         let next_range_last = number.checked_add(1).and_then(|next| self.0.remove(&next));
         let last = next_range_last.unwrap_or(number);
 

@@ -1,15 +1,15 @@
 //! Reacts to elections, and decides how long requests wait for a leader.
 //!
-//! A request that was sent to the old leader may never be answered, and no request can succeed
+//! A request that was sent to the old leader may never be answered. And no request can succeed
 //! while the group has no leader. So a member sends its open requests again when the leader
-//! changes, and fails them early if no leader is elected for a long time. It also counts the
-//! failed elections, because each of them lengthens the election timeout (see `timing`).
+//! changes. It fails them early if no leader is elected for a long time. It also counts the failed
+//! elections, because each of them lengthens the election timeout (see `timing`).
 
 use super::{RaftMemberCore, TICK, timing};
 use crate::log::LogStore;
 
-/// The number of election timeouts without a leader after which requests fail immediately. The
-/// clients can then try another member, which may know a leader.
+/// After this many election timeouts without a leader, requests fail immediately. The clients can
+/// then try another member, which may know a leader.
 const LEADERLESS_TIMEOUTS: u64 = 3;
 
 impl<L: LogStore> RaftMemberCore<L> {

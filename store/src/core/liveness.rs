@@ -19,8 +19,7 @@ pub(super) struct LastContact {
 }
 
 impl<L: LogStore> RaftMemberCore<L> {
-    /// Records that the peer `from` is alive, and how much later than expected its message has
-    /// arrived.
+    /// Records that the peer `from` is alive, and how late its message has arrived.
     pub(super) fn record_peer_contact(&mut self, from: u64, message: &Message) {
         use MessageType::{
             MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse,

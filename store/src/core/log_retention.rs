@@ -29,8 +29,8 @@ struct LogTruncationPoint {
 /// Tracks the size of the applied log, in order to choose where the log is truncated.
 #[derive(Debug)]
 pub(super) struct LogRetention {
-    /// The maximum size of the old log entries that are kept for slow followers, although their
-    /// data is already saved in a snapshot.
+    /// The maximum size of the old log entries that are kept for slow followers. Their data is
+    /// already saved in a snapshot.
     max_kept_bytes: u64,
     /// The positions at which the log can be truncated, oldest first.
     cut_points: VecDeque<LogTruncationPoint>,
@@ -65,9 +65,9 @@ impl LogRetention {
         *self = Self::new(self.max_kept_bytes, position);
     }
 
-    /// Returns the position up to which old log entries should be deleted, given that a snapshot
-    /// contains all entries up to `covered`. Also forgets the possible truncation positions before
-    /// the result.
+    /// Returns the position of the last old log entry that should be deleted. A snapshot contains
+    /// all entries up to `covered`. Also forgets the possible truncation positions before the
+    /// result.
     pub(super) fn choose_truncation_position(&mut self, covered: LogPosition) -> LogPosition {
         // Estimate the log's size up to the snapshot's position, `covered`. Sizes were recorded
         // only at some positions, so use the first such position at or after `covered`.

@@ -5,14 +5,14 @@
 //! The leader waits until the learner has caught up with the log, so that writes never wait for a
 //! new voter that is far behind.
 //!
-//! A leader that is to be removed transfers its leadership first. A leader refuses any change after
-//! which no majority of the voters would be reachable, because no later change could repair that.
+//! A leader that is to be removed transfers its leadership first. A leader refuses any change that
+//! would leave no reachable majority of the voters. No later change could repair that.
 //!
 //! A member may be removed while it is down or unreachable. No leader contacts that member
-//! afterwards, so it would not learn of its removal. Therefore a member without a leader asks the
-//! other members that it knows whether it still belongs to the group. Any member that has applied
-//! the removal responds. A member whose log is behind may not know new members or their ids yet, so
-//! it does not respond to them.
+//! afterwards, so it would not learn of its removal. Therefore a member without a leader asks its
+//! known peers whether it still belongs to the group. Any member that has applied the removal
+//! responds. A member whose log is behind may not know new members or their ids yet, so it does not
+//! respond to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -178,8 +178,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         true
     }
 
-    /// Applies a committed membership change, and adds the responses for the requests that proposed
-    /// it to `answers`.
+    /// Applies a committed membership change. Adds the responses for the proposing requests to
+    /// `answers`.
     pub(super) fn apply_membership_entry(
         &mut self,
         entry: &Entry,
@@ -237,8 +237,7 @@ impl<L: LogStore> RaftMemberCore<L> {
     /// group.
     pub(super) fn handle_own_removal_notice(&mut self, from: u64, position: LogPosition) {
         // The sender says that this member was removed. Ignore that if this member has applied at
-        // least as much of the log as the sender, because it would then have seen the removal
-        // itself.
+        // least as much of the log as the sender. It would then have seen the removal itself.
         if position.index <= self.applied.position.index {
             return;
         }
@@ -251,10 +250,10 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Returns whether a message from member `from` proves that this member's data is an old copy.
-    /// That is the case if the data lists this member as the only voter, but `from` acts as a
+    /// The proof has two parts. The data lists this member as the only voter. But `from` acts as a
     /// leader or asks for votes, and was never removed.
     ///
-    /// Only voters send such messages. An only voter always knows of a new voter, because it has
+    /// Only voters send such messages. A sole voter always knows of a new voter, because it has
     /// made the promotion itself. So the data must be older than that promotion.
     ///
     /// Raft cannot detect this problem. With the old copy, this member has elected itself, and has

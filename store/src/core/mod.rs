@@ -8,7 +8,7 @@
 //!
 //! 1. It reports what has happened. [`Core::tick`] means that 100 ms have passed, and
 //!    [`Core::step`] delivers a message from another member. [`Core::propose`],
-//!    [`Core::request_reads`] and [`Core::propose_membership_change`] deliver the requests of
+//!    [`Core::queue_client_reads`] and [`Core::propose_membership_change`] deliver the requests of
 //!    clients. These calls only record their input.
 //! 2. It calls [`Core::turn`]. A *turn* does all the work that is possible now, and passes the
 //!    resulting messages and answers to [`RaftMemberEffects`], in order.
@@ -96,14 +96,14 @@ type Answer = (Ticket, Result<RequestOutcome, StoreError>);
 pub(crate) enum RequestOutcome {
     /// The transaction is durable and applied.
     Committed(Committed),
-    /// The read may now be served, because this member's data contains every write that was
-    /// acknowledged before the read began.
+    /// The read may now be served. This member's data contains every write that was acknowledged
+    /// before the read began.
     Readable,
     /// The group's members have changed. Contains the id of the member that was added, changed or
     /// removed.
     Changed(u64),
-    /// The store's files were written again from scratch. No file remains that was written before
-    /// the client asked for this.
+    /// The store's files were written again from scratch. No file from before the client's request
+    /// remains.
     Rewritten,
 }
 
@@ -121,14 +121,14 @@ pub(crate) trait RaftMemberEffects {
     fn answer_client_request(&mut self, ticket: Ticket, result: Result<RequestOutcome, StoreError>);
 }
 
-/// The settings and the loaded state from which a [`RaftMemberCore`] is created.
+/// The settings and the loaded state for creating a [`RaftMemberCore`].
 pub(crate) struct RaftMemberSetup<L> {
     /// The id of this member.
     pub(crate) member: u64,
     /// A number that is different for each start of each member's process. The process adds it to
-    /// the transactions that it proposes, so that it can recognize its own transactions in the log.
+    /// its proposed transactions, so that it can recognize them in the log.
     pub(crate) run: u64,
-    /// The seed from which the random part of the election timeout is derived.
+    /// The seed for the random part of the election timeout.
     pub(crate) seed: u64,
     /// The minimum election timeout.
     pub(crate) election_timeout: Duration,
@@ -141,7 +141,7 @@ pub(crate) struct RaftMemberSetup<L> {
     pub(crate) applied: AppliedLogState,
     pub(crate) checkpointer: Box<dyn Checkpointer>,
     /// Old log entries can be deleted once their data is saved in a snapshot. This many bytes of
-    /// them are kept anyway, so that a follower that is slightly behind can catch up without a
+    /// them are kept anyway. A follower that is slightly behind can then catch up without a
     /// snapshot.
     pub(crate) kept_log_bytes: u64,
     pub(crate) cipher: Arc<Cipher>,
@@ -195,7 +195,7 @@ struct Files {
     /// Decides how much of the log is kept for slow followers.
     retention: LogRetention,
     /// The unanswered requests to write the store's data files again. Each has the request's id,
-    /// and the position of the last log entry that was applied when the request arrived.
+    /// and the last applied log position at the time of the request.
     rewrites: Vec<(Ticket, LogPosition)>,
 }
 
@@ -220,11 +220,11 @@ struct SnapshotTransfers {
     received: Option<ReceivedSnapshot>,
 }
 
-/// The facts from which a member judges whether its group has a working leader.
+/// The facts that a member uses to judge whether its group has a working leader.
 struct ElectionState {
     /// The term and the leader that were last published.
     leadership: Leadership,
-    /// The tick since which this member knows no leader, or `None` if it knows one.
+    /// The tick when this member began to have no known leader, or `None` if it knows one.
     leaderless_since: Option<u64>,
     /// The tick at which the last message from a leader arrived.
     leader_heard_at: u64,
@@ -247,8 +247,8 @@ struct OwnMembership {
 /// What the messages of peers have revealed about damage to this member's data.
 #[derive(Default)]
 struct Damage {
-    /// An error that is set if a peer's message shows that this member's data is unusable, for
-    /// example because its log has lost entries. The member then stops with this error.
+    /// The error that stops this member. It is set if a peer's message shows that this member's
+    /// data is unusable. For example, its log may have lost entries.
     error: Option<StoreError>,
     /// This member's data may be an old copy, from the time when it was the only voter. If a
     /// message from a newer voter has proved this, the field contains that voter's id.
@@ -312,8 +312,8 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Applies the committed part of the log, and starts an election if this member is the only
-    /// voter. If the Raft group has only this member, then on return the member is the leader, and
-    /// its address is saved in the list of members.
+    /// voter. If the Raft group has no other member, this member is the leader on return. Its
+    /// address is then saved in the list of members.
     pub(crate) fn start(&mut self, effects: &mut impl RaftMemberEffects) -> Result<(), StoreError> {
         // Apply the log first, because Raft starts no election while a committed membership
         // change is not applied yet.
@@ -342,8 +342,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         !(is_lone_leader && is_idle)
     }
 
-    /// Returns the id of the peer whose message has proved that this member's store is an outdated
-    /// copy, if there is such a peer.
+    /// Returns the id of the peer whose message has proved this member's store to be an outdated
+    /// copy, if any.
     pub(crate) fn outdated_by(&self) -> Option<u64> {
         self.damage.outdated_by
     }
@@ -504,14 +504,15 @@ impl<L: LogStore> RaftMemberCore<L> {
             self.apply_committed_entries(&ready.committed, effects)?;
         }
 
-        // Answer the reads for which this member has now applied enough of the log.
+        // This member may now have applied enough of the log for some reads, so answer them.
         self.reads.record_read_indexes(ready.reads);
         for ticket in self.reads.take_answerable_reads(self.applied.position.index) {
             effects.answer_client_request(ticket, Ok(RequestOutcome::Readable));
         }
 
-        // Only one query for the leader's commit index runs at a time, so send the next query for
-        // the reads that have arrived meanwhile. Also send the writes that were not proposed yet.
+        // Only one query for the leader's commit index runs at a time. So send the next query now,
+        // for the reads that have arrived meanwhile. Also send the writes that were not proposed
+        // yet.
         self.send_read_index_query();
         self.send_unsent_proposals();
         Ok(())
@@ -558,8 +559,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         let previous_term = self.applied.position.term;
         self.applied.position = LogPosition { index: entry.index, term: entry.term };
 
-        // This entry begins a new term. Writes that were proposed in an earlier term and are still
-        // not committed will never be committed, so propose them again.
+        // This entry begins a new term. Uncommitted writes from earlier terms will never be
+        // committed, so propose them again.
         if entry.term > previous_term {
             self.retry_lost_proposals(entry.term);
         }
@@ -577,7 +578,7 @@ impl<L: LogStore> RaftMemberCore<L> {
         }
 
         // Decode the entry's transactions, which every member applies. Only the member that
-        // proposed them has clients to answer, and gets one request id (ticket) for each
+        // proposed them has clients to answer. That member gets one request id (ticket) for each
         // transaction.
         let batch = wire::decode_batch(&entry.data, &self.cipher).map_err(|error| {
             StoreError::Damaged(format!("cannot decode log entry {}: {error}", entry.index))
@@ -667,15 +668,15 @@ impl<L: LogStore> RaftMemberCore<L> {
         Ok(())
     }
 
-    /// The store tracks how long ago each revision was written, but counts only the time in which
-    /// the Raft group can accept writes. If the group can do so now, this adds the time that has
-    /// passed since the last call.
+    /// The store tracks how long ago each revision was written. Time counts only while the Raft
+    /// group can accept writes. If the group can accept writes now, this method adds the time since
+    /// the last call.
     fn advance_clock_for_revision_age(&mut self) {
         let elapsed_ticks = self.clock.timing.take_elapsed();
 
-        // A known leader id does not prove that the leader is alive, because a non-voting member
-        // keeps that id after the leader has failed. So also check that a message from the leader
-        // arrived recently.
+        // A known leader id does not prove that the leader is alive. A non-voting member keeps that
+        // id after the leader has failed. So also check that a message from the leader arrived
+        // recently.
         let has_live_leader = self.election.leadership.leader.is_some()
             && self.clock.ticks < self.election.leader_heard_at + self.election_timeout();
         if self.has_applied_current_term()
@@ -703,7 +704,7 @@ fn is_from_leader(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot)
 }
 
-/// Converts an error of the log into the error with which the store stops.
+/// Converts an error of the log into the error that stops the store.
 fn fatal_log_error(error: LogError) -> StoreError {
     match error {
         LogError::Damaged(_) => StoreError::Damaged(error.to_string()),

@@ -43,8 +43,8 @@ const MAX_PENDING_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 struct PendingProposal {
     payload: ProposalPayload,
-    /// The ids of the client requests that wait for this log entry to be committed, in the order of
-    /// the entry's transactions.
+    /// The ids of the client requests that wait for this log entry to be committed. They have the
+    /// same order as the entry's transactions.
     tickets: Vec<Ticket>,
     /// The time at which the waiting client requests time out, in ticks of 100 ms since the start.
     /// Their writes may still take effect later.
@@ -65,8 +65,8 @@ struct ResendTimer {
     /// The time at which the forwarded write is sent to the leader again, in ticks of 100 ms since
     /// the start.
     resend_at: u64,
-    /// How long to wait for the leader after the write is next sent again, in ticks of 100 ms. The
-    /// first wait is one election timeout, and each further wait is twice as long.
+    /// The wait for the leader after the next resend of the write, in ticks of 100 ms. The first
+    /// wait is one election timeout, and each further wait is twice as long.
     backoff_ticks: u64,
 }
 
@@ -83,8 +83,8 @@ pub(super) struct PendingRaftProposals {
     pending_bytes: usize,
     /// The sequence numbers of the proposals that must still be sent to a leader, in order.
     unsent: VecDeque<u64>,
-    /// A follower numbers the messages in which it forwards writes to the leader. This is the last
-    /// number that this member has used.
+    /// A follower forwards writes to the leader in numbered messages. This is the last number that
+    /// this member has used.
     last_forward_number: u64,
     /// The forwarded proposals that this member has handled as the leader.
     handled_forwards: HandledForwardedProposals,
@@ -162,14 +162,14 @@ impl PendingRaftProposals {
     }
 }
 
-/// Followers forward their clients' writes to the leader, and repeat a message that may be lost.
-/// This is the leader's record of the messages that it has handled in one term, so that it never
-/// appends the same write twice.
+/// The leader's record of the forwarded messages that it has handled in one term. Followers forward
+/// their clients' writes to the leader, and repeat a message that may be lost. With this record,
+/// the leader never appends the same write twice.
 #[derive(Debug, Default)]
 struct HandledForwardedProposals {
     term: u64,
-    /// The numbers of the messages that the leader has already handled, by the id of the process
-    /// that sent them.
+    /// The numbers of the messages that the leader has already handled, keyed by the id of the
+    /// sending process.
     numbers_by_run: HashMap<u64, IdSet>,
 }
 

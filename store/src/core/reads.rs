@@ -18,7 +18,7 @@ use super::{RaftMemberCore, Ticket};
 use crate::log::LogStore;
 use crate::types::StoreError;
 
-/// The number of ticks after which an unanswered read index query is followed by a new query.
+/// If a read index query gets no response for this many ticks, a new query follows.
 const QUERY_RETRY_TICKS: u64 = 3;
 
 /// A client's read that has not been answered yet.
@@ -29,7 +29,7 @@ struct PendingRead {
     deadline: u64,
 }
 
-/// A read index query to which Raft has not responded yet.
+/// A read index query that Raft has not answered yet.
 #[derive(Debug)]
 struct ReadIndexQuery {
     /// The unique bytes that identify this query in Raft's response.
@@ -42,7 +42,7 @@ struct ReadIndexQuery {
     reads: Vec<PendingRead>,
 }
 
-/// Clients' reads for which the leader has confirmed how much of the log they must see.
+/// Clients' reads that are confirmed. The leader has said how much of the log they must see.
 #[derive(Debug)]
 struct ConfirmedReads {
     /// The log index that this member must apply before it answers the client requests in `reads`.
@@ -57,11 +57,11 @@ pub(super) struct PendingClientReads {
     run: u64,
     /// How often this process has asked Raft for the leader's commit index.
     query_count: u64,
-    /// The clients' reads for which Raft has not been asked for the leader's commit index yet.
+    /// The clients' reads that still need a query to Raft for the leader's commit index.
     unsent: Vec<PendingRead>,
     /// The queries without a response, oldest first. There are several only if responses are slow.
     in_flight: VecDeque<ReadIndexQuery>,
-    /// The reads for which the leader's commit index is known. They wait until this member has
+    /// The reads that already have the leader's commit index. They wait until this member has
     /// applied the log up to that index.
     confirmed: Vec<ConfirmedReads>,
 }
@@ -81,9 +81,9 @@ impl PendingClientReads {
         self.unsent.is_empty() && self.in_flight.is_empty() && self.confirmed.is_empty()
     }
 
-    /// Before a read is answered, Raft must be asked for the leader's commit index. This records a
-    /// new such query, if new reads are waiting or the last query is overdue. Returns the query's
-    /// id, which the caller must pass to Raft, or `None` if no query is due.
+    /// Records a new query for the leader's commit index, if new reads are waiting or the last
+    /// query is overdue. A read can be answered only after such a query. Returns the query's id,
+    /// which the caller must pass to Raft, or `None` if no query is due.
     fn start_query_if_due(&mut self, now: u64) -> Option<Vec<u8>> {
         let is_due = match self.in_flight.back() {
             Some(last_query) => now >= last_query.sent_at + QUERY_RETRY_TICKS,
@@ -104,7 +104,7 @@ impl PendingClientReads {
         Some(context)
     }
 
-    /// Records Raft's responses, each of which names the log index that the waiting reads must see.
+    /// Records Raft's responses. Each response names the log index that the waiting reads must see.
     /// Earlier queries to Raft may have been lost, so a response also counts for the reads of all
     /// earlier queries.
     pub(super) fn record_read_indexes(&mut self, responses: Vec<ReadState>) {
@@ -119,8 +119,8 @@ impl PendingClientReads {
         }
     }
 
-    /// Removes the reads that can be answered now that the log is applied up to `applied_index`,
-    /// and returns their request ids.
+    /// Removes the reads that can be answered once the log is applied up to `applied_index`.
+    /// Returns their request ids.
     pub(super) fn take_answerable_reads(&mut self, applied_index: u64) -> Vec<Ticket> {
         let mut tickets = Vec::new();
         let is_readable = |confirmed: &mut ConfirmedReads| confirmed.read_index <= applied_index;
@@ -139,8 +139,8 @@ impl PendingClientReads {
             }
         };
 
-        // Check all waiting reads: those for which Raft was not asked yet, those that wait for
-        // Raft's response, and those that wait for the log to be applied.
+        // Check all waiting reads. A read waits for its query to be sent to Raft, for Raft's
+        // response, or for the log to be applied.
         remove_expired(&mut self.unsent);
         for query in &mut self.in_flight {
             remove_expired(&mut query.reads);

@@ -1,8 +1,9 @@
 //! Carries out the work that Raft has collected.
 //!
 //! The crate `raft` does no I/O. It collects the messages to send and the entries to save in a
-//! `Ready`. `RaftNode::send_messages_and_save_entries` goes through that work in a safe order, and calls back into
-//! this file to send a message, to time a disk sync, or to save a snapshot from the leader.
+//! `Ready`. `RaftNode::send_messages_and_save_entries` goes through that work in a safe order. It
+//! calls back into this file to send a message, to time a disk sync, or to save a snapshot from the
+//! leader.
 
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 }
 
-/// The fields of a Raft member that are needed to handle one `Ready`, which is Raft's list of
+/// The fields of a Raft member that are needed to handle one `Ready`. A `Ready` is Raft's list of
 /// messages to send and entries to save. The fields are borrowed one by one, because the member's
 /// Raft node is borrowed at the same time.
 struct RaftOutputHandler<'a, E> {
@@ -75,7 +76,7 @@ struct RaftOutputHandler<'a, E> {
     timing: &'a mut AdaptiveElectionTimeout,
     /// The time at which the member began to write the new log entries and to sync them to disk.
     sync_started_at: Duration,
-    /// The members for which Raft wanted a snapshot that cannot be sent now.
+    /// The members that should get a snapshot according to Raft, although it cannot be sent now.
     failed_snapshot_receivers: Vec<u64>,
 }
 

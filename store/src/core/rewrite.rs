@@ -1,9 +1,9 @@
-//! Rewrites all files of a member after the encryption key was rotated, so that no file contains
-//! values that are encrypted with an old key.
+//! Rewrites all files of a member after the encryption key was rotated. Afterwards, no file
+//! contains values that are encrypted with an old key.
 //!
 //! First a background thread writes a new snapshot file and a new `sled` database. Then the Raft
-//! log deletes the entries that were applied before the rewrite was requested, and the files that
-//! contained them. Later entries are kept for slow followers.
+//! log deletes the entries that were applied before the rewrite request. It also deletes their
+//! files. Later entries are kept for slow followers.
 
 use super::{RaftMemberCore, RaftMemberEffects, RequestOutcome, Ticket, fatal_log_error};
 use crate::log::LogStore;

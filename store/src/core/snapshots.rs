@@ -1,4 +1,5 @@
-//! Transfers a snapshot to a follower that needs log entries which the leader has already deleted.
+//! Transfers a snapshot to a follower. This is needed if the leader has already deleted log entries
+//! that the follower lacks.
 //!
 //! Raft's snapshot message is only an *offer*. It specifies a log position and a summary of the
 //! state at that position: the number of entries and their digest. The follower then *pulls* the
@@ -15,8 +16,8 @@
 //! On a slow connection, a chunk can take any amount of time, and heartbeats wait behind it in the
 //! same stream. So both sides count only the ticks in which they hear from each other. If
 //! heartbeats arrive while the transfer makes no progress, a message was lost. After a slow chunk,
-//! both sides wait for more heartbeats, because the heartbeats that were delayed behind the chunk
-//! do not show a loss.
+//! both sides wait for more heartbeats. Heartbeats that were delayed behind the chunk do not show a
+//! loss.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -53,10 +54,10 @@ const TRANSFER_TIMEOUT_TICKS: u64 = 1200;
 /// chunk of data, and the leader waits for the request for that chunk.
 struct SnapshotChunkTimer {
     start_tick: u64,
-    /// The number of ticks (100 ms each) since `start_tick` in which some message arrived from the
-    /// peer that sends or receives the snapshot.
+    /// The number of ticks (100 ms each) since `start_tick` in which a message arrived from the
+    /// other side of the snapshot transfer.
     heartbeats: u64,
-    /// How long the wait for the previous snapshot chunk, or for its request, has lasted, in ticks.
+    /// The length of the previous wait for a snapshot chunk or for its request, in ticks.
     previous_wait_ticks: u64,
 }
 
@@ -304,8 +305,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         if let Some(mut incoming) = self.snapshots.incoming.take()
             && self.tick_transfer(incoming.from, &mut incoming.wait)
         {
-            // If several heartbeats have arrived but the requested chunk has not, assume that the
-            // chunk is lost, and request it again. Allow more heartbeats if the previous chunk was
+            // Request the chunk again if several heartbeats have arrived without it, because the
+            // chunk is then assumed to be lost. Allow more heartbeats if the previous chunk was
             // slow to arrive.
             let wait = &self.snapshots.incoming.insert(incoming).wait;
             if wait.heartbeats >= PULL_RETRY_HEARTBEATS + wait.previous_wait_ticks / 2 {

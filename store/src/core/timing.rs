@@ -19,8 +19,8 @@ use super::TICK;
 /// The default for the minimum election timeout.
 pub(crate) const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The election timeout is at least this factor times the longest recent delay that a disk sync or
-/// a peer's message has had.
+/// The election timeout is at least this factor times the longest recent delay of a disk sync or a
+/// peer's message.
 const DELAY_TO_TIMEOUT_FACTOR: u64 = 3;
 
 /// The election timeout never grows beyond this multiple of the configured timeout.
@@ -40,19 +40,20 @@ pub(crate) const fn ticks_of(time: Duration) -> u64 {
 /// proportion to the election timeout.
 const REQUEST_SCALING_THRESHOLD_TICKS: u64 = 25;
 
-/// Returns the timeout for a client's request, which is `configured`, scaled up if the election
-/// timeout is long. A long election timeout can mean slow disks, and a write through a follower can
-/// wait for a dozen disk syncs.
+/// Returns the timeout for a client's request. The timeout is `configured`, but it is scaled up if
+/// the election timeout is long. A long election timeout can mean slow disks, and a write through a
+/// follower can wait for a dozen disk syncs.
 pub(crate) fn request_timeout(configured: u64, election_timeout: u64) -> u64 {
     configured.saturating_mul(election_timeout.max(REQUEST_SCALING_THRESHOLD_TICKS))
         / REQUEST_SCALING_THRESHOLD_TICKS
 }
 
-/// The data from which a member computes its election timeout. All times are in ticks.
+/// The data for computing a member's election timeout. All times are in ticks.
 #[derive(Debug)]
 pub(super) struct AdaptiveElectionTimeout {
     configured_timeout: u64,
-    /// The longest recent time that a disk sync has taken, or by which a peer's message was late.
+    /// The longest recent delay: either the duration of a disk sync, or the lateness of a peer's
+    /// message.
     longest_delay: u64,
     /// The tick at which `longest_delay` ended.
     delay_ended_at: u64,

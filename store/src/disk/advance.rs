@@ -28,8 +28,8 @@ use crate::types::{StoreError, Write};
 use crate::view::{AppliedLogState, Snapshot};
 
 /// Moves the stores of all members to a revision that their Raft group has never used. This is
-/// needed after the members were reset to older copies of their data, because clients may already
-/// have seen the revisions that would come next.
+/// needed after the members were reset to older copies of their data. Clients may already have seen
+/// the revisions that would come next.
 ///
 /// The stores must be closed. `stores` has each store's configuration and its former encryption
 /// keys. If this function fails, start again with fresh copies of the stores.
@@ -46,9 +46,9 @@ pub fn advance_revisions_with(
     let opened = stores.iter().map(|(config, other_keys)| ReplayedStore::open(config, other_keys));
     let mut replayed = opened.collect::<Result<Vec<_>, _>>()?;
 
-    // The stores may belong to different Raft groups, for example if one is from before a restore,
-    // or has not received any data yet. Find the store with the highest revision, and change only
-    // the stores that are in the same group.
+    // The stores may belong to different Raft groups. For example, a store may be from before a
+    // restore, or may not have received any data yet. Find the store with the highest revision, and
+    // change only the stores in the same group.
     let group = replayed
         .iter()
         .max_by_key(|store| store.machine.revision())

@@ -1,19 +1,19 @@
 //! Writes, verifies and restores backups. A backup is one file with the whole state at one
 //! revision.
 //!
-//! The file has a human-readable first line, a header, one record for each live entry in key order,
-//! and a trailer with the SHA-256 of everything before it. Encrypted values stay encrypted with the
-//! store's encryption key, which is not in the file. The header has the key's fingerprint, so that
-//! a wrong key is detected at once.
+//! The file begins with a human-readable line and a header. One record for each live entry follows,
+//! in key order. The file ends with a trailer that has the SHA-256 of everything before it.
+//! Encrypted values stay encrypted with the store's encryption key, which is not in the file. The
+//! header has the key's fingerprint, so that a wrong key is detected at once.
 //!
 //! [`Backup`] produces the file in pieces from an immutable snapshot. So a backup of any size
 //! blocks no writes and needs little memory. [`inspect`] verifies a file without the encryption
 //! key. [`restore_after`] creates a new group with a single member from a file.
 //!
 //! A restored store continues at a higher revision than the old group or any earlier restore has
-//! used; see [`first_revision_after_recovery`]. A client that resumes a watch from an old revision
-//! is therefore told to list again. Otherwise it would miss changes whose revisions it believes to
-//! have seen already.
+//! used. See [`first_revision_after_recovery`]. A client that resumes a watch from an old revision
+//! is therefore told to list again. Otherwise it would miss changes, because it would take their
+//! revisions as already seen.
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
@@ -239,7 +239,7 @@ pub fn verify(file: &Path, keys: &[[u8; 32]]) -> Result<Contents, BackupError> {
 ///
 /// Clients must never see a revision twice, so the store continues at a revision equal to the
 /// current time in microseconds. If the clock is behind, the store continues well after both the
-/// backup's revision and `used`, which is the newest revision that the caller has seen.
+/// backup's revision and `used`. `used` is the newest revision that the caller has seen.
 ///
 /// The directory may be a symbolic link or a mount point, and it may contain other files. If the
 /// restore is interrupted, the store refuses to open, and the restore can be repeated.
@@ -278,8 +278,8 @@ pub fn restore_with_writes(
 }
 
 /// Restores a backup like [`restore_after`], but the new store's revision is always the backup's
-/// revision plus [`REVISION_GAP`]. Two restores of one file therefore use the same revisions, so
-/// this is safe only if the clients have seen no other restore.
+/// revision plus [`REVISION_GAP`]. Two restores of one file therefore use the same revisions. This
+/// is safe only if the clients have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
     let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
     restore_at_revision(config, &[], file, choose_revision, &mut |_| Ok(Vec::new()))

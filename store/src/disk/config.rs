@@ -15,8 +15,8 @@ pub struct StoreConfig {
     /// only with its original key, or with the key that the last
     /// [`Store::reencrypt`](crate::Store::reencrypt) used.
     pub encryption_key: [u8; 32],
-    /// The time for which the store keeps past changes, so that watches can resume. The default is
-    /// five minutes.
+    /// The store keeps past changes for this long, so that watches can resume. The default is five
+    /// minutes.
     pub history_window: Duration,
     /// The memory limit for old values in the watch history. If the limit is reached, the history
     /// covers less time than `history_window`. The default is 64 MiB.
@@ -30,8 +30,8 @@ pub struct StoreConfig {
     /// The timeout for commits and linearizable reads. The default is 10 s. The store increases the
     /// timeout if disks or the network are slow.
     pub request_timeout: Duration,
-    /// A snapshot is written when the log has grown by this many bytes, or by the size of the state
-    /// if that is larger. The default is 8 MiB.
+    /// The log growth in bytes that triggers a snapshot. If the state is larger, the log must grow
+    /// by the size of the state instead. The default is 8 MiB.
     pub snapshot_log_bytes: u64,
     /// The bytes of log that a member keeps for slow followers, although its snapshot already
     /// includes those entries. A follower that is further behind needs the snapshot to catch up.

@@ -1,7 +1,7 @@
 //! Recovers from a lost quorum: one member starts a new group with the data that it has.
 //!
 //! The member applies all entries in its log, even uncommitted entries. The log includes every
-//! acknowledged write that reached this member, and the member cannot tell which other entries were
+//! acknowledged write that reached this member. The member cannot tell which other entries were
 //! never acknowledged. Membership changes in the log are ignored. The result is written like a
 //! snapshot from a leader, with the new group in it. So a crash during the recovery leaves either
 //! the old group or the new group.
@@ -105,8 +105,8 @@ fn start_single_member_raft_group(
 }
 
 /// Computes the starting state of a new Raft group whose only member is `member`. Applies all
-/// remaining log entries to the store's data in `machine`, and returns the last log position and
-/// the new list of members. The new group's id is derived from `random`.
+/// remaining log entries to the store's data in `machine`. Returns the last log position and the
+/// new list of members. The new group's id is derived from `random`.
 pub(crate) fn replay_into_new_group(
     member: u64,
     log: &impl LogStore,

@@ -202,9 +202,8 @@ fn load_or_save_member_id(
     }
 }
 
-/// Returns whether the store in `dir` has been assigned an id by a group, but has not received any
-/// data from the group yet. Such a member has never been a voter, because a new member first
-/// receives a snapshot.
+/// Returns whether the store in `dir` has an id from a group, but no data from that group yet. Such
+/// a member has never been a voter, because a new member first receives a snapshot.
 pub fn awaits_group(dir: &Path) -> bool {
     let snapshots = std::fs::read_dir(dir.join("snapshot"));
     dir.join("MEMBER").exists() && snapshots.is_ok_and(|mut files| files.next().is_none())
@@ -220,9 +219,9 @@ pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
     write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk_error(&path, &error))
 }
 
-/// Makes a received snapshot the current state, if one is waiting on disk. That is the case if the
-/// process crashed after it had saved a snapshot from the leader, but before it had replaced the
-/// log and adopted the snapshot.
+/// Makes a received snapshot the current state, if one is waiting on disk. This happens after a
+/// crash. The process had saved a snapshot from the leader, but had not yet replaced the log and
+/// adopted the snapshot.
 fn adopt_received_snapshot(
     dir: &Path,
     cipher: &Arc<Cipher>,
@@ -350,7 +349,7 @@ fn load_state_from_database(
 }
 
 /// Loads the snapshot. If there is no usable snapshot but the log was never truncated, returns an
-/// empty state, from which the whole log is replayed.
+/// empty state. The whole log is then replayed.
 fn load_snapshot(
     dir: &Path,
     log: &EngineLog,

@@ -4,10 +4,9 @@
 //! For the store, the recovery entry is an ordinary unencrypted entry. Its value consists of the
 //! recovery key's fingerprint and the ciphertext.
 //!
-//! A backup may contain an outdated recovery entry. The reason is that earlier releases of Skiff do
-//! not know this entry: they restore it into the store, and then copy it into each new backup. To
-//! detect this, a recovery entry counts as valid only if its revision equals the revision of the
-//! backup.
+//! A backup may contain an outdated recovery entry, because earlier releases of Skiff do not know
+//! this entry. They restore it into the store, and then copy it into each new backup. To detect
+//! this, a recovery entry counts as valid only if its revision equals the revision of the backup.
 
 use std::path::Path;
 
@@ -19,9 +18,9 @@ use crate::types::{Entry, Revision};
 
 pub(super) const ENTRY_KEY: &str = "/~store/recovery";
 
-/// A callback that supplies extra data for a new backup, which is stored encrypted with the
-/// recovery key. The callback receives the fingerprint of the backup's encryption key. It returns
-/// the recovery key and the data, or `None` if there are none. The callback may block.
+/// A callback that supplies extra data for a new backup. The backup stores this data encrypted with
+/// the recovery key. The callback receives the fingerprint of the backup's encryption key. It
+/// returns the recovery key and the data, or `None` if there are none. The callback may block.
 pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
 
 /// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
@@ -63,8 +62,8 @@ pub(super) fn new_recovery_entry(
     })
 }
 
-/// Returns the recovery key's fingerprint and the ciphertext from a backup's recovery entry, or
-/// `None` if the backup has no valid recovery entry.
+/// Returns the recovery key's fingerprint and the ciphertext from a backup's recovery entry.
+/// Returns `None` if the backup has no valid recovery entry.
 fn read_encrypted_recovery_data(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
     let (contents, entry) = scan_unencrypted_entries(file, &mut |_, _| {})?;
     let entry = entry.filter(|entry| entry.modified == contents.revision);

@@ -6,8 +6,8 @@
 //! three writes. With the policy `SCHED_BATCH`, the writer thread waits for a CPU instead, so more
 //! writes collect in its queue. If a CPU is free, the thread still runs immediately.
 
-/// The store's writer thread switches to Linux's scheduling policy `SCHED_BATCH` after it has found
-/// at least this many transactions in its queue at once.
+/// The store's writer thread switches to Linux's scheduling policy `SCHED_BATCH` when its queue has
+/// at least this many transactions at once.
 const MIN_TXNS_TO_ENABLE: usize = 4;
 
 /// With Linux's scheduling policy `SCHED_BATCH`, the store's writer thread does not preempt other

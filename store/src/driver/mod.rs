@@ -2,9 +2,9 @@
 //!
 //! A write is safe only after the disk has synced it, and a sync is slow. If each write had its own
 //! sync, the store could handle only a few writes at a time. So the driver works in *rounds*. In
-//! each round, it takes all waiting requests from a queue, and passes them to the [`RaftMemberCore`]. Then it
-//! runs one turn of the core, which saves all transactions in one log entry with one `fdatasync`,
-//! applies and publishes them, and answers the clients.
+//! each round, it takes all waiting requests from a queue, and passes them to the
+//! [`RaftMemberCore`]. Then it runs one turn of the core. The turn saves all transactions in one
+//! log entry with one `fdatasync`. It then applies and publishes them, and answers the clients.
 //!
 //! The driver never waits for a batch to fill, so a single client is served immediately. Under
 //! load, the next batch collects in the queue while the disk is busy with the previous batch. This
@@ -62,7 +62,7 @@ pub(crate) struct RaftDriver<L: LogStore> {
     members: Arc<Members>,
 }
 
-/// The result with which the store's writer thread has stopped.
+/// The final result of the store's writer thread.
 pub(crate) struct DriverExit {
     pub(crate) result: Result<(), StoreError>,
     /// The reply channel of the request to close the store, if there was such a request. The reply
@@ -164,8 +164,8 @@ impl RequestRound {
             || self.txn_bytes >= MAX_ROUND_BYTES
     }
 
-    /// Reports the size of this batch's transactions to the memory allocator, and their number to
-    /// the code that chooses the thread's Linux scheduling policy.
+    /// Reports the size of this batch's transactions to the memory allocator. Also reports their
+    /// number, which is used to choose the thread's Linux scheduling policy.
     fn record_load(&self, scheduling: &mut ThreadSchedulingPolicy) {
         skiff_malloc::record_work(self.txn_bytes);
 

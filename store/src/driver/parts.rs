@@ -1,4 +1,4 @@
-//! The loaded state and the open files from which the store's writer thread starts. The module
+//! The loaded state and the open files that the store's writer thread starts with. The module
 //! `disk` loads them from a data directory.
 
 use std::fs::File;
@@ -30,9 +30,9 @@ pub(crate) struct LoadedStoreParts<L> {
     pub(crate) lock: Option<File>,
 }
 
-/// A function that starts the component which saves the store's data to disk. It is called after
-/// the data is loaded, because it needs the shared state and the request queue of the store's
-/// writer thread.
+/// A function that starts the checkpointer, which saves the store's data to disk. It is called
+/// after the data is loaded. It needs the shared state and the request queue of the store's writer
+/// thread.
 pub(crate) type StartCheckpointer = Box<
     dyn FnOnce(
             Arc<SharedStoreState>,

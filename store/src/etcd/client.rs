@@ -1,5 +1,5 @@
-//! A small client for etcd. It converts between the store's keys and etcd's keys, and has the calls
-//! that the other modules for etcd share.
+//! A small client for etcd. It converts between the store's keys and etcd's keys. It also has the
+//! calls that the other etcd modules share.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Returns the etcd key under which the store's key `key` is saved.
+    /// Returns the etcd key that saves the store's key `key`.
     pub(super) fn etcd_key(&self, key: &str) -> Vec<u8> {
         format!("{}/{key}", self.prefix).into_bytes()
     }

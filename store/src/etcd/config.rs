@@ -19,8 +19,8 @@ pub struct EtcdConfig {
     pub prefix: String,
     /// The key that encrypts the values marked `encrypted`. All masters must use the same key.
     pub encryption_key: [u8; 32],
-    /// The time for which the store and etcd keep past changes, so that watches can resume. The
-    /// default is five minutes.
+    /// The store and etcd keep past changes for this long, so that watches can resume. The default
+    /// is five minutes.
     pub history_window: Duration,
     /// The memory limit for old values in the watch history. The default is 64 MiB.
     pub history_bytes: usize,

@@ -45,7 +45,7 @@ pub(super) async fn check_etcd_data_format(
     let stored_format =
         format_kv.map_or(String::new(), |kv| String::from_utf8_lossy(&kv.value).into_owned());
     // The stored format string ends with the id of an encryption key. During a key rotation, that
-    // is still the id of the old key, so accept the id of any key that the cipher has.
+    // is still the id of the old key. So accept the id of any key that the cipher has.
     let known_key_id = stored_format.rsplit(' ').next().filter(|id| cipher.has_key_id(id));
     compare_format(
         &stored_format,

@@ -6,8 +6,8 @@
 //! created. The other masters wait until the key disappears.
 //!
 //! A leader that cannot renew its lease steps down *before* the lease expires. It measures the time
-//! from the moment at which it sent its last successful request, so two masters never lead at once.
-//! A leader that shuts down deletes the key immediately.
+//! since it sent its last successful request, so two masters never lead at once. A leader that
+//! shuts down deletes the key immediately.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub(super) struct ElectionState {
     pub(super) leader: Option<Leader>,
 }
 
-/// The task with which this master takes part in the leader election.
+/// The task that takes part in the leader election for this master.
 pub(super) struct LeaderElectionCandidate {
     client: Client,
     shared: Arc<SharedStoreState>,
@@ -150,9 +150,8 @@ impl LeaderElectionCandidate {
         let has_won = response.succeeded;
         let this_master = Leader { member: self.member, term: revision.0 };
 
-        // Wait until this master's watch on etcd shows the result of the election. For the winner,
-        // this ensures that it has received all writes of the previous leader before it starts to
-        // lead.
+        // Wait until this master's watch on etcd shows the result of the election. The winner has
+        // then received all writes of the previous leader before it starts to lead.
         let mut election_rx = self.election_rx.clone();
         let result_is_visible = election_rx.wait_for(|election| {
             if has_won {

@@ -35,8 +35,8 @@ const KEYS_PER_PAGE: i64 = 500;
 /// Pause before the next attempt to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// To decide which revisions etcd may compact, the store regularly notes the newest revision and
-/// the time. This is the number of such samples within the period for which old revisions are kept.
+/// The number of revision samples within the period that old revisions are kept. The store
+/// regularly notes the newest revision and the time, to decide which revisions etcd may compact.
 const SAMPLES_PER_WINDOW: u32 = 10;
 
 /// An in-memory copy of the store's keys in etcd, which a watch keeps up to date.
@@ -293,8 +293,8 @@ impl InMemoryEtcdMirror {
             self.revision_samples.push_back((now, self.machine.revision()));
         }
 
-        // Among the recorded revisions, find the newest that is older than `history_window`, which
-        // is the time for which old revisions must be kept.
+        // Old revisions must be kept for the time `history_window`. Find the newest recorded
+        // revision that is older than that.
         let mut newest_expired = None;
         while let Some((arrived_at, revision)) = self.revision_samples.front().copied()
             && now.saturating_sub(arrived_at) > self.history_window

@@ -56,7 +56,7 @@ impl Writer {
         .await
     }
 
-    /// Rewrites those encrypted values of `snapshot` that etcd still stores with an old encryption
+    /// Rewrites the encrypted values of `snapshot` if etcd still stores them with an old encryption
     /// key. The rewritten values get new revisions.
     pub(crate) async fn reencrypt(&self, snapshot: &Snapshot) -> Result<(), StoreError> {
         let invalid = |error: &dyn std::fmt::Display| StoreError::Invalid(error.to_string());
@@ -222,8 +222,8 @@ impl Writer {
     }
 
     /// Finds out why etcd has rejected a transaction. The `Ok` value is the error to report to the
-    /// client, which describes the first condition that was not met. `Err` means that etcd's
-    /// response cannot be interpreted.
+    /// client. It describes the first condition that was not met. `Err` means that etcd's response
+    /// cannot be interpreted.
     fn failed_condition_error(
         &self,
         txn: &Txn,

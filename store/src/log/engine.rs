@@ -1,23 +1,23 @@
 //! Implements the Raft log on disk with the crate `raft-engine`. The engine appends batches to
 //! files, with one `fdatasync` per batch.
 //!
-//! Entries are stored as Raft creates them. Each batch also has one *marker*, which is a
-//! checksummed record with Raft's hard state (term, vote and commit index) and the batch's number.
-//! The numbers have no gaps, which helps to distinguish damage from a crash. A batch is written
-//! only after the previous batch is durable, so a crash never leaves an incomplete batch before a
-//! complete marker. The module [`tail`](super::tail) has this check, and [`files`](super::files)
-//! applies it to the engine's file operations.
+//! Entries are stored as Raft creates them. Each batch also has one *marker*. This is a checksummed
+//! record with the batch's number and Raft's hard state (term, vote and commit index). The numbers
+//! have no gaps, which helps to distinguish damage from a crash. A batch is written only after the
+//! previous batch is durable. So a crash never leaves an incomplete batch before a complete marker.
+//! The module [`tail`](super::tail) has this check, and [`files`](super::files) applies it to the
+//! engine's file operations.
 //!
 //! The engine is configured to use few resources. Its files have 8 MiB, and it preallocates space
 //! only in steps of 2 MiB. It recycles no files, and has one recovery thread. Compression is off,
 //! because the check for damage searches the raw files for markers. When the store is idle, the
 //! engine's only activity is its metrics thread, which wakes twice a minute.
 //!
-//! New space is reserved with `fallocate`, and is not filled with zeros, because filling saves no
-//! time on the file system's journal commits. On ext4, appends of 480 bytes with an `fdatasync`
-//! each take 82 and 94 µs in the two variants, with no gain for filled files. With filling, the log
-//! also writes 22.7 kB per write instead of 4.5 kB. Recycled log files would be overwritten in the
-//! same way, so they would bring no gain either.
+//! New space is reserved with `fallocate`, and is not filled with zeros. Filling saves no time on
+//! the file system's journal commits. On ext4, an append of 480 bytes with an `fdatasync` takes 82
+//! and 94 µs in the two variants, with no gain for filled files. With filling, the log also writes
+//! 22.7 kB per write instead of 4.5 kB. Recycled log files would be overwritten in the same way, so
+//! they would bring no gain either.
 //!
 //! The newest entries are also kept in memory, because Raft reads them right after they are saved.
 //! Reading them from the files would cost a system call and a decoding step for each write.
@@ -50,8 +50,8 @@ const MARKER_KEY: &[u8] = b"mark";
 const BOOTSTRAP_KEY: &[u8] = b"bootstrap";
 const TRUNCATED_KEY: &[u8] = b"truncated";
 
-/// The name of a file that is written when the log is closed cleanly, and removed when the log is
-/// opened. It contains the number of the last batch.
+/// The name of the file that marks a cleanly closed log. It is written at a clean close, and
+/// removed when the log is opened. It contains the number of the last batch.
 const CLOSED_FILE: &str = "CLOSED";
 
 struct RaftEntry;
@@ -87,7 +87,7 @@ impl EngineLog {
     /// log unchanged.
     pub(crate) fn open(dir: &Path) -> Result<Self, LogError> {
         // Find out whether the log was closed cleanly. After a crash, the last writes may exist
-        // only in the page cache, so make them durable before anything relies on them.
+        // only in the page cache. Make them durable before anything relies on them.
         let closed_file = dir.join(CLOSED_FILE);
         let closed_after_batch = match std::fs::read_to_string(&closed_file) {
             Ok(text) => {
@@ -140,8 +140,8 @@ impl EngineLog {
         };
         log.check_entries()?;
         if closed_after_batch.is_some() {
-            // Remove the file that says that the log was closed cleanly. The log is in use again,
-            // so from now on a crash can leave its last write incomplete.
+            // Remove the file that marks the log as cleanly closed. The log is in use again, so
+            // from now on a crash can leave its last write incomplete.
             std::fs::remove_file(&closed_file).map_err(|error| log_io_error("opened", &error))?;
             sync_dir(dir)?;
         }

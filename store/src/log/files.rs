@@ -23,16 +23,16 @@ use super::tail::{self, LogDamage};
 
 type Descriptor = <DefaultFileSystem as FileSystem>::Handle;
 
-/// The extension of the files to which `raft-engine` appends new log entries. The names of these
+/// The extension of the files that receive new log entries from `raft-engine`. The names of these
 /// files sort by age.
 const APPEND_EXTENSION: &str = "raftlog";
-/// The extension of the files into which `raft-engine` copies the records that are still needed, so
-/// that it can delete old files. The names of these files sort by age.
+/// The extension of the files with copied records. `raft-engine` copies the records that are still
+/// needed into these files, so that it can delete old files. The names of these files sort by age.
 const REWRITE_EXTENSION: &str = "rewrite";
 
-/// Rewrites the data of the newest files that may exist only in the page cache, so that all
-/// readable data is durable. A plain sync is not enough, because after a failed sync Linux treats
-/// the lost pages as already written.
+/// Makes all readable data durable. The newest files may have data that exists only in the page
+/// cache, so this data is written again. A plain sync is not enough, because after a failed sync
+/// Linux treats the lost pages as already written.
 pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
     for suffix in [APPEND_EXTENSION, REWRITE_EXTENSION] {
         let Some(newest) = files_with_extension(dir, suffix)?.pop() else { continue };
@@ -60,9 +60,9 @@ pub(super) fn make_last_writes_durable(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes the last batch of records in a log file again, in place, because after a crash the batch
-/// may exist only in the page cache. The zeros after the batch are only reserved space, so they are
-/// not written.
+/// Writes the last batch of records in a log file again, in place. After a crash, the batch may
+/// exist only in the page cache. The zeros after the batch are only reserved space, so they are not
+/// written.
 fn rewrite_last_batch(path: &Path, content: &[u8]) -> io::Result<()> {
     let start = tail::durable_length(content);
     let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
@@ -91,9 +91,9 @@ fn files_with_extension(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The file system through which `raft-engine` accesses its files. At startup, that library cuts
-/// off an unreadable end of the log. This wrapper refuses the cut if it would silently remove
-/// complete writes.
+/// The file system that `raft-engine` uses to access its files. At startup, that library cuts off
+/// an unreadable end of the log. This wrapper refuses the cut if it would silently remove complete
+/// writes.
 pub(super) struct LogFiles {
     /// The number of the last batch if the log was closed cleanly, or `None` after a crash.
     closed_after_batch: Option<u64>,

@@ -35,9 +35,8 @@ pub(crate) struct LogPosition {
     pub(crate) term: u64,
 }
 
-/// The log position at which every group begins. It is not zero, so a new member's empty log is
-/// always behind the start of the group's log. A new member therefore always receives a snapshot
-/// first.
+/// The starting log position of every group. It is not zero, so a new member's empty log is always
+/// behind the start of the group's log. A new member therefore always receives a snapshot first.
 pub(crate) const FIRST_POSITION: LogPosition = LogPosition { index: 1, term: 1 };
 
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +52,7 @@ pub(crate) enum LogError {
 /// An ordered, durable list of entries, with Raft's term, vote and commit
 /// index.
 pub(crate) trait LogStore: Send + 'static {
-    /// Returns the members with which the group was bootstrapped, or `None` if this log was never
+    /// Returns the members that the group was bootstrapped with, or `None` if this log was never
     /// initialized.
     fn initial_members(&self) -> Option<Members>;
 
@@ -64,8 +63,8 @@ pub(crate) trait LogStore: Send + 'static {
     /// Returns Raft's hard state (the term, the vote and the commit index) as it was last saved.
     fn hard_state(&self) -> HardState;
 
-    /// Returns the position up to which the log was truncated. The first entry in the log follows
-    /// this position.
+    /// Returns the position of the last truncated entry. The first entry in the log follows this
+    /// position.
     fn last_truncated_entry(&self) -> LogPosition;
 
     /// Returns the index of the last entry. If the log is empty, returns the index of
@@ -81,8 +80,8 @@ pub(crate) trait LogStore: Send + 'static {
     /// is limited to `max_bytes`, but always has at least one entry.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError>;
 
-    /// Returns the term of the entry at `index`. The index must be inside the log, or be the
-    /// position up to which the log was truncated.
+    /// Returns the term of the entry at `index`. The index must be inside the log, or be that of
+    /// the last truncated entry.
     fn term(&self, index: u64) -> Result<u64, LogError>;
 
     /// Deletes the entries up to and including `to`. A durable snapshot must already include those

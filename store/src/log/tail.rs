@@ -1,13 +1,13 @@
 //! Decides whether an unreadable end of the log was caused by a crash or by damage.
 //!
-//! After a crash, the engine truncates its newest file at the first unreadable batch. The engine
-//! cannot tell a *torn* batch, whose write never finished, from a batch that was acknowledged and
-//! damaged later. It also does not check whether complete batches follow.
+//! After a crash, the engine truncates its newest file at the first unreadable batch. That batch
+//! may be *torn*, which means that its write never finished. Or it may have been acknowledged, and
+//! damaged later. The engine cannot tell these cases apart. It also does not check whether complete
+//! batches follow.
 //!
-//! This module can tell the two cases apart. Every batch has a marker with the batch's number, and
-//! a batch is written only after the previous batch is durable. So after a crash, the truncated
-//! part contains at most one complete marker, and that marker directly follows the last marker that
-//! is kept.
+//! This module can tell the two cases apart. Every batch has a marker with the batch's number. A
+//! batch is written only after the previous batch is durable. So after a crash, the truncated part
+//! contains at most one complete marker. That marker directly follows the last kept marker.
 //!
 //! One case cannot be detected. After a crash, damage to the last batch looks like a torn write,
 //! and the batch is dropped. After a clean close, such damage is detected, because the number of
@@ -71,8 +71,8 @@ pub(super) fn highest_log_write_number(bytes: &[u8]) -> Option<u64> {
     markers_from_end(bytes).map(|(_, batch_number)| batch_number).max()
 }
 
-/// Returns an offset before which the log file is certainly on disk. Each write includes a metadata
-/// record, and only the last write can be unsynced. So the result is the offset of the
+/// Returns the length of the part of the log file that is certainly on disk. Each write includes a
+/// metadata record, and only the last write can be unsynced. So the result is the offset of the
 /// second-to-last such record, or zero if there is none.
 pub(super) fn durable_length(bytes: &[u8]) -> usize {
     markers_from_end(bytes).nth(1).map_or(0, |(offset, _)| offset)

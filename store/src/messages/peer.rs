@@ -32,17 +32,17 @@ pub(crate) enum PeerMessage {
     /// Asks whether the sender, which has no leader, still belongs to the
     /// group.
     MembershipQuery,
-    /// Tells the receiver that it was removed from the group. `position` is the point up to which
-    /// the sender has applied the log.
+    /// Tells the receiver that it was removed from the group. The sender has applied the log up to
+    /// `position`.
     Removed { position: LogPosition },
 }
 
 /// A proposal forwarded to the leader.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Forward {
-    /// The Raft term for which the follower has sent this proposal. Only the leader of that term
-    /// may append it to the log. So if the log reaches a later term without the proposal, the
-    /// follower can safely send it again.
+    /// The follower has sent this proposal for this Raft term. Only the leader of that term may
+    /// append it to the log. So if the log reaches a later term without the proposal, the follower
+    /// can safely send it again.
     pub(crate) term: u64,
     /// A random number that identifies the sender's process. Together with the increasing `number`,
     /// it identifies this message, so that a repeated message is not proposed twice.
@@ -58,7 +58,7 @@ pub(crate) struct Forward {
 pub(crate) enum ProposalPayload {
     /// An encoded batch of transactions.
     Batch(Bytes),
-    /// An encoded membership change; see [`Proposal`](crate::members::Proposal).
+    /// An encoded membership change; see [`MembershipProposal`](crate::members::Proposal).
     Change(Bytes),
 }
 

@@ -14,8 +14,7 @@ pub(crate) const QUEUE_CAPACITY: usize = 4096;
 /// The channel on which the response to a request is sent.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// A request that a client or another member sends to the single thread or task that writes to the
-/// store.
+/// A request from a client or another member to the store's single writer thread or task.
 pub(crate) enum Request {
     /// Commits an encoded transaction.
     Commit { txn: Vec<u8>, reply: Reply<Committed> },

@@ -1,5 +1,4 @@
-//! Keeps the addresses of a member's peers, and checks the greeting with which a peer opens a
-//! stream.
+//! Keeps the addresses of a member's peers, and checks the greeting that opens a peer's stream.
 //!
 //! An address has two sources. The group records an address for each member, and each peer
 //! announces its own address in its greeting. The announced address takes precedence. So an address

@@ -43,7 +43,7 @@ impl MemoryNetwork {
         self.0.lock().disconnected.clear();
     }
 
-    /// Returns the transport through which member `id` uses this network.
+    /// Returns the transport that connects member `id` to this network.
     pub(crate) fn transport_for(&self, id: u64) -> Arc<dyn Transport> {
         Arc::new(MemoryTransport { id, network: self.clone() })
     }

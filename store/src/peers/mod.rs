@@ -24,8 +24,8 @@ pub(crate) trait Transport: Send + Sync {
     /// Sends a message to member `to`. The message may be lost, but the call never blocks.
     fn send(&self, to: u64, message: PeerMessage);
 
-    /// Updates the list of the Raft group's members and their addresses, to which messages can be
-    /// sent.
+    /// Updates the list of the Raft group's members and their addresses. Messages can then be sent
+    /// to these members.
     fn update_members(&self, members: &Members);
 }
 

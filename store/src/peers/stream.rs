@@ -42,7 +42,7 @@ const CONNECT_TIMEOUT_FACTOR: u32 = 1;
 const GREETING_TIMEOUT_FACTOR: u32 = 5;
 
 /// A stream is closed if sent data stays unacknowledged for this many election timeouts. Without
-/// this limit, TCP would keep the stream open during a network partition, and would resume only
+/// this limit, TCP would keep the stream open during a network partition. It would then resume only
 /// long after the partition has ended.
 const UNACKNOWLEDGED_TIMEOUT_FACTOR: u32 = 2;
 
@@ -56,8 +56,7 @@ pub struct PeerConfig {
     /// host in the address.
     pub contact: Contact,
     /// The TLS settings, with this member's certificate and the CA of all members. The settings
-    /// must use ALPN (TLS protocol negotiation) to request the protocol that the store's members
-    /// speak with each other.
+    /// must request the store's peer protocol through ALPN (TLS protocol negotiation).
     pub tls: Arc<rustls::ClientConfig>,
     /// The ids and new addresses of peers that have moved, if the group has not recorded those
     /// addresses yet. An address that a peer announces itself takes precedence.
@@ -130,7 +129,7 @@ impl PeerHandshake {
 /// The transport that connects one member to its peers through TLS streams.
 pub(crate) struct TlsPeerTransport {
     config: PeerConfig,
-    /// The configured election timeout, from which the network timeouts are derived.
+    /// The configured election timeout. The network timeouts are derived from it.
     election_timeout: Duration,
     runtime: Handle,
     state: Mutex<StreamsState>,
@@ -201,8 +200,8 @@ impl TlsPeerTransport {
     }
 
     /// Checks the first message on a peer's connection, and closes any older connection from the
-    /// same peer. Returns the request queue of the store's writer thread, and a receiver that
-    /// completes when the new connection must close.
+    /// same peer. Returns the request queue of the store's writer thread, and a receiver. The
+    /// receiver completes when the new connection must close.
     fn register_incoming_stream(
         &self,
         greeting: PeerHandshake,

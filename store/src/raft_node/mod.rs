@@ -8,8 +8,9 @@
 //! never lost or replaced, because a member votes only for a candidate whose log is at least as new
 //! as the member's own log.
 //!
-//! The crate `raft` does no I/O. It collects its work in a `Ready`, and [`RaftNode::send_messages_and_save_entries`]
-//! does that work in an order that keeps these invariants:
+//! The crate `raft` does no I/O. It collects its work in a `Ready`.
+//! [`RaftNode::send_messages_and_save_entries`] does that work in an order that keeps these
+//! invariants:
 //!
 //! - A vote is on disk before it is sent, so no member votes twice in a term.
 //! - An entry is on disk before it is acknowledged. A leader may send an entry while its own disk
@@ -57,18 +58,18 @@ const MAX_INFLIGHT_MESSAGES: usize = 64;
 /// The number of ticks between two heartbeats of a leader. A tick is 100 ms.
 pub(crate) const HEARTBEAT_TICKS: usize = 2;
 
-/// The election timeout can change at run time, so it is divided into a fixed number of equal
-/// parts, called steps. This is that number. With the default timeout, one step takes 100 ms, which
-/// is one tick.
+/// The number of steps in one election timeout. The timeout can change at run time, so it is
+/// divided into a fixed number of equal parts, called steps. With the default timeout, one step
+/// takes 100 ms, which is one tick.
 const STEPS_PER_TIMEOUT: u64 = 10;
 
 /// After this time without contact, a leader gives up its role, and a follower is willing to vote
 /// for another member. The unit is one tenth of the election timeout.
 const ELECTION_STEPS: usize = 7;
 
-/// The minimum time without a leader after which a follower starts an election, in tenths of the
-/// election timeout. It is high enough that a leader keeps its role if its disk or machine stalls
-/// for half a second.
+/// A follower starts an election only after this long without a leader, in tenths of the election
+/// timeout. The value is high enough that a leader keeps its role if its disk or machine stalls for
+/// half a second.
 const MIN_CAMPAIGN_STEPS: usize = 8;
 
 /// A follower without a leader waits for a random time before it starts an election. That time is
@@ -82,11 +83,11 @@ const MAX_CAMPAIGN_STEPS: usize = 12;
 pub(crate) struct RaftNode<L: LogStore> {
     /// The protocol's implementation from the crate `raft`.
     raw: RawNode<RaftStorage<L>>,
-    /// A new leader is up to date once it has applied a log entry of its own term, because it has
-    /// then applied all earlier entries too. This is the newest term in which this member has
-    /// reached that point as the leader.
+    /// The newest term in which this member was an up-to-date leader. A new leader is up to date
+    /// once it has applied a log entry of its own term. It has then applied all earlier entries
+    /// too.
     applied_own_term: u64,
-    /// The seed from which the random part of the election timeout is derived.
+    /// The seed for the random part of the election timeout.
     seed: u64,
     /// A counter that slows Raft's election timer down to the current election timeout. Each tick
     /// adds `STEPS_PER_TIMEOUT`. Raft's timer advances by one whenever the counter reaches the
@@ -98,8 +99,8 @@ pub(crate) struct RaftNode<L: LogStore> {
 /// entries were saved.
 #[derive(Default)]
 pub(crate) struct RaftOutputToApply {
-    /// If a snapshot from the leader has just replaced this member's log and saved data, this is
-    /// the snapshot's log position.
+    /// The log position of the leader's snapshot, if that snapshot has just replaced this member's
+    /// log and saved data.
     pub(crate) restored: Option<LogPosition>,
     /// The committed entries, which the caller must apply in order. Afterwards it must call
     /// [`RaftNode::report_applied_index`].
@@ -477,13 +478,13 @@ impl<L: LogStore> RaftNode<L> {
         self.raw.raft.term
     }
 
-    /// Returns the index up to which this member knows that the log is committed.
+    /// Returns the highest log index that this member knows to be committed.
     pub(crate) fn commit_index(&self) -> u64 {
         self.raw.raft.raft_log.committed
     }
 
-    /// Returns each follower's id, with the index up to which its log matches the leader's log. The
-    /// list is sorted by id. It is empty if this member is not the leader.
+    /// Returns each follower's id with its match index. The follower's log matches the leader's log
+    /// up to that index. The list is sorted by id. It is empty if this member is not the leader.
     pub(crate) fn follower_match_indexes(&self) -> Vec<(u64, u64)> {
         if !self.is_raft_leader() {
             return Vec::new();

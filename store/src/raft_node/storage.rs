@@ -9,7 +9,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::log::{LogError, LogStore};
 use crate::members::Members;
 
-/// Implements the trait `Storage`, through which the crate `raft` reads the log.
+/// Implements the trait `Storage`, which the crate `raft` uses to read the log.
 pub(super) struct RaftStorage<L> {
     pub(super) log: L,
     /// The group's members after the last applied entry.
@@ -61,9 +61,9 @@ impl<L: LogStore> Storage for RaftStorage<L> {
         Ok(self.log.last_index())
     }
 
-    /// Raft calls this for a follower that needs entries which the log no longer contains. The
-    /// result only describes the position of the applied state. The data is transferred outside
-    /// Raft (see [`crate::core::snapshots`]).
+    /// Raft calls this if a follower needs entries that are no longer in the log. The result only
+    /// describes the position of the applied state. The data is transferred outside Raft (see
+    /// [`crate::core::snapshots`]).
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         if request_index > self.applied {
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());

@@ -114,7 +114,7 @@ pub(super) struct SimulatedWatchClient {
     /// The watch that is currently open, if any. The tuple has the id of the member that serves the
     /// watch, that member's shared state, and the watch itself.
     open_watch: Option<(u64, Arc<SharedStoreState>, Watch)>,
-    /// The revision up to which this watcher has received all events.
+    /// This watcher has received all events up to this revision.
     seen_revision: u64,
     /// The number of events that this watcher has received.
     pub(super) received: usize,
@@ -126,8 +126,8 @@ impl SimulatedWatchClient {
     }
 
     /// Receives the new watch events, and checks them against the store's real changes in
-    /// `history`. If no watch is open, or if the member that served it has stopped, first opens a
-    /// watch at `fallback_member`.
+    /// `history`. First opens a watch at `fallback_member` if no watch is open, or if the watch's
+    /// member has stopped.
     pub(super) fn receive_and_check_events(
         &mut self,
         fallback_member: u64,

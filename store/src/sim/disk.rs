@@ -37,8 +37,8 @@ use crate::view::{AppliedLogState, ReadableStoreState, SharedStoreState, Snapsho
 /// this many more times. The delay imitates the real store, which saves on another thread.
 const CALLS_PER_SAVE: u32 = 5;
 
-/// The factor by which a crash is more likely during a rare disk operation than during a write to
-/// the log.
+/// A crash is this many times more likely during a rare disk operation than during a write to the
+/// log.
 const RARE_OPERATION_CRASH_FACTOR: f64 = 5.0;
 
 /// The simulated disk of one member. All clones of a `Disk` share the same content.
@@ -66,8 +66,7 @@ struct DiskContent {
     crash_probability: f64,
     /// The probability that syncing a log write to this disk takes a long time.
     slow_sync_probability: f64,
-    /// Whether the member has started a disk sync that takes a long time, during the work that it
-    /// is currently doing.
+    /// Whether the member has started a slow disk sync during its current work.
     is_in_slow_sync: bool,
     rng: StdRng,
 }
@@ -207,14 +206,12 @@ impl Disk {
         unsynced.map(|entry| entry.index).fold(content.log.last_index(), u64::max)
     }
 
-    /// Returns whether the member has started a disk sync that takes a long time, during the work
-    /// that it is currently doing.
+    /// Returns whether the member has started a slow disk sync during its current work.
     pub(super) fn has_slow_fsync_started(&self) -> bool {
         self.lock_content().is_in_slow_sync
     }
 
-    /// Returns whether the member's latest work included a disk sync that takes a long time, and
-    /// resets this flag.
+    /// Returns whether the member's latest work included a slow disk sync, and resets this flag.
     pub(super) fn take_slow_fsync_started(&self) -> bool {
         std::mem::take(&mut self.lock_content().is_in_slow_sync)
     }

@@ -27,8 +27,8 @@ pub(super) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    /// Checks that a member that has applied the log up to `index` has the same state as every
-    /// other member had at that index.
+    /// Checks the state of a member that has applied the log up to `index`. Every other member must
+    /// have had the same state at that index.
     pub(super) fn check_applied_state(
         &mut self,
         member: u64,
@@ -45,9 +45,8 @@ impl InvariantChecker {
         ))
     }
 
-    /// Prepares for a recovery from a lost quorum, in which a new Raft group continues at the log
-    /// index `index`. Forgets the old group's leaders, and the data checksums that were recorded
-    /// after that index.
+    /// Prepares for a recovery from a lost quorum. A new Raft group will continue at the log index
+    /// `index`. Forgets the old group's leaders, and the data checksums after that index.
     pub(super) fn reset_for_new_group(&mut self, index: u64) {
         self.digests.split_off(&(index + 1));
         self.leaders.clear();
@@ -59,8 +58,8 @@ impl InvariantChecker {
         self.removed.extend((1..=members.last_id).filter(|id| members.has_removed(*id)));
     }
 
-    /// Checks that a member that stops with the error `Removed` has really been removed from the
-    /// group.
+    /// A member has stopped with the error `Removed`. Checks that it has really been removed from
+    /// the group.
     pub(super) fn check_was_removed(&self, member: u64) -> Result<(), String> {
         if self.removed.contains(&member) {
             return Ok(());

@@ -46,8 +46,8 @@ pub(super) struct SimulationPlan {
     /// Whether the first member loses its store during this run, and then bootstraps a separate
     /// group.
     pub(super) loses_first_store: bool,
-    /// The maximum time in milliseconds for which a member collects messages and requests before it
-    /// handles them together.
+    /// A member collects messages and requests, and then handles them together. This is the maximum
+    /// time for collecting, in milliseconds.
     pub(super) max_batch_millis: u64,
     /// The number of log entries that a member applies between two saves of its state.
     pub(super) entries_per_save: u64,
@@ -60,8 +60,8 @@ pub(super) struct SimulationPlan {
 impl SimulationPlan {
     pub(super) fn from_seed(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        // Each kind of fault is enabled in only some of the runs, so that one kind of fault cannot
-        // hide the effects of another kind.
+        // Each kind of fault is enabled in only some of the runs. This way, one kind of fault
+        // cannot hide the effects of another.
         let mut random_rate = |max_rate: f64, share_of_runs: f64| {
             if rng.random_bool(share_of_runs) { rng.random_range(0.0..max_rate) } else { 0.0 }
         };
@@ -120,9 +120,9 @@ impl SimulationPlan {
             0 => {
                 plan.slow_sync_probability = 1.0;
                 plan.sync_millis = rng.random_range(500..2_500);
-                // Every disk sync is slow in this run. Let each member collect requests briefly, so
-                // that all requests that arrive during one sync share the next sync, as they do in
-                // the real store.
+                // Every disk sync is slow in this run. Let each member collect requests briefly.
+                // All requests that arrive during one sync then share the next sync, as in the real
+                // store.
                 plan.max_batch_millis = plan.max_batch_millis.max(2);
             }
             1 => plan.link_millis_per_value = rng.random_range(100..500),
@@ -131,7 +131,7 @@ impl SimulationPlan {
         plan
     }
 
-    /// Returns the factor by which clients and checks extend their timeouts. The factor is greater
+    /// Returns the factor for extending the timeouts of clients and checks. The factor is greater
     /// than 1 if the disks or the links are permanently slow.
     pub(super) fn timeout_factor(&self) -> u64 {
         if self.sync_millis + self.link_millis_per_value > 0 { 6 } else { 1 }

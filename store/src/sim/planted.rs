@@ -1,48 +1,47 @@
-//! Deliberate bugs that prove that the checks of the simulation work. A test *plants* (enables) one
+//! Deliberate bugs, which prove that the simulation's checks work. A test *plants* (enables) one
 //! bug, and the checks must find it. Only tests can enable these bugs.
 
 use std::cell::Cell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
-    /// Injects the bug that a write to the log returns before the written data is durable.
+    /// A write to the log returns before the written data is durable.
     AcknowledgeBeforeSync,
     /// The member's vote is not saved in the log, so a restarted member forgets its vote.
     ForgetVote,
-    /// A read returns the member's local state without first sending a read index query to the
-    /// leader, so the result may be stale.
+    /// A read returns the member's local state, without first sending a read index query to the
+    /// leader. The result may be stale.
     SkipReadIndex,
-    /// Injects the bug that the watch history drops its oldest event without recording the gap, so
-    /// a watch can silently miss that event.
+    /// The watch history drops its oldest event without recording the gap. A watch can then
+    /// silently miss that event.
     LoseWatchEvent,
-    /// Injects the bug that the store's data is saved together with an outdated log position. After
-    /// a restart, the member applies some log entries a second time.
+    /// The store's data is saved together with an outdated log position. After a restart, the
+    /// member applies some log entries a second time.
     ApplyTwice,
-    /// Injects the bug that the leader does not detect duplicates. If a follower sends the same
-    /// writes twice, the leader appends them to the log twice.
+    /// The leader does not detect duplicates. If a follower sends the same writes twice, the leader
+    /// appends them to the log twice.
     RepeatForwards,
-    /// Injects the bug that an interrupted installation of a snapshot is not completed. If a member
-    /// crashes after it has saved the leader's snapshot, the next start does not reset the old log.
+    /// An interrupted installation of a snapshot is not completed. If a member crashes after it has
+    /// saved the leader's snapshot, the next start does not reset the old log.
     HalfSnapshot,
-    /// Injects the bug that a learner (a non-voting member) is wrongly told that it was removed,
-    /// whenever it asks.
+    /// Whenever a learner (a non-voting member) asks, it is wrongly told that it was removed.
     ReportLearnersRemoved,
-    /// Injects the bug that Raft members ignore the addresses that their peers announce, so they
-    /// cannot reach a peer whose address has changed.
+    /// Raft members ignore the addresses that their peers announce. So they cannot reach a peer
+    /// whose address has changed.
     IgnoreAnnouncedAddresses,
-    /// Injects the bug that a Raft member accepts connections from members of a different cluster.
+    /// A Raft member accepts connections from members of a different cluster.
     AcceptOtherGroups,
     /// The election timeout does not grow when disks or network links are slow.
     FixedTimeout,
-    /// Injects the bug that a member does not notice that it has started from an old copy of its
-    /// disk. In that copy it is the only voter, but it still accepts messages from voters that
-    /// joined later. A dedicated test shows this bug, so random runs do not use it.
+    /// A member does not notice that it has started from an old copy of its disk. In that copy it
+    /// is the only voter, but it still accepts messages from voters that joined later. A dedicated
+    /// test shows this bug, so random runs do not use it.
     FollowUnknownVoters,
 }
 
 impl PlantedBug {
-    /// The bugs that random runs must find. Each bug is listed with the number of seeds within
-    /// which it must be found.
+    /// The bugs that random runs must find. Each bug is listed with the maximum number of seeds for
+    /// finding it.
     pub(super) const ALL: [(PlantedBug, u64); 11] = [
         (PlantedBug::AcknowledgeBeforeSync, 100),
         (PlantedBug::ForgetVote, 2000),

@@ -1,11 +1,11 @@
 //! Defines the interface of the saved state, which is a copy of the applied state on disk.
 //!
 //! The copy can always be rebuilt from a snapshot and the log. So the copy may be out of date, and
-//! it may be rejected as damaged, but wrong data must never be loaded from it.
+//! it may be rejected as damaged. But wrong data must never be loaded from it.
 //! [`verify_loaded_state`] compares the loaded entries with the count and the digest that were
 //! saved with them.
 //!
-//! There are two implementations, which pass the same tests: [`tree::TreeState`] uses the database
+//! There are two implementations, which pass the same tests: [`tree::SledStateDatabase`] uses the database
 //! `sled`, and a fake works in memory. The module `snapshot_file` writes the snapshots.
 
 mod checksums;
@@ -104,8 +104,8 @@ pub(crate) trait StateStore: Send {
     /// Reads the whole saved state, without verifying it.
     fn load(&mut self) -> Result<UnverifiedStoreData, StateError>;
 
-    /// Saves the changes durably. If the save is interrupted, a later load finds no usable data, so
-    /// it never returns only a part of the changes.
+    /// Saves the changes durably. If the save is interrupted, a later load finds no usable data. A
+    /// load therefore never returns only a part of the changes.
     fn save(&mut self, save: &StateUpdate) -> Result<(), StateError>;
 
     /// Deletes this saved copy of the store's data, with all its entries and watch events.

@@ -169,8 +169,8 @@ pub(crate) fn write_received_snapshot(
     Ok(())
 }
 
-/// Returns the log position of a snapshot that was received from the leader but is not in use yet,
-/// for example because of a crash. Returns `None` if there is no such snapshot.
+/// Returns the log position of a snapshot from the leader that is not in use yet, for example
+/// because of a crash. Returns `None` if there is no such snapshot.
 pub(crate) fn received_snapshot_log_position(
     dir: &Path,
 ) -> Result<Option<LogPosition>, SnapshotError> {

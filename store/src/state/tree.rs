@@ -142,8 +142,8 @@ impl SledStateDatabase {
         let _ = File::options().write(true).truncate(true).open(self.dir.join("db"));
     }
 
-    /// Waits until `sled` has closed the database. `sled` holds a lock on its file for as long as
-    /// any of its threads may write to the file, so this method waits for that lock.
+    /// Waits until `sled` has closed the database. `sled` holds a lock on its file while any of its
+    /// threads may write to the file. So this method waits for that lock.
     fn wait_until_closed(&self) -> Result<(), StateError> {
         let file =
             File::open(self.dir.join("db")).map_err(|error| database_io_error("closed", &error))?;
@@ -362,8 +362,8 @@ fn read_database_records_of_kind(
 /// numbered rows. The key consists of `kind`, the entry's or event's `name`, and the row's
 /// `number`.
 ///
-/// An entry's name is followed by a zero byte, so that the rows of two entries never mix if one
-/// name is a prefix of the other. This works because names contain no zero bytes. An event's name
+/// An entry's name is followed by a zero byte. This keeps the rows of two entries apart even if one
+/// name is a prefix of the other. It works because names contain no zero bytes. An event's name
 /// needs no such byte, because it has a fixed length.
 fn row_key(kind: u8, name: &[u8], number: u32) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len() + 5);

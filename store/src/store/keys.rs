@@ -26,7 +26,7 @@ pub(super) enum StorageBackend {
 }
 
 impl Store {
-    /// Returns the [`key_id`](crate::key_id) of the key with which new values are encrypted.
+    /// Returns the [`key_id`](crate::key_id) of the key that encrypts new values.
     pub fn key_id(&self) -> String {
         self.inner.cipher.current_key_id()
     }

@@ -271,8 +271,9 @@ struct DriverSettings {
     timeout_ticks: u64,
     contact: Option<Contact>,
     transport: Arc<dyn Transport>,
-    /// Lets peers' connections and the background thread that saves the data send requests to the
-    /// store's writer thread. The sender is weak, so that it does not keep the store open.
+    /// The channel for requests to the store's writer thread. Peers' connections use it, and so
+    /// does the background thread that saves the data. The sender is weak, so that it does not keep
+    /// the store open.
     requests_tx: mpsc::WeakSender<Request>,
 }
 

@@ -1,4 +1,4 @@
-//! [`Store`], the handle through which all other code uses the store.
+//! Defines [`Store`], the handle that all other code uses to access the store.
 //!
 //! Many asynchronous tasks use the store at the same time, but only one thread, the driver, may
 //! write to it. So the handle validates and encodes a write on the caller's task, sends it to the
@@ -132,7 +132,7 @@ impl Store {
 
     /// Opens a store on an external etcd cluster, whose values may also be encrypted with one of
     /// `other_keys`. If `reserve` is true and etcd is empty, the id of the current encryption key
-    /// is written to etcd, so that masters with another key are refused.
+    /// is written to etcd. Masters with another key are then refused.
     pub async fn etcd_with_keys(
         config: EtcdConfig,
         other_keys: &[[u8; 32]],
@@ -206,7 +206,7 @@ impl Store {
     }
 
     /// Serves a connection from another member until the connection closes. The caller must already
-    /// have checked, by the peer's certificate, that the peer is allowed to be a member.
+    /// have checked that the peer's certificate allows it to be a member.
     pub async fn accept_peer(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -293,9 +293,9 @@ impl Store {
         self.snapshot_confirmed().await
     }
 
-    /// Returns the newest data like [`Store::snapshot_latest`], but always asks the thread that
-    /// writes to the store, even if this member is the only voter. The call therefore hangs if the
-    /// disk hangs in a write, which is what a health check needs.
+    /// Returns the newest data like [`Store::snapshot_latest`]. But it always asks the store's
+    /// writer thread, even if this member is the only voter. The call therefore hangs if the disk
+    /// hangs in a write. A health check needs this behaviour.
     pub async fn snapshot_confirmed(&self) -> Result<Snapshot, StoreError> {
         self.send_request_with_timeout(|reply| Request::Read { reply }).await
     }

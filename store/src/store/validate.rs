@@ -1,8 +1,8 @@
 //! Validates transactions before they enter the log.
 //!
 //! A committed log entry cannot be taken back, so every member must be able to apply it, at any
-//! later time. The checks in this file reject a transaction for which that is not certain. They run
-//! on the caller's task.
+//! later time. The checks in this file reject a transaction unless that is certain. They run on the
+//! caller's task.
 
 use std::collections::HashSet;
 

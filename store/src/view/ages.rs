@@ -22,9 +22,9 @@ use crate::types::Revision;
 /// thinned out. Once they are thinned out, even the records of a whole year fit within this limit.
 const MAX_SAMPLES: usize = 1024;
 
-/// The times of old revisions are recorded less precisely than those of new revisions. Records are
-/// thinned out only so far that a revision's age is wrong by at most that age divided by this
-/// number.
+/// The times of old revisions are recorded less precisely than those of new revisions. This number
+/// limits the thinning of the records. The error in a revision's age is at most that age divided by
+/// this number.
 const AGE_TO_GAP_RATIO: u64 = 16;
 
 /// Tells, for each revision of the store, how long ago this member applied it. That time is called
@@ -73,8 +73,8 @@ impl Ages {
         }
     }
 
-    /// Saves memory by forgetting the times of some old revisions. A record is dropped if the time
-    /// between its two neighbours is much shorter than the time that has passed since then.
+    /// Saves memory by forgetting the times of some old revisions. A record is dropped if the gap
+    /// between its two neighbours is much shorter than the time since then.
     fn thin_out_samples(&mut self) {
         let all_samples = std::mem::take(&mut self.samples);
         for next in all_samples {

@@ -1,4 +1,4 @@
-//! The history window: the newest events in order, from which watches read.
+//! The history window: the newest events in order. Watches read from this window.
 //!
 //! A store has many watches, and some of them are slow. A queue for each watch could use unlimited
 //! memory. So one ring buffer contains each recent event once, and a watch is only a position in
@@ -33,13 +33,13 @@ const WINDOW_TO_TAILS_RATIO: usize = 32;
 /// `newest`, in order.
 #[derive(Debug)]
 pub(crate) struct WatchEventHistory {
-    /// The recent events from which watches read, oldest first.
+    /// The recent events that watches read, oldest first.
     ring: VecDeque<TimedEvent>,
     /// A few older events for each resource type, which were already removed from `ring`.
     tails: OlderEventsByResource,
-    /// The oldest revision from which a watch can resume. The watch history has all later events.
+    /// The oldest revision that a watch can resume from. The watch history has all later events.
     floor: Revision,
-    /// The newest revision up to which the watch history has all events.
+    /// The watch history has all events up to this revision, which is its newest.
     newest: Revision,
     /// The memory that the events in `ring` use, in bytes.
     bytes: usize,
@@ -58,7 +58,7 @@ struct TimedEvent {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EventPage {
     pub(crate) events: Vec<Arc<Event>>,
-    /// The revision up to which all events were examined. The watch continues after it.
+    /// All events up to this revision were examined. The watch continues after it.
     pub(crate) examined_through: Revision,
 }
 
@@ -76,8 +76,8 @@ impl WatchEventHistory {
         }
     }
 
-    /// Adds the events of one transaction at the time `now`, and drops the oldest events if the
-    /// watch history exceeds its limits on age or size.
+    /// Adds the events of one transaction at the time `now`. Drops the oldest events if the watch
+    /// history exceeds its limits on age or size.
     pub(crate) fn push(&mut self, events: Vec<Arc<Event>>, now: Duration) {
         for event in events {
             debug_assert!(event.revision >= self.newest, "events arrive in order");
@@ -117,8 +117,8 @@ impl WatchEventHistory {
         self.tails = OlderEventsByResource::new(self.floor);
     }
 
-    /// Removes all events up to and including `revision` from the main watch history, and passes
-    /// them to `self.tails`, which keeps a few older events for each resource type.
+    /// Removes all events up to and including `revision` from the main watch history. Passes them
+    /// to `self.tails`, which keeps a few older events for each resource type.
     fn archive_events_up_to(&mut self, revision: Revision) {
         let max_tail_bytes = self.max_bytes / WINDOW_TO_TAILS_RATIO;
         while let Some(oldest) = self.ring.pop_front_if(|oldest| oldest.event.revision <= revision)
@@ -144,18 +144,19 @@ impl WatchEventHistory {
         }
     }
 
-    /// Returns the newest revision up to which the watch history has all events.
+    /// Returns the newest revision of the watch history. The history has all events up to that
+    /// revision.
     pub(crate) fn newest_revision(&self) -> Revision {
         self.newest
     }
 
-    /// Returns the oldest revision from which a watch can resume.
+    /// Returns the oldest revision that a watch can resume from.
     pub(crate) fn oldest_resumable_revision(&self) -> Revision {
         self.floor
     }
 
-    /// Returns the oldest revision from which a watch could resume if the watch history were
-    /// limited to `max_bytes`.
+    /// Returns the oldest revision that a watch could resume from if the watch history were limited
+    /// to `max_bytes`.
     pub(crate) fn oldest_revision_within_size(&self, max_bytes: usize) -> Revision {
         let mut bytes = 0;
         for TimedEvent { event, .. } in self.ring.iter().rev() {

@@ -45,8 +45,8 @@ const MAX_PINS: usize = 64;
 /// How long a snapshot is kept so that a paginated list can read its remaining pages.
 const MAX_PIN_AGE: Duration = Duration::from_secs(600);
 
-/// An old snapshot is rebuilt by undoing events. This is the number of events that are copied from
-/// the history each time the lock is taken.
+/// An old snapshot is rebuilt by undoing events. This many events are copied from the history each
+/// time the lock is taken.
 const EVENTS_PER_UNDO_STEP: usize = 1024;
 
 /// All entries of the store at one revision. A snapshot is immutable, and cloning it is cheap.
@@ -138,7 +138,7 @@ impl PinnedSnapshot {
 ///
 /// A panic cannot leave this state half changed in a process that keeps running. A panic in the
 /// writer thread or in `compact_history` stops the process. Readers change only the list of
-/// snapshots that are kept for paginated lists, and any subset of that list is valid.
+/// snapshots for paginated lists. Any subset of that list is valid.
 pub(crate) struct SharedStoreState {
     pub(crate) view: RwLock<ReadableStoreState>,
     /// The snapshots that are kept so that paginated lists can read their remaining pages, oldest
@@ -166,8 +166,8 @@ pub(crate) struct SharedStoreState {
 // locks of `parking_lot` do not implement this trait, so it is implemented by hand.
 impl std::panic::RefUnwindSafe for SharedStoreState {}
 
-/// Drops each snapshot that is kept for a paginated list when it expires, and returns when none is
-/// left. This frees memory, because an old snapshot keeps entries that have since been deleted.
+/// Drops the snapshots for paginated lists as they expire, and returns when none is left. This
+/// frees memory, because an old snapshot keeps entries that have since been deleted.
 pub(crate) async fn drop_list_snapshots_as_they_expire(shared: Weak<SharedStoreState>) {
     // The reference is weak, so this task does not keep the store alive while it sleeps.
     while let Some(next_expiry) =
@@ -205,9 +205,8 @@ impl SharedStoreState {
         self.waiters.lock().wake_affected_watches(&self.view.read().history);
     }
 
-    /// Returns the newest data if this member is the leader and the only voter, because its local
-    /// data then contains every acknowledged write. Returns `None` if a read must ask the other
-    /// members.
+    /// Returns the newest data if this member is the leader and the only voter. Its local data then
+    /// contains every acknowledged write. Returns `None` if a read must ask the other members.
     pub(crate) fn snapshot_if_only_voter(&self) -> Result<Option<Snapshot>, StoreError> {
         if let Some(error) = self.stop_reason_tx.borrow().clone() {
             return Err(error);
@@ -237,7 +236,7 @@ impl SharedStoreState {
         });
     }
 
-    /// Returns the error with which requests fail after the store has stopped.
+    /// Returns the error that requests get after the store has stopped.
     pub(crate) fn stop_reason(&self) -> StoreError {
         self.stop_reason_tx.borrow().clone().unwrap_or(StoreError::Closed)
     }
@@ -258,8 +257,8 @@ impl SharedStoreState {
         let mut pins = self.pins.lock();
         let is_first_pin = pins.is_empty();
 
-        // Among the kept snapshots, drop those that have expired or that have the same revision as
-        // the new snapshot. If there are still too many, also drop the oldest.
+        // Drop the kept snapshots that have expired, or that have the new snapshot's revision. If
+        // there are still too many, also drop the oldest.
         pins.retain(|pin| !pin.is_expired(now) && pin.snapshot.revision != snapshot.revision);
         if pins.len() >= MAX_PINS {
             pins.pop_front();

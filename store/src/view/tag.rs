@@ -1,4 +1,4 @@
-//! Tags, with which a watch selects some objects of a collection without parsing the others.
+//! Tags let a watch select some objects of a collection without parsing the others.
 //!
 //! Some watches need only a few objects, such as the pods of one node. Parsing every changed object
 //! for every such watch would be slow. A *tag* is a piece of JSON text, such as
@@ -8,8 +8,8 @@ use memchr::memmem;
 
 use crate::types::Event;
 
-/// A filter for watches, which selects the objects that have a certain JSON field with a certain
-/// string value. It matches compact JSON that contains the text `"name":"value"` at any depth.
+/// A filter for watches. It selects the objects in which a certain JSON field has a certain string
+/// value. It matches compact JSON that contains the text `"name":"value"` at any depth.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag {
     /// The JSON text that precedes the value to search for. For a field called `name`, it is

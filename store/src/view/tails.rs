@@ -2,9 +2,9 @@
 //!
 //! A *collection* consists of all keys below one `/GROUP/RESOURCE/`. All collections share the
 //! history window, so busy collections push the events of quiet collections out of it. A client
-//! that does not use bookmarks resumes its watch at the last event that it has received. For a
-//! quiet collection, the renewals of Leases alone would make that revision too old within an hour.
-//! So each collection has a *tail* of older events, from which such a watch can resume.
+//! without bookmarks resumes its watch at the last event that it has received. For a quiet
+//! collection, the renewals of Leases alone would make that revision too old within an hour. So
+//! each collection has a *tail* of older events, which lets such a watch resume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ const MAX_EVENTS_PER_TAIL: usize = 100;
 #[derive(Debug)]
 pub(super) struct OlderEventsByResource {
     collections: BTreeMap<String, OlderEventsOfOneResource>,
-    /// The revision after which these older events were recorded. The events up to and including it
-    /// are unknown.
+    /// These older events were recorded after this revision. The events up to and including it are
+    /// unknown.
     floor: Revision,
     /// The memory that the kept events of all resource types use, in bytes.
     bytes: usize,

@@ -20,8 +20,9 @@ use super::history::WatchEventHistory;
 use super::tag::{self, Tag};
 use crate::types::{Event, Key, KeyRange, Revision};
 
-/// The channel on which a watch waits for new events. Its value is `None` until an event affects
-/// the watch. The value then becomes the revision after which the watch must continue to read.
+/// A watch waits for new events on this channel. Its value is `None` until an event affects the
+/// watch. The value then becomes a revision, and the watch must continue to read after that
+/// revision.
 pub(super) type WakeReceiver = watch::Receiver<Option<Revision>>;
 type WakeSender = watch::Sender<Option<Revision>>;
 
@@ -35,7 +36,7 @@ pub(crate) struct WaitingWatches {
     revision: Revision,
     /// The channels of the waiting watches, by the key or directory that they watch.
     channels_by_path: HashMap<Key, WatchWakeChannels>,
-    /// How many more channels for waking watches may be created before the unused channels are
+    /// The number of new wake-up channels that may still be created before the unused channels are
     /// removed.
     channels_until_cleanup: usize,
 }
@@ -89,7 +90,7 @@ impl WaitingWatches {
         wake_tx.subscribe()
     }
 
-    /// Removes the channels on which no watch waits any more, and schedules the next clean-up.
+    /// Removes the channels that no longer have a waiting watch, and schedules the next clean-up.
     fn remove_unused_channels(&mut self) {
         self.channels_by_path.retain(|_, channels| {
             channels.untagged.take_if(|wake_tx| wake_tx.is_closed());
@@ -99,8 +100,8 @@ impl WaitingWatches {
             channels.all_wake_up_senders().next().is_some()
         });
 
-        // Schedule the next clean-up. The more channels of waiting watches remain, the longer a
-        // clean-up takes, so do it less often.
+        // Schedule the next clean-up. A clean-up takes longer if many channels of waiting watches
+        // remain, so it then runs less often.
         let remaining =
             self.channels_by_path.values().flat_map(WatchWakeChannels::all_wake_up_senders).count();
         self.channels_until_cleanup = MIN_CHANNELS_BETWEEN_CLEANUPS + remaining;
@@ -155,8 +156,9 @@ impl WatchWakeChannels {
     }
 }
 
-/// Returns the key or key prefix by which a waiting watch of `range` is looked up. This is the
-/// range's only key, or else the longest prefix that ends with `/` and covers the whole range.
+/// Returns the key or key prefix for looking up a waiting watch of `range`. If the range has only
+/// one key, this is that key. Otherwise, it is the longest prefix that ends with `/` and covers the
+/// whole range.
 pub(super) fn watch_path_for_range(range: &KeyRange) -> Key {
     if *range == KeyRange::one(&range.start) {
         return range.start.clone();

@@ -32,7 +32,7 @@ pub struct Watch {
     /// An optional filter on a JSON field. If it is set, the watch reports only the changes whose
     /// old or new value matches the filter.
     tag: Option<Tag>,
-    /// The watch's position: the revision up to which it has examined all events.
+    /// The watch's position. It has examined all events up to this revision.
     seen: Revision,
     /// For each range, the key or key prefix that covers it. A write to a matching key wakes this
     /// watch (see `waiters`).
@@ -183,8 +183,8 @@ impl Watch {
         }
     }
 
-    /// Returns the revision up to which the watch has delivered all its events. The API server
-    /// sends this revision to clients in bookmark events.
+    /// Returns the watch's current revision. The watch has delivered all its events up to this
+    /// revision. The API server sends this revision to clients in bookmark events.
     pub fn revision(&self) -> Revision {
         if self.wake_rxs.is_empty() {
             return self.seen;
@@ -194,8 +194,8 @@ impl Watch {
         // wake-up channels cannot change while they are read below.
         let waiters = self.shared.waiters.lock();
 
-        // If a write has woken this watch, the wake-up channel contains the revision after which
-        // the watch must continue. Otherwise the watch has no unread event up to
+        // If a write has woken this watch, the wake-up channel contains a revision, and the watch
+        // must continue after it. Otherwise the watch has no unread event up to
         // `waiters.revision()`.
         let resume_after = self.wake_rxs.iter().filter_map(|wake_rx| *wake_rx.borrow()).min();
         let nothing_missed_through = resume_after.unwrap_or(waiters.revision());

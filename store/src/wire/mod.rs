@@ -1,10 +1,10 @@
 //! Defines the store's binary format: for transactions in log entries, for entries and events on
 //! disk, and for messages between members.
 //!
-//! Every record on disk is a *frame*, which consists of a version byte, a kind byte, the body, and
-//! a CRC-32 of all these. Numbers are little-endian. Texts and byte strings are prefixed with a
-//! 32-bit length. That length is compared with the remaining bytes before memory is allocated, so a
-//! damaged frame causes an error and never a large allocation. Values marked `encrypted` are
+//! Every record on disk is a *frame*. A frame consists of a version byte, a kind byte, the body,
+//! and a CRC-32 of all these. Numbers are little-endian. Texts and byte strings are prefixed with a
+//! 32-bit length. That length is compared with the remaining bytes before memory is allocated. So a
+//! damaged frame causes an error, and never a large allocation. Values marked `encrypted` are
 //! encrypted inside the body.
 //!
 //! A log entry contains one *batch*, which consists of all transactions that were waiting when the

@@ -134,7 +134,7 @@ impl SimulatedWorld {
     }
 
     /// Damages the disk of a crashed member, with the probability `damage_probability`. Raft needs
-    /// a majority of its members, so the damage never makes more than a minority unable to start.
+    /// a majority of its members, so the damage keeps at most a minority from starting.
     fn maybe_damage_disk(&mut self, id: u64) {
         if !self.rng.random_bool(self.plan.damage_probability) {
             return;

@@ -114,8 +114,8 @@ pub(super) struct SimulatedWorld {
     members: BTreeMap<u64, SimulatedRaftMember>,
     /// The network links that currently lose all messages, as (sender, receiver).
     cut_links: BTreeSet<(u64, u64)>,
-    /// The time until which each slow network link is busy with earlier messages, by (sender,
-    /// receiver).
+    /// For each slow network link, the time when it finishes transmitting earlier messages. The key
+    /// is (sender, receiver).
     busy_until: BTreeMap<(u64, u64), u64>,
     /// Whether the simulation has stopped injecting faults, and now checks that the cluster
     /// recovers.

@@ -49,12 +49,12 @@ pub(super) struct MemberProcess {
     pub(super) shared: Arc<SharedStoreState>,
     pub(super) outbox: Outbox,
     pub(super) addresses: AddressBook,
-    /// The list of members from which `addresses` was last updated.
+    /// The list of members that was last used to update `addresses`.
     members: Arc<Members>,
     /// The messages and answers that wait until the member's slow disk has finished syncing a
     /// write.
     delayed_output: Option<MessagesAndAnswers>,
-    /// The store revision up to which the simulation has checked this member's changes.
+    /// The simulation has checked this member's changes up to this store revision.
     checked_revision: u64,
     /// Whether the member's next round of work is already scheduled. That round handles all
     /// messages and requests that arrive until then.
@@ -126,9 +126,8 @@ impl SimulatedRaftMember {
         }
     }
 
-    /// Returns the address at which this member expects the peer `to`, and the greeting with which
-    /// this member opens a connection to the peer. Returns `None` if this member is not running, or
-    /// knows no address of the peer.
+    /// Returns the expected address of the peer `to`, and this member's greeting for a connection
+    /// to that peer. Returns `None` if this member is not running, or knows no address of the peer.
     pub(super) fn peer_address_and_greeting(
         &self,
         id: u64,
@@ -306,8 +305,8 @@ impl SimulatedWorld {
     fn pause_member_for_disk_sync(&mut self, id: u64, sync_duration: Duration) {
         let until = self.now + sync_duration.as_millis() as u64;
         let Some(member) = self.members.get_mut(&id) else { return };
-        // Pause the member for one millisecond longer than the disk takes. The member then sends
-        // the messages that were waiting for the disk before it handles any new input.
+        // Pause the member for one millisecond longer than the disk takes. The messages that waited
+        // for the disk are then sent before the member handles any new input.
         member.paused_until = member.paused_until.max(until + 1);
         let incarnation = member.incarnation;
         self.schedule_at(until, SimEvent::SyncFinished { member: id, incarnation });
@@ -338,8 +337,8 @@ impl SimulatedWorld {
     }
 
     /// Checks that a member's data and leadership agree with those of the other members. Also adds
-    /// the member's new watch events to `self.history`, against which the clients' results are
-    /// checked.
+    /// the member's new watch events to `self.history`, which is used to check the clients'
+    /// results.
     fn check_member_agrees_with_others(&mut self, id: u64) -> Result<(), String> {
         let member_of_main_group =
             self.members.get_mut(&id).filter(|member| !member.is_in_other_group);

@@ -4,7 +4,7 @@
 use super::{PendingRequest, SimEvent, SimulatedRaftMember, SimulatedWorld, Ticket};
 use crate::sim::callers::Workload;
 
-/// The time after the last fault within which the group must work again, in milliseconds.
+/// The group must work again within this many milliseconds after the last fault.
 const RECOVERY_TIMEOUT_MS: u64 = 40_000;
 
 /// When the simulation stops injecting faults, the requests that are still open must be answered
@@ -103,8 +103,8 @@ impl SimulatedWorld {
     /// Checks that the simulated Raft group accepts writes after the faults have stopped. Then
     /// allows only reads for a while, and finally checks that all members have the same data.
     fn check_writes_reach_all_members(&mut self) -> Result<(), String> {
-        // First wait until all requests that were sent during the faults are answered. A client
-        // sends one request at a time, so an unanswered request could keep the only client from
+        // First wait for the answers to all requests that were sent during the faults. A client
+        // sends one request at a time. So an unanswered request could keep the only client from
         // sending the test writes below.
         let old_requests: Vec<_> = self.pending_requests.keys().copied().collect();
         // `timeout_factor` extends the deadline in runs with slow disks. It is squared here,
