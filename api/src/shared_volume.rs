@@ -38,12 +38,12 @@ pub struct Assignment {
     /// The shared volumes that this node stores and that pods currently use, by volume name.
     pub held: BTreeMap<String, Held>,
     /// The shared volumes that this node's pods use, by volume name. A volume is listed only after
-    /// the node that stores its files has said how to reach it.
+    /// its home node has said how to reach it. The home node stores the volume's files.
     pub used: BTreeMap<String, Used>,
 }
 
-/// A shared volume whose files a node stores (holds), with the information that this node needs to
-/// serve the volume to other nodes.
+/// A shared volume whose files a node stores (holds). The node needs this information to serve the
+/// volume to other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Held {
     /// The PersistentVolume object of the shared volume.
@@ -52,22 +52,22 @@ pub struct Held {
     pub clients: BTreeMap<String, Client>,
 }
 
-/// A client of a shared volume, which is a node that runs a pod that uses the volume. The variant
-/// says whether this node may reach the volume's files directly or over NFS.
+/// A client of a shared volume. A node is a client if one of its pods uses the volume. The variant
+/// says whether the client may reach the volume's files directly or over NFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Client {
     /// The client node finds the volume's files on its own disk. Either it is the node that stores
     /// the volume, or both nodes are simulated on the same computer.
     SameDisk,
-    /// The client is another machine. It has confirmed that it blocks its pods from connecting
-    /// directly to the NFS server.
+    /// The client is another machine. It has confirmed that it blocks direct connections from its
+    /// pods to the NFS server.
     Guarded(IpAddr),
     /// The client is another machine, which has not confirmed that it blocks its pods from the NFS
     /// server. An existing NFS export for this client is kept, but no new export is created.
     Unconfirmed(IpAddr),
 }
 
-/// A shared volume that a node's pods use, with the information that the node needs to mount it.
+/// A shared volume that a node's pods use. The node needs this information to mount the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
     /// The name of the home node, which stores the volume's files.
@@ -87,9 +87,9 @@ pub enum Access {
     Refused(String),
 }
 
-/// The response to an [`Assignment`] from a node that stores shared volumes. For each volume, it
-/// says how each node whose pods use the volume can reach it. The outer key is the volume's name,
-/// and the inner key is the name of that node.
+/// The response to an [`Assignment`] from a node that stores shared volumes. It says how each
+/// client node can reach each volume. The outer key is the volume's name, and the inner key is the
+/// client node's name.
 pub type Report = BTreeMap<String, BTreeMap<String, Access>>;
 
 /// The desired state of a volume's directory on a NAS.

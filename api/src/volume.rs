@@ -1,7 +1,7 @@
 //! Matches PersistentVolumes to PersistentVolumeClaims.
 //!
-//! Two components use these rules: the controller that binds claims to volumes, and the scheduler,
-//! which picks a node that can reach the volume. The rules and their order follow
+//! Two components use these rules. The controller uses them to bind claims to volumes. The
+//! scheduler uses them to pick a node that can reach the volume. The rules and their order follow
 //! `FindMatchingVolume` in Kubernetes (k8s.io/component-helpers/storage/volume).
 
 use std::cmp::Reverse;
@@ -25,7 +25,7 @@ pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// Annotation of a claim whose binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation of a claim or volume which says that the controller, not the user, chose the binding.
+/// Annotation of a claim or volume. It says that the controller, not the user, chose the binding.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// Annotation of a volume: the provisioner that created it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -60,8 +60,8 @@ pub const WAIT_FOR_CONSUMER: &str = "WaitForFirstConsumer";
 pub enum Place<'a> {
     /// The volume's location does not matter.
     Anywhere,
-    /// The scheduler has yet to choose a node, so only a volume that is already reserved for the
-    /// claim can match.
+    /// The scheduler has not chosen a node yet. A volume can match only if it is already reserved
+    /// for the claim.
     Undecided,
     /// The claim can use a volume only if the pod's node can reach that volume. The function
     /// receives a volume, and returns whether the node can reach it.
@@ -255,8 +255,8 @@ pub fn mismatch(
 /// A volume that is reserved for the claim is preferred. Otherwise the result is the smallest
 /// available volume that is large enough. Ties go to the first name in alphabetical order.
 ///
-/// For [`Place::Anywhere`], a volume with fewer access modes is preferred even to a smaller volume.
-/// This leaves the shareable volumes for the claims that need them.
+/// For [`Place::Anywhere`], having fewer access modes matters more than being smaller. This leaves
+/// the shareable volumes for the claims that need them.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a PersistentVolume>,

@@ -76,9 +76,8 @@ impl fmt::Display for Transfer {
     }
 }
 
-/// No pod may start on a volume while the volume is being moved, imported, cloned or restored. In
-/// that case, returns a message that gives this reason and says what the user can do. Returns
-/// `None` otherwise.
+/// No pod may start on a volume during a move, import, clone or restore. In that case, returns a
+/// message with this reason and advice for the user. Returns `None` otherwise.
 pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     volume_annotation(volume, TRANSFER)?;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -98,7 +97,8 @@ pub fn blocked(volume: &PersistentVolume) -> Option<String> {
     Some(format!("volume {name} {state}"))
 }
 
-/// Returns the nodes, other than the volume's own node, that may have a copy of the volume's data.
+/// Returns the nodes that may have a copy of the volume's data. The volume's own node is not
+/// included.
 pub fn copies(volume: &PersistentVolume) -> Vec<&str> {
     let listed = volume_annotation(volume, COPIES).unwrap_or_default();
     listed.split(',').filter(|node| !node.is_empty()).collect()

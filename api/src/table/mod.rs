@@ -1,7 +1,7 @@
 //! The columns and rows that `kubectl get` shows. They follow the printers of Kubernetes.
 //!
-//! Each kind has one [`Printer`]. A printer reads its cells directly from the stored JSON, so that
-//! printing ten thousand pods does not need to decode ten thousand `Pod` structs.
+//! Each kind has one [`Printer`]. A printer reads its cells directly from the stored JSON. It can
+//! therefore print ten thousand pods without decoding ten thousand `Pod` structs.
 
 pub(crate) mod template;
 mod time;

@@ -1,5 +1,5 @@
-//! The `kubectl get` columns that are shared by the kinds that create pods from a template, such as
-//! Deployment and Job.
+//! Some kinds, such as Deployment and Job, create pods from a template. This module has the
+//! `kubectl get` columns that these kinds share.
 
 use serde_json::{Value, json};
 

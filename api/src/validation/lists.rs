@@ -34,9 +34,9 @@ pub(crate) fn validate_bounded_list<'a, T>(
     validate_each(errors, items, path, check);
 }
 
-/// Rejects each list item whose key equals the key of an earlier item. `keys` contains one key for
-/// each item. The error is reported at the item's `field` if that is given, and otherwise at the
-/// item itself.
+/// Rejects each list item that repeats the key of an earlier item. `keys` contains one key for each
+/// item. If `field` is given, the error points to that field of the item. Otherwise it points to
+/// the item itself.
 pub(crate) fn reject_duplicate_keys<K: Hash + Eq + Serialize>(
     errors: &mut Errors,
     keys: impl IntoIterator<Item = K>,

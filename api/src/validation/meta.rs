@@ -234,7 +234,8 @@ pub fn finalizers(errors: &mut Errors, finalizers: &[String], path: &Path<'_>) {
 const MISSING_DOMAIN_MESSAGE: &str =
     "name is neither a standard finalizer name nor is it fully qualified";
 
-/// Whether a finalizer has no domain prefix, although it is not one of the standard finalizers.
+/// Whether a finalizer needs a domain prefix but has none. Only the standard finalizers need no
+/// prefix.
 fn lacks_required_domain(finalizer: &str) -> bool {
     !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion")
 }
@@ -265,8 +266,8 @@ pub(crate) fn validate_finalizer_domains(
     }
 }
 
-/// Returns a warning for each finalizer that a write adds to a custom resource, if that finalizer
-/// lacks a domain prefix. At most 100 warnings are returned.
+/// Returns a warning for each finalizer without a domain prefix that a write adds to a custom
+/// resource. Returns at most 100 warnings.
 pub fn finalizer_warnings(object: &Value, old: &Value) -> Vec<String> {
     let old_finalizers: HashSet<&str> = crate::meta::finalizers(old).collect();
     let added = crate::meta::finalizers(object).filter(|name| !old_finalizers.contains(name));

@@ -1,6 +1,6 @@
 //! Checks for the formats of names and other short strings.
 //!
-//! Each check returns one error message for each rule that the value breaks, and an empty list if
+//! Each check returns one error message for each rule that the value breaks. The list is empty if
 //! the value is valid. The messages are the same as in Kubernetes, because users and scripts read
 //! them.
 

@@ -41,8 +41,8 @@ pub(crate) fn drop_existing_errors(
 
 /// Returns a key that is equal for the same error before and after an update.
 ///
-/// The key omits list indexes, because an update can move items. It also omits the invalid value if
-/// that value is an object, because the object's other fields may change.
+/// The key omits list indexes, because an update can move items. If the invalid value is an object,
+/// the key omits the value too, because the object's other fields may change.
 fn comparison_key(error: &FieldError) -> impl Eq + Hash + use<> {
     let steps = error.field.split(['[', ']']).filter(|step| step.parse::<usize>().is_err());
     let value = (!error.value.is_object()).then(|| error.value.to_string());

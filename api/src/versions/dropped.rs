@@ -1,10 +1,10 @@
-//! The list of API group versions that Kubernetes has dropped, with the current kind that replaces
-//! each of their kinds.
+//! Lists the API group versions that Kubernetes has dropped. For each dropped kind, the list names
+//! the current kind that replaces it.
 //!
-//! The releases in which a version was deprecated and removed come from the types in the Go module
-//! `k8s.io/api`. For older versions, they come from Kubernetes' changelogs. Kinds without a
-//! replacement are in [`super::without_successor`]. The list leaves out alpha versions that were
-//! off by default and that no released Helm chart used.
+//! The list says which releases deprecated and removed each version. This information comes from
+//! the types in the Go module `k8s.io/api`, or for older versions from Kubernetes' changelogs.
+//! Kinds without a replacement are in [`super::without_successor`]. An alpha version is left out if
+//! it was off by default and no released Helm chart used it.
 
 use std::ops::Range;
 
@@ -17,8 +17,8 @@ use super::convert::{
 use crate::field::FieldError;
 
 /// An old API version that Kubernetes has removed, such as `apps/v1beta1`, with a list of its
-/// kinds. If the kinds of one version were removed in different Kubernetes releases, the version
-/// has a separate value for each release.
+/// kinds. Kubernetes may have removed these kinds in different releases. The version then has a
+/// separate value for each release.
 pub(super) struct RemovedApiVersion {
     pub(super) group: &'static str,
     pub(super) version: &'static str,

@@ -1,5 +1,5 @@
-//! Builds the catalogue entries for the API group versions that Kubernetes has dropped. Each entry
-//! is a view of the current kind that replaces the dropped kind.
+//! Builds the catalogue entries for the API group versions that Kubernetes has dropped. The entry
+//! for a dropped kind is a view of its current replacement.
 //!
 //! These entries have no categories, so that `kubectl get all` shows each object only once. They
 //! come last in the catalogue, so that clients prefer the current groups.

@@ -48,8 +48,8 @@ pub(crate) const ENTRIES: &[Resource] = &[
     },
 ];
 
-/// Handles a kind that Kubernetes has removed, and that has no generated Rust type. Its objects are
-/// only checked against a description of their fields, and then stored.
+/// Handles a removed Kubernetes kind that has no generated Rust type. Its objects are only checked
+/// against a description of their fields, and then stored.
 struct RemovedKindBehaviour {
     /// The name of the type description that lists the kind's fields, such as
     /// `policy.v1beta1.PodSecurityPolicy`.
@@ -157,7 +157,7 @@ fn json_schema_of_type(shape: Shape, definitions: &mut BTreeMap<String, Value>) 
         Shape::Struct(shape) => {
             let name = shape.full_name();
             if !definitions.contains_key(&name) {
-                // Insert a placeholder first, so that a type that refers to itself does not cause
+                // Insert a placeholder first. Otherwise, a type that refers to itself would cause
                 // endless recursion.
                 definitions.insert(name.clone(), Value::Null);
                 let schema = schema_of_struct(shape, definitions);

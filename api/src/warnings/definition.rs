@@ -9,8 +9,8 @@ use crate::custom::format::Format;
 use crate::custom::nested;
 use crate::untyped::{items, text};
 
-/// Warns about each `format` of a string in a CRD's schemas that Skiff does not know. Values with
-/// an unknown format are not validated against that format.
+/// Warns about each string `format` in a CRD's schemas that is unknown to Skiff. Values are not
+/// validated against an unknown format.
 pub(crate) fn warn_about_unknown_crd_formats(definition: &Value, warnings: &mut Warnings) {
     let versions = items(&definition["spec"]["versions"]).iter();
 

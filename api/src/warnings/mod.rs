@@ -1,5 +1,5 @@
-//! Warnings about objects that are valid, but have deprecated fields, probable mistakes, or fields
-//! that have no effect in Skiff.
+//! Warnings about valid objects. They report deprecated fields, probable mistakes, and fields that
+//! have no effect in Skiff.
 //!
 //! Each kind's catalogue entry specifies the function that produces the kind's warnings. These
 //! functions get valid objects whose defaults are set. They read the objects as JSON, because most
@@ -39,8 +39,8 @@ pub(crate) use self::workload::{stateful_set, warn_about_daemon_set};
 /// Maximum number of warnings in a response.
 const MAX_WARNINGS: usize = 100;
 
-/// The kinds for which an update reports only those warnings that the stored object did not already
-/// cause.
+/// For these kinds, an update reports only new warnings. It leaves out the warnings that the stored
+/// object already caused.
 const KINDS_WARNED_ONCE: &[&str] = &[
     "CSIDriver",
     "CustomResourceDefinition",
@@ -105,8 +105,9 @@ impl Warnings {
         })
     }
 
-    /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. There is one
-    /// warning for each newly added field of an ephemeral container that Skiff stores but ignores.
+    /// Returns the warnings for a write to a pod's subresource `ephemeralcontainers`. Skiff stores
+    /// but ignores some fields of an ephemeral container. Each newly added field of that sort
+    /// causes one warning.
     pub fn about_ephemeral_containers(pod: &Value, old: Option<&Value>) -> Vec<String> {
         Self::warnings_introduced_by_update(pod, old, without_effect::check_ephemeral_containers)
     }

@@ -144,7 +144,7 @@ pub fn service_account(account: &Value, warnings: &mut Warnings) {
     warnings.check_deprecated_annotations("", account, &deprecated);
 }
 
-/// Warns if an APIService refers to a Service for a group version that the API server serves
+/// Warns if an APIService refers to a Service, although the API server serves the group version
 /// itself. Requests are not forwarded to that Service.
 pub fn api_service(service: &Value, warnings: &mut Warnings) {
     let spec = &service["spec"];

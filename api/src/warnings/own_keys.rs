@@ -1,5 +1,5 @@
-//! Warns if one of Skiff's own labels or annotations has a value that Skiff does not understand, or
-//! is in the wrong place.
+//! Warns about mistakes in Skiff's own labels and annotations: an unknown value, or a key in the
+//! wrong place.
 //!
 //! The code that reads such a key compares its value with exact words, but Kubernetes accepts any
 //! value. Without a warning, a mistake such as `skiff.dev/mesh=true` would go unnoticed, and the
@@ -25,15 +25,15 @@ enum KeyLocation {
     TlsOption,
 }
 
-/// A label, annotation or TLS option that Skiff defines, and that has a fixed set of valid values.
+/// One of Skiff's own labels, annotations or TLS options. It has a fixed set of valid values.
 struct SkiffKey {
     name: &'static str,
     location: KeyLocation,
     /// The kinds of objects on which Skiff reads this label, annotation or TLS option.
     kinds: &'static [&'static str],
     accepted_values: &'static [&'static str],
-    /// Says what happens if this label, annotation or TLS option has a value that is not in
-    /// `accepted_values`. The text becomes part of the warning that the user gets for such a value.
+    /// Says what happens if the value is not in `accepted_values`. The text becomes part of the
+    /// warning about such a value.
     effect_of_other_values: &'static str,
 }
 
@@ -123,8 +123,8 @@ const SKIFF_KEYS: &[SkiffKey] = &[
 const WORKLOADS: &[&str] =
     &["DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
-/// The places where objects contain templates. Each row has the kinds that contain the template,
-/// the template's field path, and the kind of the objects that are created from the template.
+/// The places where objects contain templates. Each row has three columns: the kinds that contain
+/// the template, the template's field path, and the kind that is created from the template.
 const TEMPLATES: &[(&[&str], &str, &str)] = &[
     (WORKLOADS, "spec.template", "Pod"),
     (&["CronJob"], "spec.jobTemplate.spec.template", "Pod"),

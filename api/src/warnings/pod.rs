@@ -100,8 +100,8 @@ pub(super) fn check_pod_or_template(warnings: &mut Warnings, path: &str, pod: &V
     }
 }
 
-/// Checks the fields that decide on which node a pod runs. Warns about deprecated node labels,
-/// invalid label values, and missing label selectors, which match no pods.
+/// Checks the fields that select a pod's node. Warns about deprecated node labels, invalid label
+/// values, and missing label selectors. A missing selector matches no pods.
 fn check_scheduling_fields(warnings: &mut Warnings, spec_path: &str, spec: &Value) {
     labels::check_label_map(warnings, &format!("{spec_path}.nodeSelector"), &spec["nodeSelector"]);
     let affinity = &spec["affinity"];
@@ -223,8 +223,8 @@ fn check_byte_quantities(warnings: &mut Warnings, path: &str, amounts: &Value) {
     }
 }
 
-/// Warns about an environment variable that is defined twice, unless the later value extends the
-/// earlier value by using `$(NAME)`.
+/// Warns if an environment variable is defined twice. There is no warning if the later value uses
+/// `$(NAME)` to extend the earlier value.
 fn check_duplicate_env_vars(warnings: &mut Warnings, path: &str, list: &Value) {
     let mut seen = HashSet::new();
     for (variable_path, variable) in items_with_paths(list, path) {

@@ -8,8 +8,8 @@ use super::{Warnings, items_with_paths};
 use crate::untyped::text;
 
 /// The container ports of a pod that were checked so far. They are indexed by the properties that
-/// can conflict, so that a new port is looked up instead of being compared with all earlier ports.
-/// Each map's value is the field path of the first port with that key.
+/// can conflict. A new port thus needs a look-up, not a comparison with all earlier ports. Each
+/// map's value is the field path of the first port with that key.
 #[derive(Default)]
 pub(super) struct SeenPorts<'a> {
     /// The ports by container port, host IP and host port.

@@ -5,9 +5,9 @@ use serde_json::Value;
 use super::Warnings;
 use crate::quantity::Quantity;
 
-/// Warns if a ResourceQuota's value for the requests of a resource, such as `requests.cpu`, is
-/// higher than its value for the limits, such as `limits.cpu`. A pod's request cannot exceed its
-/// limit, so pods could never use the whole quota for requests.
+/// Warns if a ResourceQuota allows more requests than limits for a resource, for example if
+/// `requests.cpu` is higher than `limits.cpu`. A pod's request cannot exceed its limit, so pods
+/// could never use the whole quota for requests.
 pub(crate) fn warn_if_quota_requests_exceed_limits(quota: &Value, warnings: &mut Warnings) {
     let hard_quota = |name: String| {
         let amount: Quantity = quota["spec"]["hard"][&name].as_str()?.parse().ok()?;

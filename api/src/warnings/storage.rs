@@ -27,8 +27,8 @@ const DEPRECATED_PLUGINS: &[(&str, &str)] = &[
 /// Warns if a volume uses a deprecated or removed volume plug-in.
 pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &Value) {
     for (plugin, warning) in DEPRECATED_PLUGINS {
-        // Match Kubernetes, which does not warn about `flocker` and `quobyte` in a
-        // PersistentVolume, and which spells `storageos` as `storageOS` in the warning.
+        // Behave like Kubernetes. It does not warn about `flocker` and `quobyte` in a
+        // PersistentVolume, and it spells `storageos` as `storageOS` in the warning.
         let is_omitted = path == "spec" && matches!(*plugin, "flocker" | "quobyte");
         if volume.get(plugin).is_some() && !is_omitted {
             let plugin = plugin.replace("storageos", "storageOS");

@@ -84,9 +84,9 @@ impl<'a> SeenFiles<'a> {
         self.0.entry(path).or_insert_with(|| source.to_owned());
     }
 
-    /// Looks for an already recorded file of the volume that conflicts with `path`. Two paths
-    /// conflict if they are equal, or if one is a parent directory of the other. Returns that
-    /// file's path, and a description of where the file comes from, such as a ConfigMap.
+    /// Looks for a recorded file of the volume that conflicts with `path`. Two paths conflict if
+    /// they are equal, or if one is a parent directory of the other. Returns that file's path and a
+    /// description of its source, such as a ConfigMap.
     fn find_conflicting_path(&self, path: &str) -> Option<(&str, &str)> {
         let path_and_parents =
             path.match_indices('/').map(|(index, _)| &path[..index]).chain([path]);

@@ -8,8 +8,8 @@ use crate::untyped::text;
 use crate::validation::names;
 
 /// An Indexed Job causes a warning if it has more completions than this number, and a parallelism
-/// above [`HIGH_PARALLELISM`]. If many indexes of such a Job fail, it may no longer be possible to
-/// track the completed indexes.
+/// above [`HIGH_PARALLELISM`]. If many indexes of such a Job fail, tracking the completed indexes
+/// may become impossible.
 const MANY_COMPLETIONS: i64 = 100_000;
 const HIGH_PARALLELISM: i64 = 10_000;
 

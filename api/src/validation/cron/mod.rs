@@ -1,7 +1,7 @@
 //! Parses the schedule of a CronJob, which has five fields or is a shorthand such as `@daily`.
 //!
-//! [`Schedule::parse`] parses and validates a schedule. [`Times`] computes the times at which the
-//! Jobs start.
+//! [`Schedule::parse`] parses and validates a schedule. [`Times`] computes the start times of the
+//! Jobs.
 
 mod times;
 
@@ -58,15 +58,15 @@ pub enum ScheduleError {
     /// A number is below the minimum or above the maximum of its field.
     #[error("{side} of range ({value}) {relation} {bound_name} ({bound}): {text}")]
     Bound {
-        /// Which number of a range such as `1-5` is out of bounds, as a word for the message:
-        /// `beginning` for the first number, or `end` for the last number.
+        /// A word for the error message. It says which number of a range such as `1-5` is out of
+        /// bounds: `beginning` for the first number, or `end` for the last number.
         side: &'static str,
         /// The number that is out of bounds.
         value: u32,
-        /// A word for the error message: `below` if the number in the schedule is too small for its
-        /// cron field, or `above` if the number is too large.
+        /// A word for the error message. It is `below` if the number is too small for its cron
+        /// field, and `above` if the number is too large.
         relation: &'static str,
-        /// Whether the violated bound is the `minimum` or the `maximum`, as a word for the message.
+        /// A word for the error message. It names the violated bound: `minimum` or `maximum`.
         bound_name: &'static str,
         /// The minimum or maximum value that the cron field allows.
         bound: u32,

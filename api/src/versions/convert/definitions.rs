@@ -1,7 +1,7 @@
 //! Converts CustomResourceDefinitions between `apiextensions.k8s.io/v1beta1` and `v1`.
 //!
-//! In `v1beta1`, the fields that all versions of a CRD have in common may appear once, directly in
-//! `spec`. Also, unknown fields of custom resources are preserved by default.
+//! In `v1beta1`, a field may appear once, directly in `spec`, if all versions of the CRD share it.
+//! `v1beta1` also preserves unknown fields of custom resources by default.
 
 use serde_json::{Map, Value, json};
 

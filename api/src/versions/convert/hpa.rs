@@ -16,8 +16,8 @@ use crate::field::FieldError;
 use crate::meta::annotation;
 use crate::untyped::Place as _;
 
-/// A field of `v2` that an old version lacks, and the annotation in which that version keeps the
-/// field's value.
+/// A field of `v2` that an old version lacks. The old version keeps the field's value in an
+/// annotation.
 struct FieldInAnnotation {
     /// The top-level field that contains this field: `spec` or `status`.
     part: &'static str,
@@ -137,9 +137,9 @@ impl FieldInAnnotation {
         set_annotation(hpa, self.annotation, value.to_string());
     }
 
-    /// Moves a `v2` field of an autoscaler, such as `spec.behavior`, back from the annotation in
-    /// which an old API version keeps it. The annotation is removed. If the annotation is not valid
-    /// JSON, the autoscaler is left unchanged.
+    /// Restores a `v2` field of an autoscaler, such as `spec.behavior`, from its annotation, and
+    /// removes the annotation. An old API version keeps the field there. If the annotation is not
+    /// valid JSON, the autoscaler is left unchanged.
     fn restore_field_from_annotation(&self, hpa: &mut Value) {
         let text = annotation(hpa, self.annotation);
         let Some(mut value) = text.and_then(|text| serde_json::from_str(text).ok()) else { return };
@@ -235,8 +235,8 @@ fn metric_to_cpu_percentage(
     }
 }
 
-/// Returns whether the old API versions that Kubernetes has removed accept an autoscaler with this
-/// validation error. Those versions accept a `scaleTargetRef` without an API group.
+/// Returns whether the old, removed API versions accept an autoscaler with this validation error.
+/// Those versions accept a `scaleTargetRef` without an API group.
 pub(crate) fn is_allowed_in_removed_versions(error: &FieldError) -> bool {
     error.field == "spec.scaleTargetRef.apiVersion"
 }

@@ -75,9 +75,9 @@ fn for_each_source(metrics: &mut Value, mut change: impl FnMut(&str, &mut Map<St
 
 fn convert_metric_source_to_v2(kind: &str, source: &mut Map<String, Value>, role: MetricValueKind) {
     let is_object = kind == "object";
-    // Skip a metric that already has the `v2` format, which is recognized by a field that only `v2`
-    // has. Usually that field is `target` or `current`. But a metric of the type `Object` also has
-    // a `target` in `v2beta1`, so look for `describedObject` there.
+    // Skip a metric that already has the `v2` format. Such a metric has a field that exists only in
+    // `v2`, usually `target` or `current`. But a metric of the type `Object` also has a `target` in
+    // `v2beta1`, so look for `describedObject` there.
     let field_only_in_v2 = if is_object { "describedObject" } else { role.v2_field_name() };
     if source.contains_key(field_only_in_v2) {
         return;

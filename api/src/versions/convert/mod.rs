@@ -1,9 +1,9 @@
 //! Converts objects between the versions of a kind. Each kind has a file with pairs of functions,
-//! one for each direction, that change an object in place.
+//! one for each direction. The functions change an object in place.
 //!
 //! Old versions had different defaults, and old manifests rely on them. The conversion to the
-//! current version therefore sets these defaults explicitly. Fields that the current version does
-//! not have are kept in annotations, with the same keys that Kubernetes uses.
+//! current version therefore sets these defaults explicitly. If the current version lacks a field,
+//! an annotation keeps its value. The annotation has the same key as in Kubernetes.
 
 pub(super) mod budget;
 pub(super) mod certificates;

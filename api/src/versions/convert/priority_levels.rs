@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 use super::{remove_annotation, rename_field, set_annotation};
 use crate::meta::annotation;
 
-/// The concurrency shares of a priority level decide how many requests of that level the API server
-/// handles at once. In `v1beta3`, zero shares normally mean "use the default". This annotation says
-/// that zero really means zero.
+/// This annotation says that zero concurrency shares really mean zero. In `v1beta3`, zero normally
+/// means "use the default". The shares of a priority level decide how many of its requests the API
+/// server handles at once.
 const PRESERVE_ZERO_ANNOTATION: &str =
     "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 

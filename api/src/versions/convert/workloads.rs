@@ -7,7 +7,7 @@ use super::{remove_annotation, set_annotation};
 use crate::meta::annotation;
 
 /// The annotation that keeps a Deployment's `spec.rollbackTo`, because `apps/v1` has no such field.
-/// Its value is the revision to which a client wants to roll back.
+/// Its value is the target revision of a client's rollback.
 const ROLLBACK_ANNOTATION: &str = "deprecated.deployment.rollback.to";
 /// The annotation that keeps a DaemonSet's `spec.templateGeneration`, because `apps/v1` has no such
 /// field. Its value grows with each change of the pod template.

@@ -21,8 +21,8 @@ use crate::catalogue::Resource;
 use crate::field::Path;
 use crate::untyped::items;
 
-/// Warns if an object's kind has no effect in Skiff, and about each of the object's fields that has
-/// no effect.
+/// Warns if an object's kind has no effect in Skiff. Also warns about each of the object's fields
+/// that has no effect.
 pub(super) fn check_built_in_object(kind: &Resource, object: &Value, warnings: &mut Warnings) {
     if kind.inert {
         let name = format!("{} {}", kind.api_version(), kind.kind);
