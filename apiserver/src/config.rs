@@ -31,7 +31,7 @@ pub struct Config {
     pub node_port_range: RangeInclusive<u16>,
     /// Whether the server rejects new `externalIPs` in Services. The default is false.
     pub deny_service_external_ips: bool,
-    /// The maximum number of read requests that are served at the same time. Further requests get a
+    /// The server serves at most this many read requests at the same time. Further requests get a
     /// 429 response. Watches and streams do not count. The default is 400, as in Kubernetes.
     ///
     /// One user can use up to half of the limit. Nodes and the control plane have a separate limit
@@ -43,7 +43,7 @@ pub struct Config {
     /// A request counts only after its body has arrived. In all other respects, this limit works
     /// like `max_reading`, the limit for read requests.
     pub max_writing: usize,
-    /// The time after which an unfinished request gets a 504 response. Watches and streams have no
+    /// An unfinished request gets a 504 response after this time. Watches and streams have no
     /// timeout. The default is 60 s.
     pub request_timeout: Duration,
     /// The timeout for receiving the headers of an HTTP/1 request, and for idle connections.
@@ -60,9 +60,9 @@ pub struct Config {
     /// The path of the audit log, or `-` for the standard output. This path and `audit_policy_file`
     /// must be set together.
     pub audit_log_path: Option<PathBuf>,
-    /// A function that returns additional cluster-scoped objects that the cluster starts with, as
-    /// batches of JSON texts. A CRD must be in an earlier batch than its custom resources. By
-    /// default, there are no such objects.
+    /// A function that returns additional cluster-scoped objects for the cluster to start with. It
+    /// returns them as batches of JSON texts. A CRD must be in an earlier batch than its custom
+    /// resources. By default, there are no such objects.
     pub bundled: fn() -> Vec<Vec<String>>,
     /// The base URL of an OpenTelemetry collector that receives traces. The default is `None`.
     pub otlp_endpoint: Option<http::Uri>,

@@ -39,8 +39,8 @@ pub struct ApiError {
     /// How long the client should wait before a retry. The value is sent as
     /// `details.retryAfterSeconds` and in the `Retry-After` header.
     pub retry_after_seconds: Option<u32>,
-    /// A token with which the client can continue a paginated list that has expired, although the
-    /// result may be inconsistent. The token is sent as `metadata.continue`.
+    /// A token that lets the client continue an expired paginated list. The result may be
+    /// inconsistent. The token is sent as `metadata.continue`.
     pub continue_token: String,
     /// Whether an admission webhook or a conversion webhook caused this error. If the server
     /// retried the failed operation, it would call that webhook again.
@@ -50,8 +50,8 @@ pub struct ApiError {
     pub(crate) status: Option<Box<Value>>,
 }
 
-/// A response extension that identifies an error as created by this API server, and not forwarded
-/// from a pod or node.
+/// A response extension that marks an error of this API server itself. Such an error was not
+/// forwarded from a pod or node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ErrorResponseFromApiServer;
 
@@ -64,8 +64,8 @@ pub(crate) fn serialize_status(status: &Value) -> String {
     }
 }
 
-/// The order in which Kubernetes writes JSON keys, by nesting depth: first for the `Status` itself,
-/// then for its `details`, and then for each entry of `causes`.
+/// Kubernetes' order of JSON keys at each nesting depth. The first list is for the `Status` itself,
+/// the second for its `details`, and the third for each entry of `causes`.
 const KEY_ORDER_BY_DEPTH: [&[&str]; 3] = [
     &["kind", "apiVersion", "metadata", "status", "message", "reason", "details", "code"],
     &["name", "group", "kind", "uid", "causes", "retryAfterSeconds"],
@@ -254,8 +254,8 @@ impl ApiError {
         Self::new(StatusCode::GONE, "Expired", message)
     }
 
-    /// Creates a 410 error for a watch or list that requests an older revision than the store still
-    /// keeps.
+    /// Creates a 410 error for a watch or list whose requested revision is too old. The store no
+    /// longer keeps that revision.
     pub fn too_old(wanted: u64, oldest: u64) -> Self {
         Self::expired(format!("too old resource version: {wanted} ({oldest})"))
     }

@@ -34,7 +34,7 @@ const PATCH_MEDIA_TYPES: [&str; 3] = [
     "application/strategic-merge-patch+json",
 ];
 
-/// A nesting depth that no decoded value should ever reach, because every decoder must have a lower
+/// No decoded value should ever reach this nesting depth, because every decoder must have a lower
 /// limit.
 const TOO_DEEP: usize = 300;
 
@@ -67,7 +67,7 @@ fn decode_and_set_defaults(resource: &'static Resource, object: &mut Value) -> b
 }
 
 /// A fuzz target for the handling of request bodies. The first byte of `data` selects the media
-/// type, the next two bytes select the object's kind, and the rest is the request body. The decoded
+/// type. The next two bytes select the object's kind, and the rest is the request body. The decoded
 /// object then goes through all steps of a create request and a list request.
 pub fn body(data: &[u8]) {
     let [media, high, low, bytes @ ..] = data else { return };
@@ -84,7 +84,7 @@ pub fn body(data: &[u8]) {
     }
 }
 
-/// Runs the steps that create an object, and then every step with which the server reads an object.
+/// Runs the server's steps for creating an object, and then all its steps for reading an object.
 /// Nothing is stored.
 fn simulate_create_and_read(resource: &'static Resource, mut object: Value) {
     let stored = resource.stored();
@@ -131,8 +131,8 @@ pub fn update(data: &[u8]) {
 }
 
 /// Fuzzes server-side apply. The first two bytes of `data` select the kind. Two configurations
-/// follow, separated by a zero byte. Two field managers apply them one after the other, each time
-/// first without force and then with force.
+/// follow, separated by a zero byte. Two field managers apply them one after the other. Each
+/// manager applies first without force, and then with force.
 pub fn apply(data: &[u8]) {
     let [high, low, bytes @ ..] = data else { return };
     let Some((first, second)) = parse_two_objects(bytes) else { return };
@@ -242,8 +242,8 @@ pub fn selectors(text: &str) {
     }
 }
 
-/// Fuzzes the parsing of a quantity, and checks that formatting the quantity and parsing it again
-/// gives the same quantity.
+/// Fuzzes the parsing of a quantity. Then formats the quantity, parses it again, and checks that
+/// the result is the same.
 pub fn quantity(text: &str) {
     let Ok(parsed) = text.parse::<Quantity>() else { return };
     let written = parsed.to_string();
@@ -254,8 +254,8 @@ pub fn quantity(text: &str) {
     );
 }
 
-/// Fuzzes the decoding of a continue token, and checks that encoding the token and decoding it
-/// again gives the same token.
+/// Fuzzes the decoding of a continue token. Then encodes the token, decodes it again, and checks
+/// that the result is the same.
 pub fn continue_token(text: &str) {
     if let Ok(token) = ContinueToken::decode(text) {
         assert_eq!(ContinueToken::decode(&token.encode()).ok(), Some(token));

@@ -22,8 +22,7 @@ pub mod config;
 pub mod error;
 mod start;
 
-// The following modules handle a request. They are listed in the order in which a request passes
-// through them.
+// The following modules handle a request. A request passes through them in this order.
 mod server;
 
 mod request;

@@ -71,8 +71,8 @@ pub struct Backups {
     /// The fingerprint of the recovery key that opens the latest backup of objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<String>,
-    /// An old backup is not deleted while it contains the last copy of a volume. This list has one
-    /// explanation for the administrator about each such backup.
+    /// An old backup is not deleted while it contains the last copy of a volume. This list explains
+    /// each such backup to the administrator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
 }

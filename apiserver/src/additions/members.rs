@@ -50,7 +50,7 @@ const MAX_RETRIES: u32 = 20;
 /// The pause before a membership change is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// A duration that is certainly longer than the time between two heartbeats of a node.
+/// This duration is certainly longer than the time between two heartbeats of a node.
 const MAX_HEARTBEAT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1000);
 
 /// The state of the Raft group, as one member sees it.
@@ -118,7 +118,7 @@ pub struct Member {
     pub active: Option<bool>,
 }
 
-/// The body of the request with which a new master joins the cluster.
+/// The body of a new master's request to join the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The name of the new master.
@@ -150,9 +150,9 @@ pub struct NodeJoin {
     pub runs_node: bool,
 }
 
-/// The complete body of the request with which a new master joins the cluster. A new master starts
-/// as a Raft learner, which cannot vote. The request can ask that the master stays a learner until
-/// it asks to become a voter.
+/// The complete body of a new master's request to join the cluster. A new master starts as a Raft
+/// learner, which cannot vote. The request can keep the master a learner until the master asks to
+/// become a voter.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MasterJoin {
@@ -174,8 +174,8 @@ impl MasterJoin {
         Self { join, asks_for_vote: true, takes_address: false }
     }
 
-    /// Changes this join request so that the new master may replace an existing voter that has the
-    /// same address. The caller must be sure that the old voter no longer listens on that address.
+    /// Allows the new master to replace an existing voter that has the same address. The caller
+    /// must be sure that the old voter no longer listens on that address.
     #[must_use]
     pub fn taking_address(self) -> Self {
         Self { takes_address: true, ..self }
@@ -360,9 +360,9 @@ async fn handle_join_request(
             let message = format!("member {id} is at {} already; {advice}", contact.address);
             return Err(StoreError::Membership(message).into());
         }
-        // Remove an old member that the new master replaces: a member with the same address, or the
-        // learner that the request names. Such a member remains, for example, if the master tried
-        // to join before but never received the response.
+        // Remove an old member that the new master replaces. This is a member with the same
+        // address, or the learner that the request names. For example, such a member remains if the
+        // master never received the response to an earlier join request.
         if has_same_address || !voter && Some(id) == replaces {
             apply_membership_change(store, Change::Remove { id }).await?;
         }
@@ -383,8 +383,8 @@ async fn check_node_name_is_free(request: &JoinRequest, store: &Store) -> Result
     let key = object_keys::object("", "nodes", "", &request.name);
     let snapshot = store.snapshot_latest().await?;
     let Some(entry) = snapshot.get(&key) else { return Ok(()) };
-    // Ignore a node that has sent no heartbeat since the cluster's store was restored from a backup
-    // or recovered. The Ready condition of such a node is outdated.
+    // Ignore a node that has sent no heartbeat since the store's restore from a backup or its
+    // recovery. The Ready condition of such a node is outdated.
     let lease_key =
         object_keys::object("coordination.k8s.io", "leases", "kube-node-lease", &request.name);
     let revisions_since_heartbeat =

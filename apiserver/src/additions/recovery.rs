@@ -1,14 +1,14 @@
 //! Manages the recovery key. The recovery key is a long-lived secret. With this key and a backup
 //! file, an administrator can restore a cluster.
 //!
-//! A master that has the recovery key adds its other keys and its settings to each backup,
-//! encrypted with the recovery key. The master reads all keys from disk again for each backup. So
-//! the master needs no restart after it gets a new recovery key, or after a key rotation.
+//! If a master has the recovery key, it adds its other keys and its settings to each backup. The
+//! recovery key encrypts them. The master reads all keys from disk again for each backup. So the
+//! master needs no restart after it gets a new recovery key, or after a key rotation.
 //!
-//! The master keeps the recovery key outside the `pki` directory and outside the store. If the key
-//! were kept there, anybody with an old copy of `pki` or of the store could decrypt new backups,
-//! even after a key rotation. Because the key is in neither place, masters do not share it
-//! automatically. The administrator must give it to each master.
+//! The master keeps the recovery key outside the `pki` directory and outside the store. Otherwise,
+//! an old copy of `pki` or of the store could decrypt new backups, even after a key rotation. As a
+//! result, masters do not share the recovery key automatically. The administrator must give it to
+//! each master.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -166,8 +166,8 @@ impl RecoveryKey {
                 self.to_file_content().as_bytes(),
                 skiff_files::Access::Private,
             )?;
-            // Give the file the same owner as the `pki` directory, because root may save the key
-            // for a master that runs as another user.
+            // Give the file the same owner as the `pki` directory. The reason is that root may save
+            // the key, while the master runs as another user.
             let owner = crate::pki::dir(data_dir).metadata().ok().map(|metadata| metadata.uid());
             std::os::unix::fs::lchown(&file, owner, None)
         };

@@ -55,8 +55,8 @@ pub async fn hold_volume(store: &Store, name: &str) -> Result<(), ApiError> {
 /// While the backup was made, a command may have been moving, importing or restoring the files of
 /// another volume. Such an operation is cancelled, because the command no longer runs.
 ///
-/// This function also sets the annotation [`HELD_BY`], which keeps pods from starting on a volume
-/// that an old pod may still use.
+/// This function also sets the annotation [`HELD_BY`]. The annotation keeps pods from starting on a
+/// volume that an old pod may still use.
 pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiError> {
     let snapshot = store.snapshot_latest().await?;
     let mut writes = plan_object_writes(&snapshot, "", VOLUMES, &|saved| {
@@ -66,8 +66,8 @@ pub async fn reset_volumes(store: &Store, held: &[String]) -> Result<(), ApiErro
         (claim["status"]["phase"] != "Bound").then(|| annotate_to_block_pod_starts(claim))
     })?);
     // Mark all VolumeAttachments as not attached, so that the CSI drivers attach each volume again.
-    // The restored status may be outdated: after the backup was made, a volume may have been
-    // detached, or attached as a different device.
+    // The restored status may be outdated. Since the backup, a volume may have been detached, or
+    // attached as a different device.
     writes.extend(plan_object_writes(
         &snapshot,
         "storage.k8s.io",
@@ -161,9 +161,9 @@ fn annotate_to_block_pod_starts(mut object: Value) -> Value {
     object
 }
 
-/// Whether a restored volume would be deleted, because its reclaim policy is `Delete` and its claim
-/// is deleted or terminating. Deleting it is unsafe, because the user may have decided to keep the
-/// volume after the backup was made.
+/// Whether a restored volume would be deleted. This happens if its reclaim policy is `Delete`, and
+/// its claim is deleted or terminating. The deletion is unsafe, because the user may have decided
+/// after the backup to keep the volume.
 fn awaits_deletion(volume: &Value, claim: &Value) -> bool {
     let uid = &volume["spec"]["claimRef"]["uid"];
     let claim = &claim["metadata"];
@@ -180,9 +180,9 @@ fn plan_cancelling_volume_data_transfer(mut volume: Value, is_held: bool) -> Opt
     // clone.
     let has_interrupted_transfer =
         annotation(&volume, TRANSFER).is_some_and(|transfer| !transfer.starts_with("clone:"));
-    // The annotation `COPIES` lists the nodes that kept old files after the volume moved away. It
-    // must be removed too, because the volume may have moved back to such a node after the backup
-    // was made.
+    // The annotation `COPIES` lists the nodes that kept old files after the volume moved away.
+    // Remove this annotation too, because the volume may have moved back to such a node since the
+    // backup.
     if !is_held && !has_interrupted_transfer && annotation(&volume, COPIES).is_none() {
         return None;
     }
@@ -193,7 +193,7 @@ fn plan_cancelling_volume_data_transfer(mut volume: Value, is_held: bool) -> Opt
     match is_held {
         true => annotations.put(&[TRANSFER], Transfer::Restore.to_string()),
         // Record that the volume's directory was already created. If the directory is missing,
-        // Skiff then treats the data as lost, and does not treat the volume as a new, empty volume.
+        // Skiff then treats the data as lost. It does not treat the volume as new and empty.
         false => annotations.put(&[CREATED], "true"),
     };
     Some(volume)

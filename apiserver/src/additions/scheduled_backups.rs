@@ -34,7 +34,7 @@ use crate::masters::cluster_id::Stamp;
 /// master's name.
 pub const FAILED: &str = "BackupFailed";
 
-/// The suffix that is appended to the file name of a backup in which a volume is missing.
+/// This suffix is appended to a backup's file name if a volume is missing from the backup.
 pub const INCOMPLETE: &str = ".incomplete";
 
 /// The last part of the file name of a backup of objects, as a `strftime` format.
@@ -42,8 +42,8 @@ const OBJECTS_SUFFIX: &str = "%Y%m%dT%H%M%SZ.backup";
 /// The last part of the file name of a backup with volumes, as a `strftime` format.
 const VOLUMES_SUFFIX: &str = "%Y%m%dT%H%M%SZ.volumes.tar";
 
-/// The number of bytes that a backup must leave free on the disk of the data directory, for the
-/// store and the pods.
+/// A backup must leave this many bytes free on the disk of the data directory. The store and the
+/// pods need this space.
 pub const RESERVE: u64 = 256 << 20;
 
 /// The error kind that [`Nodes::save`] returns if a backup with volumes fails before any volume was
@@ -58,8 +58,8 @@ const FIRST_RETRY: Duration = Duration::from_secs(300);
 /// The maximum pause before a failed backup is tried again.
 const LONGEST_RETRY: Duration = Duration::from_secs(24 * 3600);
 
-/// A backup counts as hanging if it is still running when the next backup is due, and has also run
-/// for at least this long.
+/// A backup counts as hanging if it has run for at least this long, and the next backup is already
+/// due.
 const MIN_HANG_TIME: Duration = Duration::from_secs(1800);
 
 /// The settings of scheduled backups: where and when to write them, and how many to keep.
@@ -82,8 +82,8 @@ pub trait Nodes: Sync {
     /// Writes a backup with volumes to `file`, and deletes the `older` backups that are no longer
     /// needed. `older` is sorted with the newest backup first.
     fn save(&self, file: PathBuf, older: Vec<PathBuf>) -> BoxFuture<'_, io::Result<()>>;
-    /// Returns one sentence about each old backup that is kept because it contains the last copy of
-    /// a volume.
+    /// An old backup is kept if it contains the last copy of a volume. Returns one sentence about
+    /// each such backup.
     fn last_copies(&self) -> Vec<String> {
         Vec::new()
     }
@@ -278,8 +278,8 @@ impl BackupSeries {
         tokio::task::spawn_blocking(move || work(&series)).await?
     }
 
-    /// Lists the backup files with their times, in the order in which they were created. A file
-    /// whose time is after `now` comes first, because it was written before the clock was set back.
+    /// Lists the backup files with their times, in the order of their creation. A file whose time
+    /// is after `now` comes first, because it was written before the clock was set back.
     fn list_files(&self, now: Timestamp) -> Vec<(Timestamp, PathBuf)> {
         let with_time = |file: std::fs::DirEntry| {
             let name = file.file_name().into_string().ok()?;

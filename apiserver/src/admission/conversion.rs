@@ -17,8 +17,8 @@ use crate::extensions::service_client::ServiceClient;
 /// Converts custom resources between API versions by calling their conversion webhooks.
 pub(super) struct WebhookConversions(pub(super) Arc<ServiceClient>);
 
-/// The new and the old object of a request after a conversion webhook has converted them. A field
-/// is `None` if there was nothing for a webhook to convert.
+/// The new and the old object of a request, converted by a conversion webhook. A field is `None` if
+/// there was nothing for a webhook to convert.
 #[derive(Default)]
 pub(super) struct ConvertedObjects {
     pub(super) object: Option<Value>,
@@ -26,8 +26,8 @@ pub(super) struct ConvertedObjects {
 }
 
 impl ConvertedObjects {
-    /// Returns a copy of `request` whose old object is replaced by the converted old object, if
-    /// there is one.
+    /// Returns a copy of `request`. If there is a converted old object, the copy uses it as its old
+    /// object.
     pub(super) fn request_with_converted_old_object<'a>(
         &'a self,
         request: &Attributes<'a>,
@@ -58,8 +58,8 @@ impl WebhookConversions {
         Ok(converted)
     }
 
-    /// Converts an object that a policy or webhook has changed back to the API version of the
-    /// request.
+    /// Converts an object back to the API version of the request, after a policy or webhook has
+    /// changed the object.
     pub(super) async fn convert_to_request_version(
         &self,
         request: &Attributes<'_>,

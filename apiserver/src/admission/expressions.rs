@@ -1,5 +1,5 @@
-//! Compiles and evaluates the CEL expressions of webhooks and admission policies, and provides the
-//! data of a request to them.
+//! Compiles and evaluates the CEL expressions of webhooks and admission policies. Also provides the
+//! data of a request to these expressions.
 //!
 //! The evaluator is in the crate `skiff-cel`. The variables and functions that expressions can use
 //! are in `skiff_api::expressions`.
@@ -53,7 +53,7 @@ impl Expression {
     /// Compiles the CEL expression in the JSON string `source`.
     ///
     /// A compilation error is kept and reported when the expression is evaluated. Validation
-    /// rejects most such errors when a policy or webhook is written, but an older version of Skiff
+    /// rejects most such errors when a policy or webhook is written. But an older version of Skiff
     /// may have stored an invalid expression.
     pub(super) fn compile(env: &Env, source: &Value) -> Self {
         let source = source.as_str().unwrap_or_default().to_owned();
@@ -134,8 +134,8 @@ impl ExpressionInput {
     }
 }
 
-/// Implements the CEL variable `authorizer`, with which an expression can check the permissions of
-/// the request's user or of a ServiceAccount.
+/// Implements the CEL variable `authorizer`. An expression uses it to check the permissions of the
+/// request's user or of a ServiceAccount.
 #[derive(Clone)]
 struct CelAuthorizer {
     cache: Arc<PolicyCache>,

@@ -16,7 +16,7 @@ use crate::error::{ApiError, internal};
 /// The API group of webhook configurations and admission policies.
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// The rules and label selectors that decide to which requests a webhook or a policy applies.
+/// The rules and label selectors that select the requests for a webhook or a policy.
 #[derive(Debug)]
 pub(crate) struct RequestMatcher {
     rules: Vec<Rule>,
@@ -78,9 +78,9 @@ impl RequestMatcher {
         }
     }
 
-    /// Checks whether the request matches. If it does, returns the API version in which the webhook
-    /// or policy reviews the request, and otherwise `None`. `object` is the new object, or `None`
-    /// for a deletion.
+    /// Checks whether the request matches. Returns the API version that the webhook or policy uses
+    /// to review the request, or `None` if the request does not match. `object` is the new object,
+    /// or `None` for a deletion.
     pub(crate) fn matching_version(
         &self,
         request: &Attributes<'_>,
@@ -179,9 +179,8 @@ impl Rule {
         }
     }
 
-    /// Whether this rule matches the request. The API group, version and resource name are taken
-    /// from `resource` and not from the request, so that the caller can try other versions of the
-    /// same kind.
+    /// Whether this rule matches the request. The API group, version and resource name come from
+    /// `resource`, not from the request. The caller can thus try other versions of the same kind.
     fn matches(&self, request: &Attributes<'_>, resource: &Resource) -> bool {
         let is_listed =
             |list: &[String], text: &str| list.iter().any(|entry| entry == "*" || entry == text);
@@ -208,7 +207,7 @@ impl Rule {
     }
 }
 
-/// Returns the other API versions in which the request's kind and subresource are served.
+/// Returns the other API versions that serve the request's kind and subresource.
 fn equivalent_versions(request: &Attributes<'_>) -> Vec<&'static Resource> {
     let resource = request.resource;
     let subresource = request.info.subresource.as_str();

@@ -134,7 +134,7 @@ impl Operation {
 /// objects and permissions.
 pub struct Attributes<'a> {
     /// The request's resource, subresource, namespace and object name. The group and version are
-    /// those in which the kind is stored. If the server generates the object's name, this already
+    /// those of the stored kind. If the server generates the object's name, this field already
     /// contains the generated name.
     pub info: &'a RequestInfo,
     /// The catalogue entry of the resource in the request's URL. Its API version may differ from
@@ -150,8 +150,8 @@ pub struct Attributes<'a> {
     pub dry_run: bool,
     /// Whether the server has generated the object's name from `metadata.generateName`.
     pub(crate) generated_name: bool,
-    /// Whether this request is an internal step of another request that webhooks have already
-    /// reviewed. Policies and webhooks skip such a step.
+    /// Whether this request is an internal step of another request. Webhooks have already reviewed
+    /// that other request, so policies and webhooks skip the step.
     pub(crate) already_reviewed: bool,
     /// The options from the query string of the request's URL.
     pub(crate) options: &'a QueryOptions,
@@ -425,7 +425,7 @@ impl Chain {
         Ok(object)
     }
 
-    /// Waits briefly if the pod's ServiceAccount does not exist yet, because in a new namespace a
+    /// Waits briefly if the pod's ServiceAccount does not exist yet. In a new namespace, a
     /// controller may be about to create it. If the ServiceAccount is still missing afterwards, the
     /// ServiceAccount plug-in rejects the pod.
     async fn await_service_account(&self, namespace: &str, pod: &Value) {

@@ -1,8 +1,8 @@
 //! Tracks which mutating policies and webhooks must be called a second time (reinvocation).
 //!
-//! If a mutating policy or webhook has changed the object, a second round of mutation follows, in
-//! which all plug-ins run again. A policy or webhook runs again only if its `reinvocationPolicy` is
-//! `IfNeeded` and the object has changed since its first call.
+//! A second round of mutation follows if a mutating policy or webhook has changed the object. All
+//! plug-ins run again in that round. A policy or webhook runs again only if its
+//! `reinvocationPolicy` is `IfNeeded` and the object has changed since its first call.
 
 use std::collections::HashSet;
 
@@ -39,13 +39,13 @@ pub(crate) struct ReinvocationState {
     /// a policy or a webhook changed the object the first time.
     pub(crate) is_second_round: bool,
     has_changed_object: bool,
-    /// The IDs of the webhooks or policies that have seen the current object, and that want to be
-    /// called again if it changes (`reinvocationPolicy: IfNeeded`).
+    /// The IDs of the webhooks or policies with `reinvocationPolicy: IfNeeded` that have seen the
+    /// current object. They want to be called again if the object changes.
     up_to_date: HashSet<String>,
     /// The IDs of the webhooks or policies that must be called again, because the object has
     /// changed since their call.
     outdated: HashSet<String>,
-    /// The object as it was after these mutating policies or webhooks had run for the first time.
+    /// The object after the first run of these mutating policies or webhooks.
     first_round_object: Option<Value>,
 }
 
@@ -62,9 +62,9 @@ impl ReinvocationState {
         }
     }
 
-    /// Whether to skip the mutating policy or webhook `id`. When mutating admission runs for the
-    /// first time, nothing is skipped. When it runs again for the same request, only the policies
-    /// and webhooks that must see a changed object are called.
+    /// Whether to skip the mutating policy or webhook `id`. The first run of mutating admission
+    /// skips nothing. The second run for the same request calls only the policies and webhooks that
+    /// must see a changed object.
     pub(crate) fn should_skip_webhook_or_policy(&self, id: &str) -> bool {
         self.is_second_round && !self.outdated.contains(id)
     }

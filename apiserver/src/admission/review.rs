@@ -1,6 +1,6 @@
 //! Prepares a request for review by webhooks and admission policies.
 //!
-//! This module builds the `AdmissionRequest`, converts the request's objects to the API version
+//! This module builds the `AdmissionRequest`. It converts the request's objects to the API version
 //! that a rule specifies, and converts changed objects back.
 
 use serde_json::{Map, Value, json};
@@ -73,8 +73,8 @@ pub(crate) fn admission_request(request: &Attributes<'_>, version: &'static Reso
     Value::Object(review)
 }
 
-/// Returns the group, version and kind of the objects that clients send to, and receive from, a
-/// resource or its subresource.
+/// Returns the group, version and kind of the objects of a resource or its subresource. These are
+/// the objects that clients send and receive.
 fn group_version_kind(version: &Resource, subresource: &str) -> Value {
     let (group, version, kind) = match version.subresource(subresource) {
         Some(sub) => (sub.group, sub.version, sub.kind),
@@ -164,14 +164,15 @@ pub(crate) fn object_for_review(
     }
 }
 
-/// Sets the `apiVersion` of a custom resource. No other field needs to change here, because if the
-/// CRD has a conversion webhook, the module `conversion` has already called it.
+/// Sets the `apiVersion` of a custom resource. No other field needs to change here. If the CRD has
+/// a conversion webhook, the module `conversion` has already called it.
 fn set_api_version(version: &Resource, object: &mut Value) {
     object.put(&["apiVersion"], json!(version.api_version()));
 }
 
-/// Converts `shown`, which a webhook or policy has changed, back to the form of the request's
-/// object, and writes the result to `object`. This is the reverse of [`object_for_review`].
+/// Converts `shown` back to the form of the request's object, and writes the result to `object`.
+/// `shown` is the object that a webhook or policy has changed. This is the reverse of
+/// [`object_for_review`].
 pub(crate) fn replace_object_with_admission_result(
     request: &Attributes<'_>,
     version: &'static Resource,
@@ -201,9 +202,9 @@ pub(crate) fn replace_object_with_admission_result(
 
 /// Converts an object to the form that mutating webhooks and policies receive.
 ///
-/// As in Kubernetes, an object that is being created is shown without the metadata that the server
-/// fills in: its UID, its creation time and a generated name. For other objects, this is the same
-/// as [`object_for_review`].
+/// As in Kubernetes, a new object is shown without the metadata that the server fills in. This
+/// metadata is the UID, the creation time and a generated name. For other objects, this function is
+/// the same as [`object_for_review`].
 pub(crate) fn object_for_mutation(
     request: &Attributes<'_>,
     version: &'static Resource,

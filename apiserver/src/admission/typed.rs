@@ -73,7 +73,7 @@ impl<'a> Attributes<'a> {
     }
 
     /// Builds the error for an object that cannot be decoded. The error leaves out the decoder's
-    /// message, because that message may quote an object that the user is not allowed to read.
+    /// message. That message may quote an object that the user is not allowed to read.
     fn undecodable_error(&self) -> ApiError {
         self.forbidden(
             "cannot decode an object that is needed to decide whether this request is allowed",

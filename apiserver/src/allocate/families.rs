@@ -88,12 +88,12 @@ pub(super) fn plan_ip_families(
 const ADDRESS_FIELDS: [&str; 4] = ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"];
 
 /// Completes the update of a Service's spec. Copies the omitted IP families and addresses from the
-/// old spec, and drops the second family if the policy has become `SingleStack`.
+/// old spec. Drops the second family if the policy has become `SingleStack`.
 pub(super) fn carry_over_address_fields(spec: &mut Value, old: &Value) {
     let is_omitted = |value: &Value| value.is_null() || *value == json!([]);
     for field in ADDRESS_FIELDS {
         // Do not copy the old `clusterIPs` if `clusterIP` has changed. The two fields would then
-        // disagree, and the user would get a validation error about a field that they did not send.
+        // disagree. The user would get a validation error about a field that they did not send.
         let may_copy = field != "clusterIPs" || spec["clusterIP"] == old["clusterIP"];
         if let Some(value) = old.get(field)
             && may_copy

@@ -61,8 +61,8 @@ impl AllocationPlan {
 }
 
 impl ClusterIpAndNodePortAllocator {
-    /// Creates an allocator that takes cluster IPs from `networks` (one network for each IP family)
-    /// and node ports from `ports`.
+    /// Creates an allocator that takes cluster IPs from `networks` and node ports from `ports`.
+    /// There is one network for each IP family.
     pub(crate) fn new(networks: Cidrs, ports: RangeInclusive<u16>) -> Self {
         Self { networks, ports: PortRange::new(ports) }
     }
@@ -112,8 +112,8 @@ impl ClusterIpAndNodePortAllocator {
         plan
     }
 
-    /// Returns the writes that free the cluster IPs and node ports of a stored Service that cannot
-    /// be parsed.
+    /// Returns the writes that free the cluster IPs and node ports of a stored Service, if the
+    /// Service cannot be parsed.
     ///
     /// Each reserved IP or port has a key in the store, whose value is the Service's
     /// `namespace/name`. This function finds all such keys with the value `owner`.
@@ -313,8 +313,8 @@ impl ClusterIpAndNodePortAllocator {
     }
 }
 
-/// Gives ports with the same number and different protocols the same node port,
-/// because DNS clients retry over TCP at the port that they used for UDP.
+/// Gives the same node port to ports that have the same number but different protocols. DNS clients
+/// need this, because they retry over TCP at the port that they used for UDP.
 fn share_node_ports(ports: &mut Value) {
     let protocol = |port: &Value| port["protocol"].as_str().unwrap_or("TCP").to_owned();
     let assigned: Vec<(i64, i64)> = (ports.as_array().into_iter().flatten())
@@ -340,9 +340,9 @@ fn node_port(port: &Value) -> i64 {
     port["nodePort"].as_i64().unwrap_or(0)
 }
 
-/// Completes the update of a Service before it is validated. Copies the cluster IPs and node ports
-/// that the update omits from the old version, and removes the fields that the Service's new type
-/// does not use.
+/// Completes the update of a Service before it is validated. If the update omits cluster IPs or
+/// node ports, they are copied from the old version. Also removes the fields that the Service's new
+/// type does not use.
 pub(crate) fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Value) {
     let old_type = string_at(old, "/spec/type").to_owned();
     let new_type = string_at(service, "/spec/type").to_owned();
@@ -362,9 +362,9 @@ pub(crate) fn copy_ips_and_ports_from_old_service(service: &mut Value, old: &Val
             }
         }
     }
-    // Copy the node ports that the update omits from the old Service. Skip this for a LoadBalancer
-    // with `allocateLoadBalancerNodePorts: false`, because there an omitted node port means that
-    // the user wants to remove it.
+    // If the update omits node ports, copy them from the old Service. Skip this for a LoadBalancer
+    // with `allocateLoadBalancerNodePorts: false`. There, the user omits a node port in order to
+    // remove it.
     if has_ports(&old_type) && (picks_missing_ports || !has_ports(&new_type)) {
         carry_over_node_ports(spec.place(&["ports"]), &old_spec["ports"], has_ports(&new_type));
     }

@@ -1,5 +1,5 @@
-//! Authenticates bootstrap tokens, with which a machine joins the cluster as a node. Each token is
-//! stored in a Secret named `bootstrap-token-ID` in the namespace `kube-system`.
+//! Authenticates bootstrap tokens. A machine uses such a token to join the cluster as a node. Each
+//! token is stored in a Secret named `bootstrap-token-ID` in the namespace `kube-system`.
 
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
@@ -35,8 +35,8 @@ pub(crate) fn split_id_and_secret(token: &str) -> Option<(&str, &str)> {
     .then_some((id, secret))
 }
 
-/// Returns the ID and the secret part of the bootstrap token in the Secret `object`, if the token
-/// is valid and may sign the ConfigMap `cluster-info`.
+/// Returns the ID and the secret part of the bootstrap token in the Secret `object`. The token must
+/// be valid, and must be allowed to sign the ConfigMap `cluster-info`.
 pub(crate) fn signing_key(object: &Value, now: Timestamp) -> Option<(String, String)> {
     let (id, secret) = usable_token(object, "usage-bootstrap-signing", now)?;
     let is_named = object["metadata"]["name"] == format!("bootstrap-token-{id}");

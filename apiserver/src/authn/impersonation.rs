@@ -54,7 +54,7 @@ pub async fn impersonate(
 }
 
 /// Reads the impersonation headers. Returns the impersonated user and the permissions that the real
-/// user needs, or `None` if the request impersonates nobody.
+/// user needs. Returns `None` if the request impersonates nobody.
 fn plan_impersonation(
     headers: &HeaderMap,
 ) -> Result<Option<(UserInfo, Vec<Permission>)>, ApiError> {

@@ -135,12 +135,12 @@ impl Authenticator {
         self.authenticate_at_time(headers, peer, skiff_clock::now())
     }
 
-    /// Prepares a second try for a token that was rejected. The token may belong to a
-    /// ServiceAccount or pod that has not been replicated to this master yet.
+    /// Prepares a second try for a rejected token. The token's ServiceAccount or pod may not be
+    /// replicated to this master yet.
     ///
     /// If the token has a valid signature of this cluster, this method waits until this master has
-    /// all committed writes, and returns `true`. The caller should then authenticate again.
-    /// Otherwise it returns `false` at once.
+    /// all committed writes. It then returns `true`, and the caller should authenticate again. For
+    /// any other token, it returns `false` at once.
     pub(crate) async fn catch_up_if_token_is_signed(
         &self,
         token: Option<&str>,
@@ -192,9 +192,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns the user of a ServiceAccount token or bootstrap token, and the entries of
-    /// `audiences` for which the token is valid. Returns `None` if the token is not valid for any
-    /// of them.
+    /// Returns the user of a ServiceAccount token or bootstrap token. Also returns the entries of
+    /// `audiences` that the token is valid for. Returns `None` if there is no such entry.
     fn authenticate_token(
         &self,
         token: &str,

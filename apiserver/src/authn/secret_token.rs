@@ -4,8 +4,8 @@
 //! Such a token has no expiration time and no audience. It is valid as long as its Secret contains
 //! it and its ServiceAccount exists. The controllers call [`issue`] to fill the Secrets.
 //!
-//! Each master records the day on which a token was last used in a label of the Secret. This write
-//! happens in the background, so no request waits for it.
+//! Each master records the day of a token's last use in a label of the Secret. This write happens
+//! in the background, so no request waits for it.
 
 use std::collections::BTreeSet;
 
@@ -27,13 +27,13 @@ use crate::request::user::UserInfo;
 /// The issuer of all legacy tokens, which is the same in every cluster. Vault and other software
 /// recognize legacy tokens by this issuer.
 const ISSUER: &str = "kubernetes/serviceaccount";
-/// The label of a token's Secret that records the day (in UTC) on which the token was last used.
+/// A label of a token's Secret. It records the day of the token's last use, in UTC.
 const LAST_USED_LABEL: &str = "kubernetes.io/legacy-token-last-used";
-/// The label of a token's Secret that makes the token invalid for as long as the label is set.
+/// A label of a token's Secret. The token is invalid while this label is set.
 const INVALID_SINCE_LABEL: &str = "kubernetes.io/legacy-token-invalid-since";
 
-/// Creates and signs a legacy token for the ServiceAccount `account`. `secret` is the name of the
-/// Secret, in the same namespace, that will store the token.
+/// Creates and signs a legacy token for the ServiceAccount `account`. `secret` names the Secret
+/// that will store the token. This Secret is in the same namespace.
 pub fn issue(pki: &Pki, account: &ServiceAccount, secret: &str) -> Result<String, PkiError> {
     let account = &account.metadata;
     let [namespace, name, uid] = [&account.namespace, &account.name, &account.uid]
@@ -57,8 +57,8 @@ pub(super) struct Claims {
     sub: String,
 }
 
-/// The Secrets whose token was used and whose label [`LAST_USED_LABEL`] must be updated. Each
-/// Secret is identified by its URL path and its UID.
+/// The Secrets that need an update of the label [`LAST_USED_LABEL`], because their token was used.
+/// Each Secret is identified by its URL path and its UID.
 #[derive(Default)]
 pub(super) struct UnrecordedTokenUses {
     secrets: Mutex<BTreeSet<(String, String)>>,
@@ -67,7 +67,7 @@ pub(super) struct UnrecordedTokenUses {
 
 impl Authenticator {
     /// Returns the user of a legacy token, or `None` if the token is no longer valid. `claims` are
-    /// the token's claims, whose signature the caller has verified.
+    /// the token's claims. The caller has verified their signature.
     pub(super) fn authenticate_secret_token(
         &self,
         token: &str,
@@ -99,8 +99,8 @@ impl Authenticator {
         meta::label(&secret, INVALID_SINCE_LABEL).is_none_or(str::is_empty).then_some(user)
     }
 
-    /// Runs forever, and writes today's date into the last-used label of each Secret whose token
-    /// was used. If a write fails, it is repeated when the token is used again.
+    /// Writes today's date into the last-used label of each Secret whose token was used. Runs
+    /// forever. A failed write is repeated when the token is used again.
     pub(crate) async fn record_last_use_of_tokens(&self, client: kube::Client) {
         loop {
             self.token_uses.added.notified().await;
@@ -133,7 +133,7 @@ fn utc_date(now: Timestamp) -> Date {
 }
 
 /// Whether the last-used label of a Secret must be updated. Tomorrow's date also counts as up to
-/// date, because otherwise masters whose clocks differ would undo each other's writes.
+/// date. Otherwise, masters with different clocks would undo each other's writes.
 fn is_last_used_label_outdated(label: Option<&str>, today: Date) -> bool {
     let labelled: Option<Date> = label.and_then(|label| label.parse().ok());
     labelled != Some(today) && labelled != today.tomorrow().ok()

@@ -1,8 +1,8 @@
 //! Verifies ServiceAccount tokens.
 //!
 //! The signature of a token is verified only once. The token's claims are then cached, with the
-//! token's digest as the key. The expiration time, the ServiceAccount and the object that the token
-//! is bound to are checked for every request.
+//! token's digest as the key. Three things are checked for every request: the expiration time, the
+//! ServiceAccount and the token's bound object.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -21,16 +21,16 @@ use crate::stored::Objects;
 /// removed.
 const CACHE_SIZE: usize = 4096;
 
-/// How long a token remains valid after the `deletionTimestamp` of its ServiceAccount or bound
-/// object, if that object is still stored.
+/// A token remains valid for this long after the `deletionTimestamp` of its ServiceAccount or bound
+/// object. This applies only while that object is still stored.
 const DELETION_LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
-/// The tolerated clock difference between the master that issues a token and the master that
-/// verifies it.
+/// The tolerated clock difference between two masters, if one issues a token and the other verifies
+/// it.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 
-/// The JWT claims of a ServiceAccount token, which either comes from a TokenRequest or is a legacy
-/// token in a Secret.
+/// The JWT claims of a ServiceAccount token. The token either comes from a TokenRequest, or is a
+/// legacy token in a Secret.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub(super) enum Token {
@@ -77,8 +77,8 @@ struct Ref {
 pub(super) struct VerifiedTokens(Mutex<HashMap<[u8; 32], Arc<Token>>>);
 
 impl Authenticator {
-    /// Returns the user of a ServiceAccount token, and the entries of `audiences` for which the
-    /// token is valid. Returns `None` if the token is not valid for any of them.
+    /// Returns the user of a ServiceAccount token. Also returns the entries of `audiences` that the
+    /// token is valid for. Returns `None` if there is no such entry.
     pub(super) fn authenticate_service_account(
         &self,
         token: &str,
@@ -139,7 +139,7 @@ pub(crate) fn service_account_user(namespace: &str, name: &str, uid: &str) -> Us
 }
 
 /// Returns the user that a token's claims describe. Returns `None` if the claims are not valid at
-/// the time `now`, or if the ServiceAccount or a bound object no longer exists.
+/// the time `now`. Also returns `None` if the ServiceAccount or a bound object no longer exists.
 fn user_from_valid_claims(
     claims: &Claims,
     issuer: &str,

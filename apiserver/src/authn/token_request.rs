@@ -12,8 +12,8 @@ const GROUP: &str = "authentication.k8s.io";
 const DEFAULT_LIFETIME_SECONDS: i64 = 3600;
 const MIN_LIFETIME_SECONDS: i64 = 600;
 const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
-/// The lifetime that the ServiceAccount admission plug-in requests for the token that it mounts
-/// into pods. The API server recognizes such a token by this unusual value.
+/// The ServiceAccount admission plug-in requests this lifetime for the token that it mounts into
+/// pods. The API server recognizes such a token by this unusual value.
 const MOUNTED_LIFETIME_SECONDS: i64 = 3607;
 /// The real lifetime of a token that is mounted into a pod: one year, because some applications
 /// read the token only once. The node requests a lifetime of about one hour. The response reports

@@ -1,5 +1,5 @@
-//! Handles TokenReview, with which other servers check a token, and SelfSubjectReview, with which a
-//! client finds out its own user.
+//! Handles TokenReview and SelfSubjectReview. Other servers use a TokenReview to check a token. A
+//! client uses a SelfSubjectReview to find out its own user.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items};

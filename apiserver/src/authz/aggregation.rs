@@ -1,5 +1,5 @@
-//! ClusterRole aggregation: copies rules into each aggregated ClusterRole from the ClusterRoles
-//! that its `aggregationRule` selects.
+//! ClusterRole aggregation. The `aggregationRule` of an aggregated ClusterRole selects other
+//! ClusterRoles. This module copies their rules into the aggregated role.
 //!
 //! [`Policy::plan_aggregation`](super::rbac::Policy) decides what to write. This file waits for
 //! changes of ClusterRoles and performs the writes. Each write changes a role and so triggers
@@ -22,8 +22,8 @@ use super::policy_cache::PolicyCache;
 /// How long to wait before a failed write of aggregated rules is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Waits until every aggregated ClusterRole has the rules of the roles that it selects, so that
-/// aggregation has nothing left to write. Stops waiting after `limit`.
+/// Waits until aggregation has nothing left to write. Every aggregated ClusterRole then has the
+/// rules of the roles that it selects. Stops waiting after `limit`.
 pub async fn settled(policy_cache: &PolicyCache, limit: Duration) {
     let mut changes = policy_cache.role_changes();
     let up_to_date = async {

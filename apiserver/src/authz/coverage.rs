@@ -19,8 +19,8 @@ const MAX_STEPS: usize = 5_000_000;
 /// missing permissions. This is the maximum number of entries for one rule.
 const MAX_REPORTED_PARTS: usize = 100;
 
-/// A subset of the RBAC rules that a user already has, as a sorted list of indexes into the slice
-/// of all these rules.
+/// A subset of the RBAC rules that a user already has. It is a sorted list of indexes into the
+/// slice of all these rules.
 type RuleIndexes = Vec<usize>;
 
 /// Returns the permissions in the rules `requested` that the rules `owned` do not cover. The result
@@ -47,18 +47,18 @@ struct OwnedRulesIndex<'a> {
     url_prefix_lengths: BTreeSet<usize>,
 }
 
-/// One list in an RBAC rule that a user wants to grant, such as the rule's verbs. The values are
-/// put into groups (classes). Two values are in the same group if exactly the same existing rules
-/// of the user allow them.
+/// A user wants to grant an RBAC rule. This is one list of that rule, such as its verbs, divided
+/// into groups (classes) of values. Two values are in the same group if the user's existing rules
+/// that allow them are exactly the same.
 struct ValuesGroupedByAllowingRules<'a> {
     /// The user's existing RBAC rules that allow every value of this list, for example with `*`.
     wildcard_rules: &'a [usize],
     classes: Vec<ValuesAllowedBySameRules>,
 }
 
-/// A group of values, such as verbs, from an RBAC rule that a user wants to grant. Exactly the same
-/// existing rules of the user allow each of these values. `rules` lists those rules, except for the
-/// wildcard rules, which allow every value.
+/// A user wants to grant an RBAC rule. This is a group of values from that rule, such as verbs. The
+/// user's existing rules that allow a value are the same for every value of the group. `rules`
+/// lists those rules. It leaves out the wildcard rules, which allow every value.
 struct ValuesAllowedBySameRules {
     values: Vec<String>,
     rules: RuleIndexes,
@@ -160,9 +160,9 @@ impl<'a> OwnedRulesIndex<'a> {
 }
 
 impl<'a> ValuesGroupedByAllowingRules<'a> {
-    /// Groups `values`, such as verbs, by which of the user's existing RBAC rules allow them. Use
-    /// it for lists in which `*` allows every value. `allowed_by` returns the rules that allow a
-    /// value without using `*`.
+    /// Groups `values`, such as verbs. Values share a group if the same existing RBAC rules of the
+    /// user allow them. Use this function for lists where `*` allows every value. `allowed_by`
+    /// returns the rules that allow a value without using `*`.
     fn with_star_wildcard(
         values: &[String],
         owned: &'a HashMap<&str, RuleIndexes>,
@@ -244,9 +244,8 @@ fn find_missing_permissions<const N: usize>(
         });
         *steps_left = steps_left.saturating_sub(steps_used);
         if !allowed || *steps_left == 0 {
-            // Subtract a large amount from the remaining comparisons for each missing permission.
-            // This limits the number of missing permissions that are reported to
-            // `MAX_REPORTED_PARTS`.
+            // For each missing permission, subtract a large amount from the remaining comparisons.
+            // At most `MAX_REPORTED_PARTS` missing permissions are thus reported.
             *steps_left = steps_left.saturating_sub(MAX_STEPS / MAX_REPORTED_PARTS);
             missing(std::array::from_fn(|list| lists[list].classes[current[list]].values.clone()));
         }

@@ -21,9 +21,9 @@ use crate::request::user::UserInfo;
 
 const SUBRESOURCE: &str = "gateway";
 
-/// Recognizes the requests with which the gateway and the mesh list or watch Secrets, ConfigMaps
-/// and their own pods. Changes such a request into a request for the subresource `gateway`. That
-/// subresource shows only the objects that the gateway or the mesh needs.
+/// Changes some requests of the gateway and the mesh into requests for the subresource `gateway`.
+/// This applies when they list or watch Secrets, ConfigMaps and their own pods. The subresource
+/// shows only the objects that the gateway or the mesh needs.
 pub(crate) fn rewrite_request_to_gateway_subresource(
     user: &UserInfo,
     info: &mut RequestInfo,
@@ -47,8 +47,8 @@ pub(crate) fn rewrite_request_to_gateway_subresource(
     }
 }
 
-/// Returns the reason why the gateway or the mesh is denied an access to Secrets, regardless of its
-/// RBAC roles. Returns `None` for all other accesses.
+/// The gateway and the mesh are denied some accesses to Secrets, regardless of their RBAC roles.
+/// Returns the reason for such a denial, or `None` for all other accesses.
 ///
 /// This check is needed because the gateway's RBAC role can be too wide. Older releases of Skiff
 /// gave the role more permissions, and a master of such a release adds them again. A newer master

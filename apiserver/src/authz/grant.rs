@@ -1,9 +1,8 @@
-//! Repeats the authorization of a node's watch of a Secret or ConfigMap before each change is sent
-//! to the node.
+//! Authorizes a node's watch of a Secret or ConfigMap again before each change is sent to the node.
 //!
 //! All other watches are authorized only once, as in Kubernetes. But a node may read a Secret only
-//! while it runs a pod that uses the Secret. If an attacker on the node has stolen the Secret and
-//! the Secret is then replaced, the open watch must not deliver the new value.
+//! while it runs a pod that uses the Secret. Suppose that an attacker on the node steals the
+//! Secret, and the Secret is then replaced. The open watch must not deliver the new value.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! The group `system:masters` may do everything. The Node authorizer ([`node`]) decides for nodes,
 //! and RBAC ([`rbac`]) decides for all users. A request is allowed if either of them allows it.
 //!
-//! Decisions use only data in memory. [`policy_cache`] watches the store, and keeps the roles, the
+//! Decisions use only data in memory. [`policy_cache`] watches the store. It keeps the roles, the
 //! bindings and the objects that each node's pods refer to. This cache lags slightly behind the
 //! store. So before [`Authorizer::authorize`] denies a request, it waits until the cache contains
 //! all committed writes. A client that has seen a new role can therefore use it at once.
@@ -27,8 +27,8 @@ use policy_cache::PolicyCache;
 
 pub use crate::compat::authz::*;
 
-/// The maximum time to wait for the RBAC cache to catch up with the store before a request is
-/// denied.
+/// Before a request is denied, the server waits at most this long for the RBAC cache to catch up
+/// with the store.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Describes an access that must be authorized: who wants to perform which verb on which resource

@@ -48,17 +48,16 @@ struct PodReferences {
 #[derive(Debug, Default)]
 pub struct NodeGraph {
     pods: HashMap<(String, String), PodReferences>,
-    /// For each pair of a node and an object, the number of pods on the node that refer to the
-    /// object.
+    /// Counts how many pods on a node refer to an object. The key is the node and the object.
     reference_counts: HashMap<(String, ObjectKey), usize>,
     /// Maps the namespace and name of each PersistentVolumeClaim to the volume name in its spec.
     volume_of_claim: HashMap<(String, String), String>,
     /// Maps the name of each PersistentVolume to its claim and to the Secrets that its CSI driver
     /// needs.
     secrets_of_volume: HashMap<String, VolumeSecrets>,
-    /// Maps the name of each PersistentVolume from Skiff's built-in provisioners to the node that
-    /// stores its files, if there is one. Every agent may read these PersistentVolumes, because an
-    /// agent needs them to check the requests about volumes that it receives.
+    /// Maps a PersistentVolume's name to the node that stores its files, if there is one. The map
+    /// covers the volumes from Skiff's built-in provisioners. Every agent may read these
+    /// PersistentVolumes, because it needs them to check incoming requests about volumes.
     built_in_volume_homes: HashMap<String, Option<String>>,
 }
 
@@ -73,8 +72,9 @@ struct VolumeSecrets {
 }
 
 impl NodeGraph {
-    /// Updates the record of which objects each node may read, after a pod, a PersistentVolumeClaim
-    /// or a PersistentVolume has changed. `object` is `None` if the object was deleted.
+    /// Updates the record of the objects that each node may read. Call it after a pod, a
+    /// PersistentVolumeClaim or a PersistentVolume has changed. `object` is `None` if the object
+    /// was deleted.
     pub fn apply(&mut self, resource: &str, namespace: &str, name: &str, object: Option<&Value>) {
         let key = (namespace.to_owned(), name.to_owned());
         match resource {

@@ -1,5 +1,5 @@
-//! An in-memory cache of the data that authorization needs: RBAC roles and bindings, and the
-//! objects that each node's pods refer to. A watch keeps the cache up to date.
+//! An in-memory cache of the data that authorization needs. It contains the RBAC roles and
+//! bindings, and the objects that each node's pods refer to. A watch keeps the cache up to date.
 //!
 //! One watch covers the whole store, not only the relevant keys. So the cache knows exactly which
 //! revision it has reached, and [`PolicyCache::catch_up`] can wait for a given revision. For an
@@ -84,7 +84,7 @@ fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     object::decode_top_level_fields(&entry.value, &wanted).ok()
 }
 
-/// Caches the RBAC roles and bindings and the objects that pods refer to, and tracks the store
+/// Caches the RBAC roles and bindings, and the objects that pods refer to. Also tracks the store
 /// revision that the cache has reached.
 pub struct PolicyCache {
     store: Store,

@@ -112,7 +112,7 @@ impl RoleRef {
     }
 }
 
-/// A user or group to which a binding grants its role. A ServiceAccount is represented by its user
+/// A user or group that gets the role of a binding. A ServiceAccount is represented by its user
 /// name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum RoleBindingSubject {

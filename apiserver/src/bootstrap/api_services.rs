@@ -1,5 +1,5 @@
-//! Creates an APIService for every API group version that the server serves, and deletes the
-//! APIServices of versions that it no longer serves.
+//! Creates an APIService for every API group version that the server serves. Deletes the
+//! APIServices of versions that the server no longer serves.
 
 use std::collections::HashSet;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use skiff_client::chain;
 use skiff_store::Store;
 
-/// The delay before the first retry, if a starting master cannot write one of the cluster's initial
-/// objects. The delay doubles after each further failure.
+/// A starting master may fail to write one of the cluster's initial objects. This is the delay
+/// before the first retry. The delay doubles after each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum delay before a rejected write is retried.
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);

@@ -1,8 +1,8 @@
 //! Installs the CRDs and class objects that are bundled with the Skiff binary.
 //!
 //! These objects are written directly to the store, not through the API. Validating their schemas
-//! and rules would take longer than the rest of the start, and an admission webhook that is down
-//! could reject them. Instead, the tests of the crate that provides the objects validate them.
+//! and rules would take longer than the rest of the start. Also, an admission webhook that is down
+//! could reject them. Instead, they are validated by the tests of the crate that provides them.
 //!
 //! As a field manager, Skiff owns only its own annotation. So a user can install another release of
 //! a CRD with server-side apply, and gets no conflict. An upgrade of Skiff replaces only the
@@ -104,9 +104,9 @@ fn plan_install_transaction(
     Ok((txn, keys))
 }
 
-/// Skiff installs some objects itself, such as CRDs. Returns whether the stored object `observed`
-/// was installed by another release of Skiff, and nobody has changed its spec since then. `hash` is
-/// the hash of this release's version of the object.
+/// Returns whether the stored object `observed` comes from another release of Skiff, and its spec
+/// is unchanged since then. This concerns the objects that Skiff installs itself, such as CRDs.
+/// `hash` is the hash of this release's version of the object.
 fn is_outdated_bundled_object(observed: &Value, hash: &str) -> bool {
     preinstalled_content_hash(observed).is_some_and(|installed| installed != hash)
 }
@@ -130,8 +130,8 @@ fn set_bundled_metadata(desired: &mut Value, observed: Option<&Value>, hash: &st
             "creationTimestamp": created,
             "labels": {BOOTSTRAPPING_LABEL: "skiff"},
             // Add an entry to `managedFields`. If the list were empty, the first server-side apply
-            // would treat all existing fields as owned by another field manager, and changing them
-            // would cause conflicts.
+            // would treat all existing fields as owned by another field manager. Changing these
+            // fields would then cause conflicts.
             "managedFields": [{
                 "manager": "skiff", "operation": "Update", "time": now,
                 "apiVersion": desired["apiVersion"], "fieldsType": "FieldsV1",

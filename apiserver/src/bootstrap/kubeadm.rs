@@ -38,7 +38,7 @@ const KUBEADM_TOKEN_GROUP: &str = "system:bootstrappers:kubeadm:default-node-tok
 const PUBLIC_CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/kube-public/configmaps";
 const CLUSTER_INFO: &str = "cluster-info";
 const SIGNATURE_KEY_PREFIX: &str = "jws-kubeconfig-";
-/// The label that shows that Skiff created the ConfigMap `cluster-info`. Without this label, the
+/// This label shows that Skiff created the ConfigMap `cluster-info`. Without the label, the
 /// ConfigMap belongs to the administrator, and Skiff only updates its signatures.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 

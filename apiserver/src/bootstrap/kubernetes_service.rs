@@ -22,9 +22,9 @@ const KEYS: [&str; 3] = [
 /// The delay before a failed write is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Writes the Service `default/kubernetes` and its endpoints, and writes them again whenever these
-/// objects or the health of the masters change. Also hands over the leadership if this master's
-/// clock jumps away from the other masters' clocks.
+/// Writes the Service `default/kubernetes` and its endpoints. Writes them again whenever these
+/// objects change or the health of the masters changes. Also hands over the leadership if this
+/// master's clock jumps away from the other masters' clocks.
 pub(crate) async fn maintain_kubernetes_service(
     masters: &Masters,
     config: &Config,
@@ -39,7 +39,7 @@ pub(crate) async fn maintain_kubernetes_service(
 async fn publish_healthy_masters(masters: &Masters, config: &Config, client: Client) {
     loop {
         // Read the store's revision before writing the Service. The wait below starts from this
-        // revision, so it also notices a change that happens while the Service is being written.
+        // revision, so it also notices a change during the write.
         let seen = masters.store.revision();
         let healthy = masters.healthy_addresses().await;
         let endpoints = masters.as_endpoints(&healthy);

@@ -9,8 +9,8 @@
 //! These objects are written through the API. An object is only written if it differs from the
 //! desired object, so a restart writes nothing unless the server's address has changed.
 //!
-//! A rejected write neither stops nor delays the start of a master (see `attempt`), because the
-//! administrator can only remove the cause while the master serves requests.
+//! A rejected write neither stops nor delays the start of a master (see `attempt`). The reason is
+//! that the administrator can remove the cause only while the master serves requests.
 
 mod api_services;
 pub(crate) mod attempt;
@@ -154,8 +154,8 @@ pub(crate) async fn ensure_kubernetes_service(
     apply_all_objects(client, desired_kubernetes_service_objects(config, masters)).await
 }
 
-/// Returns the Service `default/kubernetes`, through which pods reach the masters, with its
-/// Endpoints and EndpointSlice. The endpoints include only the masters that have the same port and
+/// Returns the Service `default/kubernetes`, its Endpoints and its EndpointSlice. Pods reach the
+/// masters through this Service. The endpoints include only the masters that have the same port and
 /// IP family as the first master.
 fn desired_kubernetes_service_objects(
     config: &Config,
@@ -220,8 +220,8 @@ fn desired_service_cidr(config: &Config) -> DesiredObject {
     }
 }
 
-/// Returns the Service `kube-system/kube-dns`. This Service reserves the cluster IP at which every
-/// node answers DNS queries.
+/// Returns the Service `kube-system/kube-dns`. This Service reserves a cluster IP. Every node
+/// answers DNS queries at that address.
 fn desired_dns_service(config: &Config) -> DesiredObject {
     DesiredObject::new(
         "/api/v1/namespaces/kube-system/services",

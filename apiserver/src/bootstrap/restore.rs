@@ -20,12 +20,12 @@ use crate::stored::object_keys;
 /// The delay before a deleted object is restored.
 ///
 /// Clients need this time to notice the deletion. `kubectl delete` waits forever if the name is in
-/// use again before its watch begins, and `kubectl replace --force` checks only once a second.
+/// use again before its watch begins. `kubectl replace --force` checks only once a second.
 const RESTORE_DELAY: Duration = Duration::from_secs(2);
 
-/// Restores the bundled CRDs, the APIService of the metrics and the namespace of the nodes' Leases
-/// whenever they are deleted. `bundle` returns the bundled objects, and `keys` are the store keys
-/// of the CRDs among them.
+/// Restores these objects whenever they are deleted: the bundled CRDs, the APIService of the
+/// metrics, and the namespace of the nodes' Leases. `bundle` returns the bundled objects. `keys`
+/// are the store keys of the CRDs among them.
 pub(crate) async fn restore_deleted_objects(
     registry: Arc<ObjectRegistry>,
     bundle: fn() -> Vec<Vec<String>>,

@@ -2,7 +2,7 @@
 //! are two formats: one document for each group and version, and a single aggregated document.
 //!
 //! Skiff serves some versions that Kubernetes has dropped, but does not advertise them. Otherwise a
-//! client that looks up a kind by its name would find the kind several times, and a client that
+//! client would find a kind several times when it looks up the kind by name. Also, a client that
 //! processes all objects would process some objects twice.
 //!
 //! - In all documents, the resources of a dropped version have no verbs. `kubectl api-resources`,
@@ -36,10 +36,10 @@ pub const KUBERNETES_VERSION: &str = "v1.35.0";
 
 pub(crate) struct Discovery {
     kinds: Arc<KindRegistry>,
-    /// The cached aggregated document of all groups except the core group, together with the
-    /// catalogue from which the document was built.
+    /// The cached aggregated document of all groups except the core group. It is stored with the
+    /// catalogue that was used to build it.
     groups_cache: Mutex<Option<(Arc<Catalogue>, Arc<AggregatedDocument>)>>,
-    /// The response to `/api` in the aggregated discovery format, which lists all versions and
+    /// The response to `/api` in the aggregated discovery format. It lists all versions and
     /// resources of the core API group in one document.
     core_group: AggregatedDocument,
     server_address: String,

@@ -31,8 +31,7 @@ use crate::request::info::param;
 use crate::request::negotiate::accepts_gzip;
 use crate::request::response::json_response;
 
-/// The size in bytes of the chunks in which a document is decompressed for a client that does not
-/// accept gzip.
+/// If a client does not accept gzip, a document is decompressed in chunks of this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -129,10 +128,10 @@ impl OpenApiDocuments {
         }
         let documents = self.clone();
         let hash = hash.to_owned();
-        // Generating an OpenAPI document takes too long for a thread that serves other requests, so
-        // it runs in a blocking task. The task continues even if the client disconnects. So the
-        // task must own the guard of `self.generating`, the lock that allows only one such task at
-        // a time.
+        // Generate the OpenAPI document in a blocking task, because it takes too long for a thread
+        // that serves other requests. The task continues even if the client disconnects. So the
+        // task must own the guard of `self.generating`. That lock allows only one such task at a
+        // time.
         let generated = spawn_blocking(Work::Request, "the OpenAPI document", move || {
             let generated = document.generate(&catalogue);
             skiff_malloc::trim();

@@ -1,5 +1,5 @@
-//! Serves the resource metrics API (`metrics.k8s.io`), which reports the CPU and memory usage of
-//! nodes and pods to `kubectl top` and to autoscalers.
+//! Serves the resource metrics API (`metrics.k8s.io`). This API reports the CPU and memory usage of
+//! nodes and pods. `kubectl top` and autoscalers use it.
 //!
 //! Nothing is stored or measured in advance. For each request, the API server queries the agents of
 //! the relevant nodes concurrently, and converts their statistics summaries. As in metrics-server,
@@ -170,8 +170,8 @@ fn common_metrics_fields(kind: &str, object: &Value, stats: &Value) -> Value {
         "apiVersion": format!("{GROUP}/{VERSION}"),
         "metadata": metadata,
         "timestamp": measured_at,
-        // `window` is the length of time over which the CPU usage was measured. Agents of earlier
-        // releases do not report it, so use a default.
+        // The CPU usage was measured over a period of the length `window`. Agents of earlier
+        // releases do not report this length, so use a default.
         "window": stats["window"].as_str().unwrap_or("1s"),
     })
 }

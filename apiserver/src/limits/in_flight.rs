@@ -46,7 +46,7 @@ pub(crate) struct ReadWriteAndBodyLimits {
     pub(crate) bodies: Arc<CapacityPool>,
 }
 
-/// A limited capacity, such as a number of requests or bytes, that requests reserve parts of. Each
+/// A limited capacity, such as a number of requests or bytes. Requests reserve parts of it. Each
 /// user has a smaller limit within the total limit.
 pub(crate) struct CapacityPool {
     limit: usize,
@@ -110,14 +110,15 @@ pub(crate) fn is_system_user(user: &UserInfo) -> bool {
 }
 
 impl CapacityPool {
-    /// Creates a pool with a total capacity of `limit`, of which one user may reserve at most
+    /// Creates a pool with a total capacity of `limit`. One user may reserve at most
     /// `per_user_limit`.
     pub(crate) fn new(limit: usize, per_user_limit: usize) -> Arc<Self> {
         Arc::new(Self { limit, per_user_limit, usage: Mutex::default() })
     }
 
-    /// Creates a permit with which a request of `user` can reserve a part of this pool, such as a
-    /// number of bytes. The permit reserves nothing until [`Permit::try_reserve`] is called.
+    /// Creates an empty permit for a request of `user`. The request can use it to reserve a part of
+    /// this pool, such as a number of bytes. The permit reserves nothing until
+    /// [`Permit::try_reserve`] is called.
     pub(crate) fn new_permit_without_reservation(self: &Arc<Self>, user: &UserInfo) -> Permit {
         Permit { pool: Arc::clone(self), user: user.name.clone(), count: 0 }
     }

@@ -33,10 +33,10 @@ const MIN_DEFAULT_QUOTA_BYTES: u64 = 64 << 20;
 /// watch history and lists contain copies.
 const MEMORY_TO_QUOTA_RATIO: u64 = 8;
 
-/// The store key whose value is the store's size limit for masters without `--store-quota`. The key
-/// is written when the store reaches half of the default limit, or when a new cluster's first
-/// master has little memory. It cannot collide with an object's key, because no API group begins
-/// with `~`.
+/// This store key contains the store's size limit for masters without `--store-quota`. The key is
+/// written when the store reaches half of the default limit. It is also written when a new
+/// cluster's first master has little memory. It cannot collide with an object's key, because no API
+/// group begins with `~`.
 const RECORDED_QUOTA_KEY: &str = "/~store/quota";
 
 /// An update that grows the store by at most this many bytes counts as small. A small update is
@@ -83,15 +83,15 @@ impl StoreQuota {
         Self { store, configured, default: DEFAULT_QUOTA_BYTES, memory_bytes }
     }
 
-    /// Returns the store's quota in bytes. A store that grew large without a quota gets a quota of
-    /// one and a half times its size, so that it has room to grow.
+    /// Returns the store's quota in bytes. A store may have grown large without a quota. Its quota
+    /// is then one and a half times its size, so that it has room to grow.
     pub(crate) fn quota_bytes(&self) -> u64 {
         let default_quota = || self.default.max(self.store.bytes() / 2 * 3);
         self.configured.or_else(|| self.recorded_default_quota()).unwrap_or_else(default_quota)
     }
 
-    /// Returns the store's size limit in bytes for masters without `--store-quota`, if a master has
-    /// saved such a limit in the store.
+    /// Returns the size limit in bytes that a master has saved in the store, if any. The limit
+    /// applies to masters without `--store-quota`.
     pub(crate) fn recorded_default_quota(&self) -> Option<u64> {
         serde_json::from_slice(&self.store.snapshot().get(RECORDED_QUOTA_KEY)?.value).ok()
     }

@@ -78,15 +78,15 @@ impl Stamp {
         self.revision
     }
 
-    /// Whether the two masters that `self` and `other` describe belong to the same cluster and the
-    /// same Raft group, so that they have the same data.
+    /// Whether the masters `self` and `other` belong to the same cluster and the same Raft group.
+    /// If so, they have the same data.
     pub fn shares_store_with(&self, other: &Self) -> bool {
         self.cluster == other.cluster && self.group == other.group
     }
 
-    /// Whether the store that `self` describes has replaced the store that `other` describes. This
-    /// happens after a backup is restored, or when a new Raft group is forced. Both operations
-    /// create a new Raft group in the same cluster, and move the revision far ahead.
+    /// Whether the store of `self` has replaced the store of `other`. This happens after a backup
+    /// is restored, or when a new Raft group is forced. Both operations create a new Raft group in
+    /// the same cluster, and move the revision far ahead.
     pub fn replaces(&self, other: &Self) -> bool {
         let is_new_group = self.group != other.group && self.group != 0;
         self.cluster == other.cluster && is_new_group && self.revision > other.revision

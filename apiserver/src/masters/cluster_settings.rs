@@ -21,8 +21,8 @@ use crate::stored::object_keys;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Writes the cluster-wide settings that nodes need, such as the masters' addresses, to a
-/// ConfigMap. Writes them again whenever the masters change, or the ConfigMap or its RBAC objects
-/// change. This function never returns.
+/// ConfigMap. Writes them again after each change of the masters, the ConfigMap or its RBAC
+/// objects. This function never returns.
 pub(crate) async fn keep_cluster_settings_published(
     masters: &Masters,
     settings: &ClusterSettings,
@@ -63,8 +63,7 @@ pub fn stored(store: &Store) -> Option<ClusterSettings> {
         .and_then(|config_map| ClusterSettings::parse(&config_map));
     if let Err(error) = &parsed {
         // The agent also logs a warning if it cannot parse the cluster's settings. Use the agent's
-        // log target here, so that a log filter from an earlier release matches this warning as
-        // well as the agent's.
+        // log target here, so that a log filter from an earlier release matches both warnings.
         warn!(
             target: "skiff_agent::cluster_settings",
             error = chain(error),

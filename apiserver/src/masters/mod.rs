@@ -8,8 +8,8 @@
 //! and a cluster with a single master needs no check.
 //!
 //! The response reveals two further problems. Its `Date` header shows whether the master's clock is
-//! behind, in which case the master refuses the new tokens of the other masters. Its `Stamp` shows
-//! whether a master at a member's address was newly bootstrapped or was restored from a backup.
+//! behind. Such a master refuses the new tokens of the other masters. Its `Stamp` shows whether a
+//! master at a member's address was newly bootstrapped or was restored from a backup.
 
 pub mod cluster_id;
 pub mod cluster_settings;
@@ -31,13 +31,13 @@ use tokio::time::{Instant, sleep, timeout};
 use self::cluster_id::Stamp;
 use crate::pki::Pki;
 
-/// The URL path to which a new master sends its request to join.
+/// A new master sends its join request to this URL path.
 pub const JOIN_PATH: &str = "/skiff/v1/join";
-/// The URL path at which a master serves only its own report about its disk and its backups.
+/// At this URL path, a master serves only its own report about its disk and its backups.
 pub(crate) const OWN_REPORT_PATH: &str = "/skiff/v1/masters/self";
 
-/// The prefix of the store keys under which masters register on etcd. The rest of a key is the
-/// master's address, and the value is the master's id.
+/// On etcd, masters register under store keys with this prefix. The rest of a key is the master's
+/// address, and the value is the master's id.
 const REGISTRATION_PREFIX: &str = "/~store/masters/";
 
 /// The pause between two health checks, and before a failed operation is tried again.
@@ -177,8 +177,8 @@ impl Masters {
         join_all(Vec::from_iter(addresses.iter().map(|address| self.check_master(*address)))).await
     }
 
-    /// Checks the health of one master. Returns the number of seconds by which that master's clock
-    /// is ahead of the local clock, or `None` if the master is not ready.
+    /// Checks the health of one master. Returns how many seconds that master's clock is ahead of
+    /// the local clock. Returns `None` if the master is not ready.
     async fn check_master(&self, master: SocketAddr) -> Option<i64> {
         if master == self.local_address {
             return Some(0);
@@ -253,8 +253,8 @@ impl Masters {
         }
     }
 
-    /// If the store is etcd, writes this master's address into the list of masters there, and
-    /// writes it again if it is deleted.
+    /// If the store is etcd, writes this master's address into etcd's list of masters. Writes the
+    /// address again after a deletion.
     ///
     /// If another master overwrites the entry, it is not written again. Otherwise two masters with
     /// the same address would overwrite each other's entry forever.
@@ -281,7 +281,7 @@ impl Masters {
     }
 }
 
-/// Returns the masters that are ready, and whose clock is not too far behind the median clock.
+/// Returns the ready masters. A master is left out if its clock is too far behind the median clock.
 ///
 /// There is one exception: if this master is the Raft leader and finds no other ready master, all
 /// masters are returned. The others must be running, because they keep this master as their leader.

@@ -40,14 +40,14 @@ pub(crate) struct HealthState {
 }
 
 /// The readiness check tests the store by reading from it. This type records when such a read last
-/// succeeded, or since when the reads have been failing.
+/// succeeded, or when the reads began to fail.
 #[derive(Debug, Clone, Copy)]
 enum LastStoreRead {
     SucceededAt(Instant),
     FailingSince(Instant, Revision),
 }
 
-/// The facts about the server from which the results of the readiness checks are computed.
+/// The facts about the server that decide the results of the readiness checks.
 #[derive(Debug, Clone, Copy)]
 struct ReadinessInputs {
     has_leader: bool,
@@ -95,8 +95,8 @@ impl HealthState {
         };
         let has_leader = registry.store.leadership().borrow().leader.is_some();
         let read = masters::can_read_from_store(&registry.store);
-        // A master that is still starting skips the read and reports at once that it is not ready,
-        // so that clients can try another master.
+        // A master that is still starting skips the read, and reports at once that it is not ready.
+        // Clients can then try another master.
         let bootstrapped = self.bootstrapped.load(Ordering::Acquire);
         let needs_read = checks_readiness && has_leader && bootstrapped;
         let can_read = needs_read && self.can_read(registry.store.revision(), read).await;

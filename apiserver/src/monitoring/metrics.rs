@@ -190,8 +190,8 @@ impl Metrics {
     }
 }
 
-/// Copies the request durations in the metrics text `page`, and gives the copies the name of the
-/// SLI (service level indicator) metric, which Prometheus' availability rules read. Unlike in
+/// Copies the request durations in the metrics text `page`. The copies get the name of the SLI
+/// (service level indicator) metric. Prometheus' availability rules read that metric. Unlike in
 /// Kubernetes, these durations include the time spent in webhooks.
 fn copy_durations_as_service_level_metric(page: &str) -> String {
     let lines = page.split_inclusive('\n').filter(|line| line.contains(REQUEST_DURATION_METRIC));

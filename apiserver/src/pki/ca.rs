@@ -1,12 +1,12 @@
-//! The cluster's certificate authority (CA). The CA is created once, and issues the certificates of
-//! servers and clients, which are called leaf certificates.
+//! The cluster's certificate authority (CA). The CA is created once. It issues leaf certificates,
+//! which are the certificates of servers and clients.
 //!
 //! Keys are ECDSA P-256. The CA's key and name are never replaced, because nodes and kubeconfigs
 //! trust them. So it is an error if `ca.crt` or `ca.key` is damaged or missing.
 //!
 //! The CA's certificate is valid for ten years. If Skiff starts in the last third of this time, it
-//! appends a renewed certificate to `ca.crt`, because some clients check the dates of a root
-//! certificate. The first certificate is kept, because join tokens contain its hash.
+//! appends a renewed certificate to `ca.crt`. This is needed because some clients check the dates
+//! of a root certificate. The first certificate is kept, because join tokens contain its hash.
 //!
 //! Left out: intermediate CAs and revocation lists. Leaf certificates are short-lived, and access
 //! is revoked by authorization.
@@ -37,7 +37,7 @@ const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// The prefix of the common name of every cluster CA that Skiff generates.
 const NAME_PREFIX: &str = "skiff-ca@";
 /// A leaf certificate becomes valid this long before it is issued. So the certificate also works on
-/// machines whose clock is behind, and after a clock that was ahead is corrected.
+/// machines whose clock is behind. It also works after the correction of a clock that was ahead.
 const BACKDATE: Duration = DAY;
 /// A short-lived certificate becomes valid this long before it is issued, in case a clock is
 /// behind.
@@ -70,7 +70,7 @@ pub struct Leaf {
     pub organizations: Vec<String>,
     /// DNS names of a server, sorted.
     pub dns_names: Vec<String>,
-    /// The IP addresses for which a TLS server certificate is valid, sorted. The list is empty in a
+    /// The sorted IP addresses that a TLS server certificate is valid for. The list is empty in a
     /// client certificate.
     pub addresses: Vec<IpAddr>,
     /// Whether the certificate is for a TLS server or for a TLS client.
@@ -92,7 +92,7 @@ impl Leaf {
         }
     }
 
-    /// Describes a server certificate for the given DNS names and addresses that is valid for
+    /// Describes a server certificate for the given DNS names and addresses. It is valid for
     /// [`LEAF_VALIDITY`].
     pub fn server(name: &str, mut dns_names: Vec<String>, mut addresses: Vec<IpAddr>) -> Self {
         dns_names.sort();
@@ -259,8 +259,8 @@ impl CertificateAuthority {
     /// Returns the reason why `certificate_pem` must be replaced, or `None` if the certificate can
     /// be kept.
     ///
-    /// A certificate is kept if this CA issued it, it has the `desired` contents, it is already
-    /// valid, and at least a third of its validity is left.
+    /// A certificate is kept if it meets four conditions. This CA issued it, it has the `desired`
+    /// contents, it is already valid, and at least a third of its validity is left.
     pub fn renewal_reason(
         &self,
         certificate_pem: &str,
@@ -305,9 +305,9 @@ impl CertificateAuthority {
     }
 }
 
-/// Returns the times at which the first certificate in `pem` was issued and at which it expires.
-/// Skiff backdates its certificates by a day, so the time of issue is computed as one day after the
-/// start of the validity.
+/// Returns when the first certificate in `pem` was issued, and when it expires. Skiff backdates its
+/// certificates by a day. So the time of issue is computed as one day after the start of the
+/// validity.
 pub fn lifetime(pem: &str) -> Result<(Timestamp, Timestamp), PkiError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| PkiError::Certificate(error.to_string()))?;

@@ -45,9 +45,9 @@ pub fn read_key_history(dir: &Path) -> Result<Vec<[u8; 32]>, PkiError> {
     text.split_whitespace().map(|line| parse_stored_key(&path, line)).collect()
 }
 
-/// Adds the encryption key `new` to the file `sealing.history`, which lists all encryption keys
-/// that this master has had. The current encryption key is added first. A key that is already
-/// listed is not added again. The current key remains in use.
+/// Adds the encryption key `new` to the file `sealing.history`. This file lists all encryption keys
+/// that this master has had. The current key is added first, and remains in use. A key that is
+/// already listed is not added again.
 pub(crate) fn add_key_to_history(dir: &Path, new: &[u8; 32]) -> Result<(), PkiError> {
     let mut keys = read_key_history(dir)?;
     for key in read_encryption_key(dir)?.iter().chain([new]) {

@@ -1,5 +1,5 @@
-//! Adds a cluster and its credentials to a kubeconfig that users may also edit, or renews the
-//! credentials in such a file.
+//! Adds a cluster and its credentials to a kubeconfig, or renews the credentials there. Users may
+//! also edit this file.
 //!
 //! Only the entries of this cluster are changed. They are recognized by the cluster's CA, not by
 //! their names. If another cluster already uses the name `skiff`, the name `skiff-2` is tried next.
@@ -70,8 +70,8 @@ impl Entries<'_> {
         let text = skiff_yaml::write_config(&desired).map_err(io::Error::other)?;
         if self.is_renewal() && path.exists() {
             if USERS.get(&observed, &self.choose_entry_names(&observed).user).is_none() {
-                // The administrator's key is new in this file. Make the file private, so that users
-                // who could read the file before do not get the key.
+                // The administrator's key is new in this file. Make the file private, so that its
+                // earlier readers do not get the key.
                 fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;
             }
             skiff_files::rewrite(&path, text.as_bytes())?;
@@ -81,8 +81,8 @@ impl Entries<'_> {
         Ok(desired)
     }
 
-    /// Returns a copy of the kubeconfig `observed` in which the cluster, the user and the context
-    /// for `self` are added or updated. `observed` is null if there is no kubeconfig yet.
+    /// Returns a copy of the kubeconfig `observed`. The cluster, the user and the context for
+    /// `self` are added or updated in the copy. `observed` is null if there is no kubeconfig yet.
     pub fn merge(&self, observed: &Value) -> io::Result<Value> {
         let ClusterUserAndContextNames { cluster, user, context } =
             self.choose_entry_names(observed);
@@ -139,8 +139,8 @@ impl Entries<'_> {
     }
 
     /// Returns whether a renewal must keep the `server` URL in the kubeconfig, because the user has
-    /// edited it. This is the case if the user replaced the loopback address with another address
-    /// of the master, or replaced any address with a host name.
+    /// edited it. Two edits count: replacing the loopback address with another address of the
+    /// master, and replacing any address with a host name.
     fn must_keep_server_url(&self, cluster: &Map<String, Value>) -> bool {
         let is_loopback = |url: &str| url.starts_with("https://127.0.0.1:");
         let existing_url = cluster.get("server").and_then(Value::as_str);
@@ -151,8 +151,8 @@ impl Entries<'_> {
         self.is_renewal() && existing_url.is_some_and(is_edited_by_user)
     }
 
-    /// Returns whether the kubeconfig has no context at all, or its current context refers to an
-    /// earlier cluster that had the same URL but a different CA.
+    /// Returns whether the kubeconfig lacks a working context. Either it has no context at all, or
+    /// its current context refers to an earlier cluster with the same URL but a different CA.
     fn lacks_working_context(&self, file: &Value) -> bool {
         if CONTEXTS.entries(file).is_empty() {
             return true;

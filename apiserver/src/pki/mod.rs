@@ -14,9 +14,9 @@
 //! | `sealing.history` | all encryption keys so far; exists only after a key rotation |
 //!
 //! Leaf certificates are the certificates that a CA issues to servers and clients. They are checked
-//! when the server starts, twice a day, and when the clock jumps. A leaf certificate is renewed if
-//! its names have changed, if less than a third of its validity is left, or if it is not valid yet.
-//! TLS reads the current certificate at every handshake, so a renewal needs no restart.
+//! when the server starts, twice a day, and when the clock jumps. A leaf certificate is renewed in
+//! three cases: its names have changed, less than a third of its validity is left, or it is not
+//! valid yet. TLS reads the current certificate at every handshake, so a renewal needs no restart.
 
 pub mod ca;
 mod derived;
@@ -51,12 +51,12 @@ use files::Access;
 pub use service_account::ServiceAccountKey;
 use tls::CurrentCertificate;
 
-/// The interval between checks whether the leaf certificates need a renewal. It can be long,
-/// because certificates are renewed months before they expire.
+/// The server checks at this interval whether the leaf certificates need a renewal. The interval
+/// can be long, because certificates are renewed months before they expire.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
-/// The name of the file, in the data directory, that contains the URL of this master's API server.
-/// Skiff's commands on the same machine read the file to find the API server.
+/// This file in the data directory contains the URL of this master's API server. Skiff's commands
+/// on the same machine read the file to find the API server.
 pub const URL_FILE: &str = "api-url";
 
 /// An error with keys or certificates.
@@ -377,8 +377,8 @@ fn ensure_front_proxy_certificate(
     )
 }
 
-/// Returns the desired contents of the API server's certificate, with all DNS names and addresses
-/// at which clients can reach the server.
+/// Returns the desired contents of the API server's certificate. They include all DNS names and
+/// addresses that clients can use to reach the server.
 fn serving_certificate_spec(config: &PkiConfig, machine_addresses: &[IpAddr]) -> Leaf {
     let mut dns_names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default"].into_iter().map(str::to_owned).collect();
@@ -426,16 +426,16 @@ fn peer_certificate_spec() -> Leaf {
     Leaf::client(PEER_USER, &[])
 }
 
-/// The user name with which a master connects to the stores of other masters. Only masters issue
-/// certificates for this user. In the API, the user may only read the scheduler's explanations for
-/// pods, and a master's report about itself.
+/// A master connects to the stores of other masters with this user name. Only masters issue
+/// certificates for this user. In the API, the user may read only two things: the scheduler's
+/// explanations for pods, and a master's report about itself.
 pub const PEER_USER: &str = "system:skiff:peer";
 
-/// The user name with which the API server connects to agents. Agents accept no other user.
+/// The API server connects to agents with this user name. Agents accept no other user.
 pub const AGENT_CLIENT_USER: &str = "kube-apiserver-kubelet-client";
 
-/// Returns the machine's host name in lower case, or `None` if it cannot be read or is not allowed
-/// as a DNS name in a certificate.
+/// Returns the machine's host name in lower case. Returns `None` if the name cannot be read, or is
+/// not allowed as a DNS name in a certificate.
 fn host_name() -> Option<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');

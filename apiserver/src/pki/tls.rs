@@ -1,12 +1,12 @@
 //! Builds the API server's TLS configurations, for incoming and for outgoing connections.
 //!
-//! The server requests a certificate from every client, and accepts any certificate during the
+//! The server requests a certificate from every client. It accepts any certificate during the
 //! handshake, because a failed handshake cannot carry an error message. The certificate is verified
 //! after the handshake, and a client with an invalid certificate gets a 401 response. The handshake
 //! still checks that the client has the certificate's private key.
 //!
-//! TLS sessions are never resumed, because a resumed session keeps the client certificate of its
-//! first handshake, even after the certificate is renewed.
+//! TLS sessions are never resumed. A resumed session would keep the client certificate of its first
+//! handshake, even after the certificate is renewed.
 
 use std::sync::Arc;
 

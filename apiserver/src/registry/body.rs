@@ -89,8 +89,8 @@ pub(crate) struct FieldProblems {
 #[error("{}", .0.join(", "))]
 pub(super) struct StrictValidationError(Vec<String>);
 
-/// Handles the duplicate and unknown fields of a body as the request's `fieldValidation` option
-/// specifies: ignores them, adds them to `warnings`, or returns them as an error.
+/// Handles the duplicate and unknown fields of a body. The request's `fieldValidation` option
+/// decides whether they are ignored, added to `warnings`, or returned as an error.
 pub(super) fn apply_field_validation(
     validation: FieldValidation,
     find_problems: impl FnOnce() -> FieldProblems,
@@ -110,14 +110,13 @@ pub(super) fn apply_field_validation(
     if all.is_empty() { Ok(()) } else { Err(StrictValidationError(all)) }
 }
 
-/// A parsed request body, together with the information that is needed to report its duplicate and
-/// unknown fields.
+/// A parsed request body, with the information for reporting its duplicate and unknown fields.
 pub(crate) struct ParsedBody<'a> {
     pub(crate) value: Value,
     pub(crate) source: BodySource<'a>,
 }
 
-/// The information about a body's original encoding that is needed to report duplicate and unknown
+/// Information about a body's original encoding. It is needed to report duplicate and unknown
 /// fields.
 pub(crate) enum BodySource<'a> {
     /// The request body is JSON, and `text` is the body as the client sent it. If `may_repeat_keys`
@@ -177,9 +176,9 @@ pub(super) fn parse_with_reader<'a>(
     }
 }
 
-/// Returns an upper bound for the number of keys in a JSON text, by counting the colons that follow
-/// a quote. If the parsed value has that many keys, no key is repeated, and the text need not be
-/// searched for duplicates.
+/// Returns an upper bound for the number of keys in a JSON text. It counts the colons that follow a
+/// quote. If the parsed value has that many keys, no key is repeated. The text then needs no search
+/// for duplicates.
 fn key_count_upper_bound(json: &[u8]) -> usize {
     let follows_quote = |colon: &usize| json[..*colon].trim_ascii_end().last() == Some(&b'"');
     memchr::memchr_iter(b':', json).filter(follows_quote).count()

@@ -1,13 +1,13 @@
-//! Continue tokens, with which a client requests the next page of a paginated list. A token
-//! contains the revision of the list and the first key of the next page.
+//! Continue tokens. A client uses such a token to request the next page of a paginated list. A
+//! token contains the revision of the list and the first key of the next page.
 //!
 //! Clients must treat tokens as opaque, and the server does not trust them. The key in a token is
-//! relative to the prefix of the requested list, so a forged token can only skip objects that the
+//! relative to the prefix of the requested list. So a forged token can only skip objects that the
 //! client may read anyway.
 //!
 //! A list can be continued at the same revision for [`TOKEN_LIFETIME`]. Each token contains the
-//! time of the list's first page, so that the token expires at the same time on all masters,
-//! regardless of how much history each master has.
+//! time of the list's first page. The token therefore expires at the same time on all masters, no
+//! matter how much history each master has.
 
 use std::time::Duration;
 
@@ -21,17 +21,17 @@ use crate::error::ApiError;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ContinueToken {
     v: String,
-    /// The store revision at which the first page of the paginated list was read. The value -1
-    /// means that the list continues with the newest state.
+    /// The store revision of the paginated list's first page. The value -1 means that the list
+    /// continues with the newest state.
     pub(crate) rv: i64,
     /// The lowest possible key of the next page, relative to the list's prefix.
     pub(crate) start: String,
-    /// The time at which the list's first page was served, in Unix seconds.
+    /// The time when the list's first page was served, in Unix seconds.
     #[serde(default)]
     pub(crate) since: i64,
 }
 
-/// The time for which a paginated list can be continued. Kubernetes uses the same time.
+/// A paginated list can be continued for this long. Kubernetes uses the same time.
 ///
 /// Clients also rely on tokens expiring. The conformance test "should continue listing from the
 /// last key if the original version has been compacted away" waits at most twice this time for the

@@ -106,7 +106,8 @@ impl ApiVersionConverter {
     }
 
     /// Converts an object to the storage version of its kind, and encodes it. The result is a
-    /// `Draft`: the bytes to store, in which the store still has to fill in the `resourceVersion`.
+    /// `Draft`, which contains the bytes to store. The store still has to fill in the
+    /// `resourceVersion`.
     pub(super) async fn encode_in_storage_version(
         &self,
         object: &Value,
@@ -162,8 +163,8 @@ impl ApiVersionConverter {
     }
 }
 
-/// Returns the transaction condition that the CRD of `kind` has not changed since an object was
-/// validated against that CRD.
+/// Returns a transaction condition: the CRD of `kind` must be unchanged since an object was
+/// validated against it.
 pub(super) fn crd_unchanged_condition(kind: &Kind) -> Compare {
     let definition = kind.definition();
     Compare::Unchanged(crds::crd_store_key(&definition.name), Revision(definition.revision))

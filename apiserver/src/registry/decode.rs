@@ -1,5 +1,6 @@
 //! Decodes the object that a request carries. Request bodies and patched objects go through the
-//! same checks of type, fields, name and namespace, for resources as well as for subresources.
+//! same checks of type, fields, name and namespace. This applies to both resources and
+//! subresources.
 
 use k8s_openapi::api::{authentication::v1::TokenRequest, autoscaling::v1::Scale};
 use k8s_openapi::api::{core::v1::Binding, policy::v1::Eviction};
@@ -106,8 +107,8 @@ impl BodyType {
         Ok(object)
     }
 
-    /// Checks the fields of `object` against this body type, and rewrites the object in the form
-    /// and the API version in which it is stored. Returns the paths of the object's unknown fields.
+    /// Checks the fields of `object` against this body type. Rewrites the object in its stored form
+    /// and its stored API version. Returns the paths of the object's unknown fields.
     pub(super) fn decode(self, object: &mut Value) -> Result<Vec<String>, String> {
         let managed_fields = managed::take_managed_fields(object);
         let unknown = match self {
@@ -192,8 +193,8 @@ impl BodyType {
     }
 }
 
-/// If a Secret or ConfigMap contains plain text where base64 is required, returns an error message
-/// that specifies the key of that value.
+/// Returns an error message if a Secret or ConfigMap contains plain text where base64 is required.
+/// The message names the key of that value.
 fn invalid_base64_message(resource: &Resource, object: &Value) -> Option<String> {
     let (field, plain_text_field) = match (resource.group, resource.kind) {
         ("", "Secret") => ("data", "stringData"),

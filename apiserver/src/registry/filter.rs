@@ -18,8 +18,8 @@ use crate::stored::{labels, object};
 
 const NODE_NAME_FIELD: &str = "spec.nodeName";
 
-/// The fields by which nodes and the scheduler select the pods that they watch. When a watch parses
-/// a pod, it caches the values of both fields, so that other watches need not parse the pod again.
+/// Nodes and the scheduler use these fields to select the pods that they watch. When a watch parses
+/// a pod, it caches the values of both fields. Other watches then need not parse the pod again.
 const WATCHED_POD_FIELDS: &[&str] = &[NODE_NAME_FIELD, "status.phase"];
 
 /// The label selector and field selector of one list or watch request.
@@ -77,9 +77,9 @@ impl SelectorFilter {
             });
         }
         let is_pods = call.stored.group.is_empty() && call.stored.plural == "pods";
-        // If the request selects the pods of one node, the filter can search each pod's JSON text
-        // for that `nodeName` before it parses the pod. This does not work for an empty node name,
-        // because a pod without a node has no `nodeName` field.
+        // The request may select the pods of one node. The filter can then search each pod's JSON
+        // text for that `nodeName` before it parses the pod. This does not work for an empty node
+        // name, because a pod without a node has no `nodeName` field.
         let node_requirement = fields.requirements.iter().find(|requirement| {
             is_pods
                 && requirement.field == NODE_NAME_FIELD

@@ -5,8 +5,8 @@ use skiff_store::KeyRange;
 
 use crate::stored::object_keys;
 
-/// The key prefix of a kind's objects in one namespace, or of all its objects if
-/// `namespace` is empty or the kind is cluster-scoped.
+/// The key prefix of a kind's objects in one namespace. The prefix covers all objects of the kind
+/// if `namespace` is empty or the kind is cluster-scoped.
 pub(crate) fn collection_key_prefix(resource: &Resource, namespace: &str) -> String {
     let namespace = if resource.namespaced { namespace } else { "" };
     object_keys::prefix(resource.group, resource.plural, namespace)

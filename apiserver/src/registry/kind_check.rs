@@ -17,8 +17,8 @@ use crate::error::ApiError;
 use crate::stored::object;
 use crate::stored::object_keys;
 
-/// Checks that each object that a transaction writes has the kind that its key specifies. That kind
-/// must be either built in or `request_resource`.
+/// Checks the objects that a transaction writes. Each object must have the kind that its key
+/// specifies. That kind must be either built in or `request_resource`.
 pub(crate) fn check_kinds_match_keys(
     txn: &Txn,
     request_resource: &'static Resource,

@@ -4,8 +4,8 @@
 //! The list is detached from the object during a write, because it can be as large as the object
 //! itself and no validation rule needs it.
 //!
-//! As in Kubernetes, changes are detected after defaults are applied and before admission. This
-//! keeps clients from becoming the managers of fields that the server or a plug-in has filled in.
+//! As in Kubernetes, changes are detected after defaults are applied and before admission. So if
+//! the server or a plug-in fills in a field, the client does not become its manager.
 
 use http::header;
 use jiff::Timestamp;
@@ -199,8 +199,8 @@ pub(super) fn set_managed_fields(object: &mut Value, managers: Managers) -> Resu
 /// The maximum total length in bytes of the field paths that a conflict error lists.
 const MAX_CONFLICT_PATH_BYTES: usize = 256 * 1024;
 
-/// Builds the 409 error for a server-side apply that would change fields that other field managers
-/// own.
+/// Builds the 409 error for a server-side apply that would change the fields of other field
+/// managers.
 pub(super) fn field_manager_conflict_error(conflicts: &[Conflict]) -> ApiError {
     let count: usize = conflicts.iter().map(|conflict| conflict.fields.len()).sum();
     let mut bytes_left = MAX_CONFLICT_PATH_BYTES;

@@ -29,8 +29,8 @@ pub(crate) struct RevisionRecorder(Mutex<RecentRevisions>);
 
 #[derive(Default)]
 struct RecentRevisions {
-    /// The times at which this master first saw store revisions, oldest first. Each item covers a
-    /// range of revisions, which begins after the previous item's revision and ends with the item's
+    /// The times when this master first saw store revisions, oldest first. Each item covers a range
+    /// of revisions. The range begins after the previous item's revision, and ends with the item's
     /// own revision. The first item only marks where the records begin.
     times: VecDeque<(Revision, Timestamp)>,
     /// For each recorded revision, the client's name and the id of the request that wrote the
@@ -61,9 +61,9 @@ impl RevisionRecorder {
         }
     }
 
-    /// Records which API request wrote the store revision `revision`, so that `skiffctl trace` can
-    /// show the request as the cause of a change. Only requests that can be the first step of a
-    /// trace are recorded.
+    /// Records which API request wrote the store revision `revision`. `skiffctl trace` can then
+    /// show the request as the cause of a change. A request is recorded only if it can be the first
+    /// step of a trace.
     pub(crate) fn record_request(&self, call: &ResourceCall, revision: Revision) {
         let starts_trace = match call.info.subresource.as_str() {
             "" => call.user.leader_term().is_none() && call.info.verb != "delete",

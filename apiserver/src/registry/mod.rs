@@ -103,7 +103,7 @@ pub(crate) struct ObjectRegistry {
     pub(crate) admission: Chain,
     /// Serves the streaming subresources, such as `exec`, `log` and `proxy`.
     pub(crate) streams: Streams,
-    /// The HTTP client with which the API server calls webhooks.
+    /// The HTTP client that the API server uses to call webhooks.
     pub(crate) service_client: Arc<ServiceClient>,
     /// All kinds that the API server currently serves, both built-in and custom.
     pub(crate) kinds: Arc<KindRegistry>,
@@ -126,11 +126,11 @@ pub(crate) struct ObjectRegistry {
 pub(crate) struct ResourceCall {
     /// The request's verb, resource, namespace and object name.
     pub(crate) info: RequestInfo,
-    /// The user as whom the request acts.
+    /// The request acts as this user.
     pub(crate) user: UserInfo,
     /// The catalogue entry of the resource, in the API version that the request's path specifies.
     pub(crate) resource: &'static Resource,
-    /// The catalogue entry of the same kind, in the API version in which objects are stored.
+    /// The catalogue entry of the same kind, in the stored API version.
     pub(crate) stored: &'static Resource,
     /// Converts custom resources between the stored version and the requested version.
     pub(crate) converter: ApiVersionConverter,
@@ -140,7 +140,7 @@ pub(crate) struct ResourceCall {
     pub(crate) output: Output,
     /// The HTTP headers of the request.
     pub(crate) headers: HeaderMap,
-    /// Whether admission webhooks have already reviewed the request that this call is a part of.
+    /// Whether admission webhooks have already reviewed the request that contains this call.
     pub(crate) reviewed: bool,
     /// Collects warnings for the client and annotations for the audit log.
     pub(crate) recorder: Arc<Recorder>,
@@ -306,8 +306,8 @@ impl ObjectRegistry {
         Ok(self.store.snapshot_latest().await?)
     }
 
-    /// Returns the request as admission sees it: with the API version in which the kind is stored,
-    /// and with `name` as the object's name.
+    /// Returns the request as admission sees it. It has the kind's stored API version, and `name`
+    /// is the object's name.
     fn request_info_for_admission(call: &ResourceCall, name: &str) -> RequestInfo {
         let mut info = call.info.clone();
         call.stored.group.clone_into(&mut info.api_group);

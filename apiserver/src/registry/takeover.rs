@@ -1,10 +1,8 @@
-//! Lets a CRD or APIService that a user installs replace Skiff's preinstalled object of the same
-//! name.
+//! Lets a user's CRD or APIService replace Skiff's preinstalled object of the same name.
 //!
 //! Skiff installs some CRDs itself, and an APIService for its built-in metrics. Kubernetes has none
-//! of these objects, so installers such as Helm expect their names to be free. As long as nobody
-//! has changed such a preinstalled object, it is called a *stand-in*, and a user's object may
-//! replace it.
+//! of these objects, so installers such as Helm expect their names to be free. Such a preinstalled
+//! object is called a *stand-in* until somebody changes it. A user's object may replace a stand-in.
 //!
 //! A stand-in is replaced by updating it, because deleting a CRD would also delete its custom
 //! resources. If the user's object is deleted later, `bootstrap::restore` installs the stand-in
@@ -30,9 +28,9 @@ use crate::stored::object_keys;
 /// The annotation on objects that Skiff preinstalls. Its value, `GENERATION/HASH`, identifies the
 /// installed content.
 pub(crate) const INSTALLED_ANNOTATION: &str = "skiff.dev/bundled";
-/// Marks a CRD that Helm has deleted, but that Skiff keeps because its custom resources existed
-/// before Helm installed it. This value replaces the hash in the CRD's [`INSTALLED_ANNOTATION`]
-/// until Skiff has restored its own version of the CRD.
+/// Marks a CRD that Skiff keeps although Helm has deleted it. Skiff keeps the CRD because its
+/// custom resources existed before Helm installed it. This value replaces the hash in the CRD's
+/// [`INSTALLED_ANNOTATION`] until Skiff has restored its own version of the CRD.
 pub(crate) const RETURNED_BY_HELM: &str = "returned-by-helm";
 /// The annotation on a user's CRD that replaced a CRD preinstalled by Skiff, and kept the existing
 /// custom resources.
@@ -47,9 +45,9 @@ pub(crate) const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automa
 pub(crate) const METRICS_API_SERVICE: &str = "v1beta1.metrics.k8s.io";
 
 impl ObjectRegistry {
-    /// Handles a create request that failed with the error `refused`. The name may be taken by a
-    /// CRD or APIService that Skiff has preinstalled and nobody has changed. In that case, the new
-    /// object replaces the preinstalled object. Otherwise the error is returned.
+    /// Handles a create request that failed with the error `refused`. The name may be taken by one
+    /// of Skiff's preinstalled CRDs or APIServices. If that object is still unchanged, the new
+    /// object replaces it. Otherwise the error is returned.
     pub(super) async fn replace_preinstalled_object_on_create(
         &self,
         call: &ResourceCall,
@@ -89,8 +87,8 @@ impl ObjectRegistry {
         }
     }
 
-    /// Fails with status 404 if Helm tries to read or delete a CRD or APIService that Skiff has
-    /// preinstalled and nobody has changed. Helm can then install its own version.
+    /// Fails with status 404 if Helm tries to read or delete an unchanged CRD or APIService that
+    /// Skiff has preinstalled. Helm can then install its own version.
     pub(super) async fn hide_preinstalled_object_from_helm(
         &self,
         call: &ResourceCall,
@@ -113,8 +111,8 @@ impl ObjectRegistry {
     }
 }
 
-/// Returns whether this request must not see the CRDs and APIServices that Skiff has preinstalled
-/// and nobody has changed. These objects are hidden if the client is Helm.
+/// Returns whether Skiff's preinstalled CRDs and APIServices must be hidden from this request. They
+/// are hidden if the client is Helm, but only while nobody has changed them.
 ///
 /// Helm refuses to install over an existing object, unless that object is marked with the name of
 /// Helm's release. Skiff cannot know that name in advance. So the installation only succeeds if the
@@ -133,18 +131,17 @@ pub(super) fn entry_is_unchanged_preinstalled_object(entry: &Entry) -> bool {
     may_be_stand_in && decode(entry).is_some_and(|object| is_unchanged_preinstalled_object(&object))
 }
 
-/// For an object that Skiff has preinstalled, returns the hash that was recorded in its annotation
-/// at installation. Returns `None` if Skiff did not install the object, if its spec has changed
-/// since then, or if it is terminating.
+/// Returns the hash that Skiff recorded in an object's annotation when it preinstalled the object.
+/// Returns `None` in three cases: Skiff did not install the object, its spec has changed since
+/// then, or it is terminating.
 pub(crate) fn preinstalled_content_hash(object: &Value) -> Option<&str> {
     let (generation, hash) = meta::annotation(object, INSTALLED_ANNOTATION)?.split_once('/')?;
     let is_unchanged = object["metadata"]["generation"] == generation.parse::<i64>().ok()?;
     (is_unchanged && !meta::is_deleting(object)).then_some(hash)
 }
 
-/// If `old` is an object that Skiff has preinstalled and nobody has changed, removes the API server
-/// as the field manager of its spec. A user's server-side apply can then change the spec without a
-/// conflict.
+/// Removes the API server as the field manager of the spec, if `old` is an unchanged object that
+/// Skiff has preinstalled. A user's server-side apply can then change the spec without a conflict.
 pub(super) fn remove_field_manager_of_preinstalled_spec(call: &ResourceCall, old: &mut Value) {
     if targets_crd_or_api_service(call)
         && is_unchanged_preinstalled_object(old)
@@ -157,7 +154,7 @@ pub(super) fn remove_field_manager_of_preinstalled_spec(call: &ResourceCall, old
     }
 }
 
-/// Returns the object into which a server-side apply merges `applied`.
+/// Returns the base object of a server-side apply. `applied` is merged into this object.
 ///
 /// This is the stored object `old`, with one exception. If the user's CRD replaces a CRD that Skiff
 /// has preinstalled, the annotation `api-approved.kubernetes.io` is left out. The user's CRD must
@@ -177,8 +174,8 @@ pub(super) fn merge_base_for_apply<'a>(
     base
 }
 
-/// Completes an update with which a user replaces a CRD or APIService that Skiff has preinstalled.
-/// Removes the labels and the annotation that mark the object as Skiff's own.
+/// Completes a user's update that replaces one of Skiff's preinstalled CRDs or APIServices. Removes
+/// the labels and the annotation that mark the object as Skiff's own.
 pub(super) fn finish_replacing_preinstalled_object(
     call: &ResourceCall,
     state: &Snapshot,
@@ -233,8 +230,8 @@ pub(super) fn crd_to_keep_after_helm_delete(call: &ResourceCall, old: &Value) ->
     Some(new)
 }
 
-/// Returns whether the stored object is a CRD that Helm has deleted, but that Skiff has kept to
-/// save its custom resources. Such a CRD has "returned" from Helm to Skiff; see
+/// Returns whether the stored object is a CRD that Skiff has kept after Helm deleted it. Skiff does
+/// this to save the CRD's custom resources. Such a CRD has "returned" from Helm to Skiff; see
 /// [`crd_to_keep_after_helm_delete`].
 pub(crate) fn is_returned_by_helm(entry: &Entry) -> bool {
     memchr::memmem::find(&entry.value, RETURNED_BY_HELM.as_bytes()).is_some()
@@ -282,8 +279,8 @@ fn carry_custom_resources_over_to_new_crd(
     if state.range(&range).next().is_some() {
         new.put(&["metadata", "annotations", INHERITED_ANNOTATION], "true");
     }
-    // Without a conversion webhook, an object can be read in whichever version it is stored, so
-    // versions can safely be removed from `storedVersions`.
+    // Versions can safely be removed from `storedVersions`. Without a conversion webhook, an object
+    // can be read in any stored version.
     if new["spec"]["conversion"]["strategy"] != "Webhook" {
         let versions = items(&new["spec"]["versions"]).iter();
         let kept = versions.filter(|version| has_user_objects || version["storage"] == true);

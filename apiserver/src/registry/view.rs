@@ -74,13 +74,15 @@ impl ResponseFormat {
     }
 
     /// Converts one stored object to the API version and the representation that the client
-    /// requested, such as a Table or only the metadata. Returns the result as JSON bytes.
+    /// requested. For example, the representation may be a Table or only the metadata. Returns the
+    /// result as JSON bytes.
     pub(crate) fn object_json(&self, bytes: &Bytes) -> Result<Bytes, ApiError> {
         if self.can_send_stored_bytes() {
             return Ok(bytes.clone());
         }
-        // Copy the metadata without parsing the object. This must be fast, because the garbage
-        // collector watches the metadata of all objects, so this code runs for every write.
+        // Copy the metadata without parsing the object. This code must be fast, because it runs for
+        // every write. The reason is that the garbage collector watches the metadata of all
+        // objects.
         if let Form::Partial(version) = self.form
             && let Some(metadata) = object::metadata_text(bytes)
         {
@@ -312,7 +314,7 @@ pub(crate) fn encode_response(
     }
 }
 
-/// The approximate size in bytes of the chunks in which a long list is sent.
+/// A long list is sent in chunks of about this many bytes.
 const LIST_CHUNK_BYTES: usize = 64 * 1024;
 
 /// Builds a list response by joining objects that are already encoded as JSON. A long list is sent

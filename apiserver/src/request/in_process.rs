@@ -12,8 +12,8 @@ use tower::{Service, ServiceExt as _, service_fn};
 use crate::request::user::UserInfo;
 
 /// A request extension that makes admission skip webhooks and admission policies. It is used for
-/// the objects that the cluster itself needs, because a webhook's pod may be unable to start until
-/// those objects exist.
+/// the objects that the cluster itself needs. A webhook's pod may be unable to start until those
+/// objects exist.
 #[derive(Clone, Copy)]
 pub(crate) struct SkipWebhooks;
 
@@ -69,8 +69,8 @@ fn user_agent_for(user: &UserInfo) -> HeaderValue {
     HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("skiff"))
 }
 
-/// Treats a write as successful if it failed only because another writer has deleted, created or
-/// changed the object (status 404 or 409).
+/// Treats a write as successful if it only lost a race (status 404 or 409). This means that another
+/// writer has deleted, created or changed the object.
 pub(crate) fn ignore_lost_race(written: Result<Value, kube::Error>) -> Result<(), kube::Error> {
     match written {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),

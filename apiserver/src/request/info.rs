@@ -132,7 +132,7 @@ impl RequestInfo {
     /// or `watch`.
     fn parse_collection_query(&mut self, query: &str) -> &'static str {
         // If the field selector selects a single name, treat the request as a request for that
-        // name, because RBAC rules may allow access to only that name.
+        // name. RBAC rules may allow access to only that name.
         if let Some(selector) = param(query, "fieldSelector") {
             self.name = required_field_value(&selector, "metadata.name").unwrap_or_default();
             self.node = required_field_value(&selector, "spec.nodeName").unwrap_or_default();

@@ -40,7 +40,7 @@ pub enum Encoding {
     Yaml,
 }
 
-/// The media types in which the server can encode responses.
+/// The server can encode responses in these media types.
 pub const OFFERED: &[&str] = &["application/json", "application/yaml"];
 
 impl Output {

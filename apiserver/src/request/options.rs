@@ -49,8 +49,8 @@ pub(crate) struct QueryOptions {
     pub(crate) orphan_dependents: Option<bool>,
     pub(crate) force: Option<bool>,
     pub(crate) field_manager: String,
-    /// The `includeObject` parameter, which selects how much of each object the rows of a Table
-    /// contain.
+    /// The `includeObject` parameter. It selects how much of each object is included in the rows of
+    /// a Table.
     pub(crate) include_object: ObjectDetailInTableRow,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct DeleteOptions {
     pub(crate) condition: Option<Value>,
 }
 
-/// The propagation policy of a deletion, which decides what happens to the objects that the deleted
-/// object owns (its dependents).
+/// The propagation policy of a deletion. It decides what happens to the dependents, which are the
+/// objects that the deleted object owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PropagationPolicy {
     /// The dependents are kept, and their reference to the deleted owner is removed.

@@ -1,9 +1,9 @@
-//! Serves `podidentities.network.skiff.dev`. A pod identity is a pod that is reduced to the fields
-//! that NetworkPolicies and the mesh refer to.
+//! Serves `podidentities.network.skiff.dev`. A pod identity is a reduced pod. It has only the
+//! fields that NetworkPolicies and the mesh refer to.
 //!
-//! A node needs the labels and addresses of all pods, but it must not read the commands,
+//! A node needs the labels and addresses of all pods. But it must not read the commands,
 //! environment variables and annotations of the pods on other nodes. So a request is authorized for
-//! the resource `podidentities`, and is then served as a list or watch of pods in the reduced form.
+//! the resource `podidentities`. It is then served as a list or watch of pods in the reduced form.
 //!
 //! Discovery does not list this resource, so backup tools and the garbage collector ignore it.
 

@@ -18,7 +18,7 @@ pub const AUTHENTICATED: &str = "system:authenticated";
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The user name of clients that send no credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
-/// The user name under which the controllers make their requests.
+/// The controllers make their requests with this user name.
 pub(crate) const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 
 /// An authenticated user. This type corresponds to `user.Info` in Kubernetes.
@@ -38,8 +38,8 @@ pub struct UserInfo {
 /// The user name of the API server itself.
 const LOOPBACK_USER: &str = "system:apiserver";
 
-/// The key in `UserInfo::extra` under which a Raft term is stored. If a user has this key, the
-/// user's writes are accepted only during that term.
+/// This key in `UserInfo::extra` contains a Raft term. If a user has this key, the user's writes
+/// are accepted only during that term.
 const TERM_ATTRIBUTE: &str = "skiff.io/term";
 
 impl UserInfo {
@@ -73,14 +73,14 @@ impl UserInfo {
         self
     }
 
-    /// If this user may write only during one Raft term (the period of one leading master), returns
-    /// that term.
+    /// Returns the Raft term if this user may write only during that one term. A term is the period
+    /// of one leading master.
     pub(crate) fn leader_term(&self) -> Option<u64> {
         self.extra.get(TERM_ATTRIBUTE)?.first()?.parse().ok()
     }
 
-    /// If the user's token is bound to a node, or to a pod on a node, returns the name of that
-    /// node.
+    /// Returns the name of the node that the user's token is bound to, if any. The token may be
+    /// bound to the node itself, or to a pod on the node.
     pub(crate) fn node_of_token(&self) -> Option<&str> {
         Some(self.extra.get("authentication.kubernetes.io/node-name")?.first()?)
     }

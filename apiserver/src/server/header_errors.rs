@@ -1,8 +1,8 @@
 //! Adds an explanation to the HTTP library's errors for URLs and headers that are too long.
 //!
-//! The HTTP library rejects a URL of more than 64 KB with the status 414, and headers that exceed
-//! its buffer with the status 431. It does so before Skiff's service sees the request, and these
-//! responses have no body. `kubectl` would then show an error without a message.
+//! The HTTP library rejects a URL of more than 64 KB with the status 414. It rejects headers that
+//! exceed its buffer with the status 431. It does so before Skiff's service sees the request, and
+//! these responses have no body. `kubectl` would then show an error without a message.
 //!
 //! [`OversizedHeaderResponseRewriter`] wraps the connection, and recognizes such a response when the library
 //! writes it. The wrapper sends a response with a `Status` body instead.
@@ -32,7 +32,7 @@ pub(crate) struct OversizedHeaderResponseRewriter<S> {
     /// the connection carries data that this server did not generate, such as a tunnel or a pod's
     /// response.
     pass_through: TunnelFlag,
-    /// The unsent bytes of the response with a `Status` body, which is sent instead of the HTTP
+    /// The unsent bytes of the response with a `Status` body. This response replaces the HTTP
     /// library's empty error response.
     pending_replacement: Vec<u8>,
 }
@@ -44,8 +44,8 @@ impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
         Self { stream, pass_through, pending_replacement: Vec::new() }
     }
 
-    /// If an empty error response has been replaced by a response with a `Status` body, writes the
-    /// unsent bytes of the new response.
+    /// Writes the unsent bytes of the response with a `Status` body, if such a response has
+    /// replaced an empty error response.
     fn poll_write_pending_error_response(
         &mut self,
         context: &mut Context<'_>,
@@ -61,8 +61,9 @@ impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// If `bytes` are an empty 414 or 431 response from the HTTP library, queues a response with a
-    /// `Status` body in its place, and returns `true`. The caller must then discard `bytes`.
+    /// Checks whether `bytes` are an empty 414 or 431 response from the HTTP library. If so, queues
+    /// a response with a `Status` body instead, and returns `true`. The caller must then discard
+    /// `bytes`.
     fn try_replace_error_response(&mut self, bytes: &[u8]) -> bool {
         let Some(replacement) = error_response_with_body(bytes) else { return false };
         if self.pass_through.is_set() {
@@ -93,7 +94,7 @@ fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
         _ => return None,
     };
 
-    // The error responses that hyper, the HTTP library, generates itself are short, and consist
+    // The HTTP library, hyper, generates some error responses itself. They are short, and consist
     // only of headers.
     let has_no_body = head.len() <= MAX_LIBRARY_ERROR_BYTES
         && head.ends_with(b"\r\n\r\n")

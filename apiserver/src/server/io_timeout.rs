@@ -1,8 +1,8 @@
 //! Adds read and write timeouts to a connection, so that a stalled client cannot keep it open.
 //!
-//! A client may connect and then send nothing. The HTTP library has a timeout for headers, but it
-//! starts that timeout only after it has detected the HTTP version from the first bytes. So this
-//! module sets a deadline for these first bytes.
+//! A client may connect and then send nothing. The HTTP library has a timeout for headers. But that
+//! timeout starts only after the library has detected the HTTP version from the first bytes. So
+//! this module sets a deadline for these first bytes.
 //!
 //! A client may also request a large list and then stop reading. TCP has no write timeout, so such
 //! a client would occupy the connection and its buffers for ever. This module therefore fails a
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
-/// The length of the preface with which every HTTP/2 connection begins. Every HTTP/1 request is
+/// The length of the preface at the start of every HTTP/2 connection. Every HTTP/1 request is
 /// longer, so this many bytes are enough to detect the HTTP version.
 const HTTP2_PREFACE_BYTES: usize = 24;
 
@@ -30,7 +30,7 @@ const HTTP2_PREFACE_BYTES: usize = 24;
 /// bytes in time. A write fails if the client stops reading.
 pub(crate) struct IoTimeout<S> {
     stream: S,
-    /// The longest time for which a write may be blocked.
+    /// A write may be blocked for at most this long.
     write_timeout: Duration,
     /// The timer for the client's first bytes. It is removed when the client has sent enough bytes
     /// to detect the HTTP version.
@@ -43,8 +43,8 @@ pub(crate) struct IoTimeout<S> {
     tunnel: TunnelFlag,
 }
 
-/// A shared flag which says that a connection now relays data that the API server did not generate,
-/// as in a tunnel for `kubectl exec`. The flag is never cleared.
+/// A shared flag. It is set when a connection relays data that the API server did not generate. An
+/// example is a tunnel for `kubectl exec`. The flag is never cleared.
 #[derive(Clone, Default)]
 pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 
@@ -129,8 +129,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for IoTimeout<S> {
             self.first_read_timer = None;
         }
 
-        // If the client has not yet sent the first bytes of its first request, fail the read when
-        // the timeout for these bytes expires.
+        // Fail the read if the timeout expires before the client has sent the first bytes of its
+        // first request.
         if result.is_pending()
             && let Some(timer) = &mut self.first_read_timer
         {

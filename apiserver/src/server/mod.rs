@@ -1,8 +1,8 @@
 //! The HTTPS server, which accepts connections, serves them and shuts down gracefully.
 //!
 //! The API server has many clients, and some of them stall or disappear. One such client must not
-//! delay the others, or occupy resources for ever. So every connection has its own task, and there
-//! are timeouts for the TLS handshake, for request headers, for blocked writes and for idle HTTP/2
+//! delay the others, or occupy resources for ever. So every connection has its own task. There are
+//! also timeouts for the TLS handshake, for request headers, for blocked writes and for idle HTTP/2
 //! connections. This file deals only with connections. The module `handler` responds to the
 //! requests that arrive on them.
 //!
@@ -60,11 +60,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// reply.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time that requests in progress have to finish when the server closes their connection.
+/// When the server closes a connection, its requests in progress get this much time to finish.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// During a shutdown, a new connection gets this much time to complete its TLS handshake, and the
-/// same time to send its first request.
+/// During a shutdown, a new connection gets this much time to complete its TLS handshake. It gets
+/// the same time to send its first request.
 const NEW_CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// If a client's certificate expires within this time, its HTTP/1 connection is closed after each
@@ -88,16 +88,16 @@ const MAX_HTTP1_HEADER_BYTES: usize = 1 << 20;
 /// such a request without sending it.
 const MAX_HTTP2_HEADER_BYTES: u32 = 65_534;
 
-/// The maximum time that a client has to send its first bytes after the TLS handshake.
+/// After the TLS handshake, a client must send its first bytes within this time.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeouts of a connection that come from the server's configuration.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// The time that a client has to send a request's headers. See
+    /// A client must send a request's headers within this time. See
     /// [`crate::Config::header_timeout`].
     pub(crate) headers: Duration,
-    /// The longest time that a write to a client may be blocked. See
+    /// A write to a client may be blocked for at most this long. See
     /// [`crate::Config::write_timeout`].
     pub(crate) write: Duration,
 }
@@ -162,7 +162,7 @@ struct ConnectionContext {
     tls: TlsAcceptor,
     /// Responds to requests.
     service: ApiService,
-    /// The cluster's certificate authority, against which client certificates are verified.
+    /// The cluster's certificate authority. Client certificates are verified against it.
     pki: Arc<Pki>,
     timeouts: Timeouts,
     shutdown: ShutdownSignals,
@@ -248,7 +248,7 @@ struct AcceptedConnection {
     socket: TcpStream,
     /// The IP address and port of the client.
     client: SocketAddr,
-    /// While this token exists, a shutdown counts the connection as a client that it waits for.
+    /// While this token exists, the connection counts as a client, and a shutdown waits for it.
     client_token: TaskTrackerToken,
 }
 

@@ -18,14 +18,14 @@ use crate::registry::{ObjectRegistry, kind_check};
 use crate::request::user::UserInfo;
 use crate::server::handler::{ApiService, ServerState};
 
-/// The maximum time that startup waits for the rules of aggregated ClusterRoles to be filled in.
+/// Startup waits at most this long until the rules of aggregated ClusterRoles are filled in.
 const AGGREGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum time that startup waits for the StorageClass `local` to pass admission.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay after startup before unused memory is returned to the operating system. It gives the
-/// controllers time for their initial lists, after which about half of the heap is free.
+/// controllers time for their initial lists. After these lists, about half of the heap is free.
 const HEAP_TRIM_DELAY: Duration = Duration::from_secs(2);
 
 impl ApiServer {
@@ -54,7 +54,7 @@ impl ApiServer {
             .await;
         // Start the task that records when each store revision is written, for `skiffctl trace`. It
         // starts only now, when this master has received all earlier writes. Otherwise old
-        // revisions would get the time at which they arrived here.
+        // revisions would get the time of their arrival here.
         let registry = Arc::clone(&self.service.0.registry);
         self.spawn(async move {
             keep_running("times of revisions", || {
@@ -105,8 +105,8 @@ impl ApiServer {
             {
                 tracing::warn!(error = error.message, "cannot install the bundled CRDs");
                 let mut leadership = store.leadership();
-                // Try again only if the error (503 or 504) can come from a change of leader, and
-                // only after the store has a leader again.
+                // Try again only if a change of leader can have caused the error (503 or 504).
+                // First wait until the store has a leader again.
                 if !matches!(u16::from(error.code), 503 | 504)
                     || leadership.has_changed().is_err()
                     || leadership.wait_for(|now| now.leader.is_some()).await.is_err()

@@ -1,4 +1,4 @@
-//! The methods with which the rest of Skiff controls a running API server.
+//! The rest of Skiff uses these methods to control a running API server.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,8 @@ use crate::request::user::UserInfo;
 use crate::server::handler::{Additions, ApiService, ServerState};
 
 impl ApiServer {
-    /// Sets or clears the callback with which the scheduler explains its decisions. The callback is
-    /// set while this master is the leader.
+    /// Sets or clears the callback that explains the scheduler's decisions. The callback is set
+    /// while this master is the leader.
     pub fn set_scheduler(&self, explain: Option<Explain>) {
         self.service.0.additions.scheduling.set_local_scheduler(explain);
     }
@@ -66,14 +66,14 @@ impl ApiServer {
         });
     }
 
-    /// Makes the server warn clients that use `hostPath` volumes. This is meant for labs, where
-    /// such a path is on the disk of the one computer that runs all nodes.
+    /// Makes the server warn clients that use `hostPath` volumes. This is meant for labs. In a lab,
+    /// one computer runs all nodes, and such a path is on that computer's disk.
     pub fn warn_of_host_paths(&self) {
         self.service.0.registry.admission.enable_warnings_about_host_paths();
     }
 
-    /// Tells the server the name of the node that runs in this process, whose agent can be reached
-    /// without the network. Call this before [`Self::bootstrap`].
+    /// Tells the server the name of the node that runs in this process. The server can reach this
+    /// node's agent without the network. Call this before [`Self::bootstrap`].
     pub fn set_own_node(&self, name: &str) {
         self.masters.own_node.get_or_init(|| name.to_owned());
     }
@@ -109,10 +109,10 @@ impl ApiServer {
         cluster_settings::keep_cluster_settings_published(&self.masters, settings, client).await;
     }
 
-    /// Returns a channel that reports when this master's data has become obsolete, because the
-    /// cluster now continues from another master's store. This can happen after a restore from a
-    /// backup. The channel receives the address of that other master. Only the leader detects this
-    /// situation.
+    /// Returns a channel that reports when this master's data has become obsolete. The data is
+    /// obsolete if the cluster now continues from another master's store. This can happen after a
+    /// restore from a backup. The channel receives the address of that other master. Only the
+    /// leader detects this situation.
     pub fn successor(&self) -> tokio::sync::watch::Receiver<Option<SocketAddr>> {
         self.masters.successor_tx.subscribe()
     }
@@ -128,8 +128,8 @@ impl ApiServer {
         crate::additions::members::request_promotion_to_voter(&self.masters.store).await
     }
 
-    /// Registers this master in etcd, so that the other masters that use the same etcd know about
-    /// it. With the built-in store, this call is not needed.
+    /// Registers this master in etcd, so that the other masters on the same etcd know about it.
+    /// With the built-in store, this call is not needed.
     pub fn register(&self) {
         let masters = self.masters.clone();
         self.spawn(async move {

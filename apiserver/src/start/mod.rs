@@ -111,8 +111,8 @@ pub async fn start(config: Config, store: skiff_store::Store) -> Result<ApiServe
 /// Starts an API server on an open store, and returns as soon as the server is handling requests.
 /// The server is not ready until [`ApiServer::bootstrap`] has finished.
 ///
-/// This function does not wait for a quorum, because the other members of the store need to connect
-/// to this server to form one.
+/// This function does not wait for a quorum. The other members of the store must first connect to
+/// this server to form a quorum.
 pub async fn serve(
     config: Config,
     pki: Arc<Pki>,
@@ -182,8 +182,8 @@ async fn start_cluster_or_standalone_server(
     let tasks = TaskTracker::new();
     let api = ApiServer { service, pki, local_addr, masters, kubeconfig, tasks, cancel };
 
-    // Keep the caches of RBAC roles and custom kinds current until all requests have finished,
-    // because the last requests during shutdown still need them.
+    // Keep the caches of RBAC roles and custom kinds current until all requests have finished. The
+    // last requests during shutdown still need these caches.
     api.start_updating_rbac_and_crd_caches(&shutdown.drained);
     api.start_catching_up_with_store();
     api.start_leader_tasks();

@@ -29,8 +29,8 @@ impl ApiServer {
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(task.boxed()))
     }
 
-    /// Runs `work` during each term in which this master is the leader. `work` receives an API
-    /// client that the function `client` creates for that term.
+    /// Runs `work` in each term while this master is the leader. The function `client` creates an
+    /// API client for that term, and `work` receives this client.
     pub(super) fn spawn_while_leading<W: Future<Output = ()> + Send + 'static>(
         &self,
         client: fn(&ApiService, UserInfo) -> kube::Client,
@@ -100,7 +100,7 @@ impl ApiServer {
         }
     }
 
-    /// Starts the tasks that take part in rotations of the encryption key and that renew the
+    /// Starts the tasks that take part in rotations of the encryption key and renew the
     /// certificates.
     pub(super) fn start_key_rotation_and_renewal(&self) {
         let Masters { store, local_address: own_address, pki, .. } = self.masters.clone();

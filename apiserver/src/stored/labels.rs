@@ -8,7 +8,7 @@ use serde::Deserialize;
 use skiff_api::selector::LabelSelector;
 use skiff_store::Entry;
 
-/// An object of which only `metadata.labels` is deserialized.
+/// An object, reduced to `metadata.labels`. No other field is deserialized.
 #[derive(Deserialize)]
 struct Labelled<'a> {
     #[serde(borrow)]

@@ -2,8 +2,8 @@
 //! store.
 //!
 //! Authentication, admission and streams use [`Objects`] to read from the store's newest snapshot,
-//! without making API requests. Objects that almost every request needs, such as the request's
-//! namespace, are cached in parsed form until they change.
+//! without making API requests. Almost every request needs certain objects, such as its namespace.
+//! These objects are cached in parsed form until they change.
 
 pub(crate) mod labels;
 pub(crate) mod node_ranges;
@@ -48,7 +48,7 @@ impl Objects {
         Self { store, parsed, own_node: OwnNode::default(), node_ranges: Arc::default() }
     }
 
-    /// Returns the store from which the objects are read.
+    /// Returns the store that the objects are read from.
     pub fn store(&self) -> &Store {
         &self.store
     }

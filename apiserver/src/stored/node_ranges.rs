@@ -1,9 +1,9 @@
 //! An index of the Nodes' pod CIDRs. It finds overlaps without comparing a new CIDR with those of
 //! thousands of Nodes.
 //!
-//! Each look-up first applies the changes to Nodes since the previous look-up, so the index needs
-//! no work between look-ups. If the store no longer has those changes, the index is rebuilt from
-//! all Nodes.
+//! Each look-up first applies the changes to Nodes since the previous look-up. The index therefore
+//! needs no work between look-ups. If the store no longer has those changes, the index is rebuilt
+//! from all Nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
@@ -90,9 +90,9 @@ impl CidrIndex {
 
     /// Returns the keys of the Nodes whose CIDRs overlap `range`.
     ///
-    /// Two CIDRs overlap only if one contains the other. So the function looks up each supernet of
-    /// `range`, and then the CIDRs inside `range`, which directly follow `range` in the map's
-    /// order.
+    /// Two CIDRs overlap only if one contains the other. So the function first looks up each
+    /// supernet of `range`. Then it looks up the CIDRs inside `range`, which directly follow
+    /// `range` in the map's order.
     fn overlapping_node_keys(&self, range: IpNet) -> impl Iterator<Item = &Key> {
         let containing = successors(range.supernet(), IpNet::supernet)
             .filter_map(|supernet| self.0.get(&supernet));

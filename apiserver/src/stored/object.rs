@@ -129,8 +129,7 @@ fn append_json_field(
 }
 
 /// Brings a stored object into canonical form, so that it can be compared with its new version.
-/// This is needed because objects that older releases wrote may contain values that are now
-/// omitted.
+/// This is needed because objects from older releases may contain values that are now omitted.
 pub(crate) fn canonicalize(resource: &Resource, object: &mut Value) {
     if let Some(shape) = resource.behaviour.shape()
         && let Err(error) = skiff_api::shape::canonicalize(object, shape)
@@ -273,8 +272,8 @@ pub(crate) fn is_deleting(object: &Value) -> bool {
 /// Converts a stored object to the API version of `resource`.
 pub(crate) fn convert_to_version(resource: &'static Resource, mut object: Value) -> Value {
     resource.encode(&mut object);
-    // An old API version that has its own type also has its own set of fields that are always
-    // present, so fill in those fields.
+    // Fill in the fields that are always present. An old API version with its own type has its own
+    // set of such fields.
     if resource.legacy.is_some_and(|legacy| legacy.own_type) {
         canonicalize(resource, &mut object);
         return with_empty_fields(resource, &object).unwrap_or(object);

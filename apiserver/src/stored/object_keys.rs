@@ -1,8 +1,8 @@
 //! Builds and splits the keys under which objects are stored.
 //!
 //! The key of an object is `/{group or "core"}/{plural}/{namespace}/{name}`. The keys of
-//! cluster-scoped objects have no namespace part. Validation allows no `/` in names and namespaces,
-//! so a collection consists of exactly the keys that start with the collection's prefix.
+//! cluster-scoped objects have no namespace part. Validation allows no `/` in names and namespaces.
+//! So a collection consists of exactly the keys that start with the collection's prefix.
 
 use skiff_store::KeyRange;
 

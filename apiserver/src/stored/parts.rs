@@ -16,8 +16,8 @@ pub(crate) enum FieldParseMode {
     Everything,
 }
 
-/// Parses a JSON object only partly. For the name of each top-level field, the callback `wanted`
-/// says whether to parse the field completely, without its lists, or not at all.
+/// Parses a JSON object only partly. The callback `wanted` gets the name of each top-level field.
+/// It says whether to parse the field completely, without its lists, or not at all.
 ///
 /// Fails on the same input as a full parser, so that a damaged object is treated as damaged
 /// everywhere.

@@ -7,8 +7,8 @@ use skiff_api::untyped::{Place as _, items};
 use super::object;
 use crate::error::{ApiError, invalid_field};
 
-/// Returns the paths of the fields that a kind's `scale` subresource reads and writes, or `None` if
-/// the kind cannot be scaled.
+/// Returns the paths of the fields that a kind's `scale` subresource reads and writes. Returns
+/// `None` if the kind cannot be scaled.
 pub(crate) fn scale_paths(resource: &'static Resource) -> Option<&'static ScalePaths> {
     resource.scale.or(resource.stored().scale)
 }

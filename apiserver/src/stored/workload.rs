@@ -1,5 +1,5 @@
-//! Recognizes the pods of workloads that were created under an older release of Skiff, which did
-//! not validate pods again after admission had changed them.
+//! Recognizes the pods of workloads that were created under an older release of Skiff. That release
+//! did not validate pods again after admission had changed them.
 //!
 //! A LimitRange or a webhook may make such pods invalid. They must be accepted nevertheless, so
 //! that these workloads keep running.

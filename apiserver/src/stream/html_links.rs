@@ -84,7 +84,7 @@ fn as_absolute_path(value: &[u8]) -> Option<&[u8]> {
     (value.starts_with(b"/") && !value.starts_with(b"//")).then_some(value)
 }
 
-/// The part of the HTML syntax in which the next input byte is.
+/// The part of the HTML syntax that contains the next input byte.
 enum ParserState {
     Text,
     Comment,
@@ -166,8 +166,8 @@ impl LinkRewriter {
     fn copy_until(&mut self, end: &[u8], input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let position = input.windows(end.len()).position(|window| window.eq_ignore_ascii_case(end));
         let Some(marker_start) = position else {
-            // Leave the last few bytes unconsumed, because they may be the start of an `end` marker
-            // that the next chunk completes.
+            // Leave the last few bytes unconsumed. They may be the start of an `end` marker that
+            // continues in the next chunk.
             let safe = input.len().saturating_sub(end.len() - 1);
             out.extend_from_slice(&input[..safe]);
             return (safe > 0).then_some(safe);

@@ -23,9 +23,9 @@ use crate::error::{ApiError, internal};
 const DATA_CHANNEL: u8 = 0;
 const ERROR_CHANNEL: u8 = 1;
 
-/// A request extension for a proxy request whose user is allowed to forward ports in the namespace.
-/// Only such requests may use the kubelet's port forwarding, because it also reaches the ports that
-/// a pod has opened only on its loopback address.
+/// A request extension for a proxy request. It says that the user may forward ports in the
+/// namespace. Only such requests may use the kubelet's port forwarding. The reason is that port
+/// forwarding also reaches ports that a pod has opened only on its loopback address.
 #[derive(Clone, Copy)]
 pub(crate) struct MayForwardPorts;
 

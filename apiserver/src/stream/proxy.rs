@@ -83,8 +83,8 @@ pub(super) fn target_path_and_query(info: &RequestInfo, uri: &Uri) -> String {
     }
 }
 
-/// If a GET or HEAD request's path ends in `proxy`, returns a redirect that adds a trailing slash,
-/// so that the page's relative links work. Otherwise returns `None`.
+/// Returns a redirect if the path of a GET or HEAD request ends in `proxy`, and otherwise `None`.
+/// The redirect adds a trailing slash, so that the page's relative links work.
 pub(super) fn redirect_to_trailing_slash(
     info: &RequestInfo,
     request: &Request<Body>,
@@ -106,7 +106,7 @@ pub(super) fn redirect_to_trailing_slash(
     Some(response)
 }
 
-/// The address of a pod or Service endpoint to which a request is forwarded.
+/// The address of the pod or Service endpoint that receives a forwarded request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyTarget {
     pub(crate) address: SocketAddr,
@@ -127,8 +127,9 @@ impl ProxyTarget {
     /// Connects to the target. A pod is reached through its node's agent, because a master may have
     /// no route into the pod network.
     ///
-    /// If the node runs Kubernetes' kubelet, its port forwarding is used, but only if `forwarding`
-    /// allows that. Otherwise the master connects to the pod directly, which needs a route.
+    /// If the node runs Kubernetes' kubelet and `forwarding` allows it, the kubelet's port
+    /// forwarding is used. If `forwarding` does not allow it, the master connects to the pod
+    /// directly, which needs a route.
     pub(crate) async fn dial(
         &self,
         objects: &Objects,
@@ -183,8 +184,8 @@ pub(super) async fn forward_to_pod_or_service(
     })?;
     let address = target.address;
     if !is_proxyable(address.ip()) {
-        // These addresses come from status fields that nodes write. A node must not be able to make
-        // the proxy connect to ports that are open only locally on the master.
+        // Nodes write these addresses into status fields. Some ports on the master are open only
+        // locally. A node must not be able to make the proxy connect to such a port.
         return Err(ApiError::bad_request("address not allowed"));
     }
     let upgrade = if agent_connection::is_upgrade(request.headers()) {
@@ -251,8 +252,8 @@ impl ProxiedResponse {
     }
 }
 
-/// Returns whether the proxy may connect to `ip`. Only addresses that can belong to a pod or to
-/// another machine are allowed, so loopback, link-local and multicast addresses are not.
+/// Returns whether the proxy may connect to `ip`. An address is allowed only if it can belong to a
+/// pod or to another machine. So loopback, link-local and multicast addresses are not allowed.
 pub(crate) fn is_proxyable(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let link_local = match ip {
@@ -290,8 +291,8 @@ pub(crate) fn remove_headers_with_prefix(headers: &mut HeaderMap, prefix: &str) 
     }
 }
 
-/// Prepares a response for forwarding to the client, by removing the headers that apply only to the
-/// connection on which it arrived.
+/// Prepares a response for forwarding to the client. Removes the headers that apply only to the
+/// response's original connection.
 pub(crate) fn forwarded_response(response: Response<Incoming>) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     for name in [header::CONNECTION, header::TRANSFER_ENCODING, header::UPGRADE] {

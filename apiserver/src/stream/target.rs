@@ -15,7 +15,7 @@ const ESCAPED_IN_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.'
 
 const DEFAULT_CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 
-/// Returns the name of the node to which a pod is bound, or `None` if the pod has no node yet.
+/// Returns the name of the node that a pod is bound to, or `None` if the pod has no node yet.
 pub(crate) fn node_of_pod(pod: &Value) -> Option<&str> {
     pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty())
 }
@@ -101,7 +101,8 @@ pub(super) fn split_container_from_query(query: &str) -> (Option<String>, String
     (container, options.finish())
 }
 
-/// Returns a message that explains, based on the pod's status, why a container has no log.
+/// Returns a message that explains why a container has no log. The explanation is based on the
+/// pod's status.
 pub(super) fn missing_log_message(pod: &Value, container: &str, previous: bool) -> String {
     let name = text(&pod["metadata"]["name"]);
     if previous {

@@ -6,8 +6,8 @@
 //! can decrypt it. Not even the former encryption key or the CA's key can.
 //!
 //! The public keys are not authenticated, because that would add no protection. They are exchanged
-//! through a record in the store that nobody can write through the API. Anybody who can write
-//! directly to the store already has all permissions.
+//! through a record in the store, and nobody can write this record through the API. Anybody who can
+//! write directly to the store already has all permissions.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};

@@ -3,10 +3,10 @@
 //! A record in the store tracks the progress of all masters. This master reads the record, takes
 //! its next step when the record allows it, and then reports the step in the record.
 //!
-//! The effect of a step is saved on disk before the step is reported, and each step is safe to
-//! repeat. A master can therefore continue after a crash. A crash loses only the temporary key pair
-//! with which the master receives the new key. This loss aborts the rotation, unless the masters
-//! have already been told to use the new key.
+//! A master can continue after a crash. It saves the effect of a step on disk before it reports the
+//! step, and each step is safe to repeat. A crash loses only the temporary key pair for receiving
+//! the new key. This loss aborts the rotation, unless the masters have already been told to use the
+//! new key.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,9 @@ pub(crate) struct KeyRotationParticipant {
     pki_dir: PathBuf,
     address: SocketAddr,
     one_time_key: Option<OneTimeKey>,
-    /// The newest encryption key that this master has received and saved to disk. This copy in
-    /// memory is used if the key's file is lost before the master starts to use the key.
+    /// The newest encryption key that this master has received and saved to disk. The key's file
+    /// could be lost before the master starts to use the key. The master then uses this copy in
+    /// memory.
     saved_key: Option<[u8; 32]>,
     /// The rotation id and the step that this master took last. Reporting a step may need several
     /// attempts, and the step is not repeated for each attempt.
@@ -91,9 +92,9 @@ impl KeyRotationParticipant {
         }
     }
 
-    /// Takes this master's next step in the key rotation, and reports the step in the store's
-    /// record of the rotation. The caller calls this method again when that record changes, either
-    /// through this report or through the write of a faster master.
+    /// Takes this master's next step in the key rotation, and reports the step in the rotation's
+    /// record in the store. The caller calls this method again when the record changes. The change
+    /// may be this report, or a write by a faster master.
     async fn take_next_key_rotation_step(&mut self) -> Result<(), KeyRotationStepError> {
         let store = self.store.clone();
         let observed = ObservedKeyRotation::read_latest(&store).await?;

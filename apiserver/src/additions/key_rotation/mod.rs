@@ -45,8 +45,8 @@ pub const PATH: &str = "/skiff/v1/key";
 /// progress. This is its time-out for the next report, as a multiple of Raft's election time-out.
 /// On fast disks, the result is 10 seconds.
 const ELECTION_TIMEOUTS_PER_STEP: u32 = 10;
-/// The maximum time that a request with `?wait` waits for all masters to finish rotating the
-/// encryption key.
+/// A request with `?wait` waits at most this long for all masters to finish rotating the encryption
+/// key.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// With etcd, the user who starts a key rotation states the number of masters, and this number may
@@ -61,8 +61,8 @@ const WAIT_FOR_UNCOUNTED_MASTERS: Duration = Duration::from_secs(1);
 pub struct KeyStatus {
     /// The fingerprint of the key that encrypts Secrets. This is not the key itself.
     pub key: String,
-    /// A text that lists the masters that have not yet finished changing to this encryption key. It
-    /// is `None` if all masters have finished.
+    /// A text that lists the masters that are still changing to this encryption key. It is `None`
+    /// if all masters have finished.
     pub waiting_for: Option<String>,
 }
 
@@ -132,7 +132,7 @@ async fn coordinate_encryption_key_rotation(store: &Store, count: usize) -> Resu
     .await
 }
 
-/// Creates the record in the store that tracks a new rotation of the encryption key. Returns the
+/// Creates a record in the store to track a new rotation of the encryption key. Returns the
 /// rotation's id.
 ///
 /// An earlier rotation may still exist. If the masters were already told to use its new key, that

@@ -17,7 +17,7 @@ pub(super) const KEY: &str = "/~store/key-rotation";
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Rotation {
     /// A random id of this key rotation. The master that started the rotation uses the id to notice
-    /// if another rotation has replaced it.
+    /// a replacement by another rotation.
     pub(super) id: u64,
     /// The number of masters, if the cluster uses etcd. It is needed because etcd has no list of
     /// the masters.
@@ -31,8 +31,8 @@ pub(super) struct Rotation {
     pub(super) masters: BTreeMap<String, Part>,
 }
 
-/// One master's progress in a rotation of the encryption key, and the data with which that master
-/// receives the new key.
+/// One master's progress in a rotation of the encryption key. It includes the data that the master
+/// needs to receive the new key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) step: Step,
@@ -55,8 +55,8 @@ pub(super) enum Step {
 pub(super) type MemberNames = BTreeMap<String, String>;
 
 impl Rotation {
-    /// Returns a text that lists the masters that have not yet finished the given step of the key
-    /// rotation. Returns `None` if all masters have finished it.
+    /// Lists the masters that have not yet finished the given step of the key rotation, as text.
+    /// Returns `None` if all masters have finished the step.
     pub(super) fn describe_missing_masters(
         &self,
         step: Step,
@@ -98,9 +98,9 @@ impl Rotation {
         }
     }
 
-    /// Returns the given master's progress in this key rotation, and adds the master if it is not
-    /// listed yet. With etcd, this also raises the expected number of masters (`count`) if more
-    /// masters take part than expected.
+    /// Returns the given master's progress in this key rotation. Adds the master if it is not
+    /// listed yet. With etcd, more masters may take part than expected. This method then also
+    /// raises the expected number (`count`).
     pub(super) fn ensure_master_takes_part_in_key_rotation(
         &mut self,
         master_id: &str,
@@ -112,8 +112,8 @@ impl Rotation {
     }
 }
 
-/// The newest state of the encryption key's rotation, as read from the store, together with the
-/// members of the Raft group. The list of members is at least as new as the rotation's state.
+/// The newest state of the key rotation in the store, and the members of the Raft group. The list
+/// of members is at least as new as the rotation's state.
 pub(super) struct ObservedKeyRotation<'a> {
     pub(super) rotation: Option<Rotation>,
     pub(super) members: MemberNames,

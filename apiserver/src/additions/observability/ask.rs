@@ -1,6 +1,6 @@
-//! Collects the information that `skiffctl trace` needs but that is not in the traced API objects.
-//! Examples are a pod's listening sockets, its logs and the scheduler's explanation. The
-//! information comes from the scheduler, the nodes' agents and the store.
+//! `skiffctl trace` needs some information that is not in the traced API objects. Examples are a
+//! pod's listening sockets, its logs and the scheduler's explanation. This module collects the
+//! information from the scheduler, the nodes' agents and the store.
 //!
 //! All requests run concurrently and have the same time-out. If a response is too late, it is left
 //! out, and the trace's report marks the affected step as not checked.
@@ -30,8 +30,8 @@ use crate::stored::object_keys;
 /// The time-out while a user waits for the result. It keeps a diagnosis under one second, even if a
 /// node is down.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(700);
-/// The time-out for requests to nodes and to the scheduler that run in the background. It applies
-/// to open dashboards, to watched traces, and to the export to OpenTelemetry.
+/// The time-out for background requests to nodes and to the scheduler. It applies to open
+/// dashboards, to watched traces, and to the export to OpenTelemetry.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of an agent's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
@@ -69,8 +69,9 @@ impl AgentRequestError {
     }
 }
 
-/// Fetches the information that a trace or a dashboard needs in addition to the API objects, such
-/// as logs and listening sockets. It asks the scheduler, the nodes' agents and the store.
+/// Fetches additional information for a trace or a dashboard, such as logs and listening sockets.
+/// This information is not in the API objects. It comes from the scheduler, the nodes' agents and
+/// the store.
 #[derive(Clone, Copy)]
 pub(super) struct DiagnosticDataFetcher<'a> {
     state: &'a TraceAndDashboardService,
@@ -146,7 +147,7 @@ impl<'a> DiagnosticDataFetcher<'a> {
             for pod in pods {
                 let answer =
                     state.scheduling.explain_pod(&state.registry, namespace, &pod.name, true).await;
-                // Drop the list of the nodes that refused the pod, because it is large and a trace
+                // Drop the list of the nodes that refused the pod. The list is large, and a trace
                 // does not show it.
                 answers.extend(answer.map(|explanation| {
                     (pod.uid.clone(), Explanation { refused: Vec::new(), ..explanation })

@@ -31,9 +31,9 @@ const EXPORT_PAUSE: Duration = Duration::from_secs(1);
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// When this many spans have been collected, they are sent without waiting for more.
 const BATCH_SIZE: usize = 500;
-/// To avoid sending a span to the OpenTelemetry collector twice, the exporter remembers the ids of
-/// the sent spans. This is the maximum number of ids, per workload, that are kept for spans that
-/// the workload's trace no longer contains.
+/// The exporter remembers the ids of sent spans, so that it never sends a span twice to the
+/// OpenTelemetry collector. Some of these spans are no longer in their workload's trace. This is
+/// the maximum number of such old ids per workload.
 const MAX_REMEMBERED_OLD_SPANS: usize = 1000;
 
 /// A workload's trace is normally computed again only when an object changes. However, no object

@@ -1,5 +1,5 @@
-//! Limits the size of the container logs that traces read, and how often a watched trace reads
-//! them.
+//! Limits the size of the container logs that traces read. Also limits how often a watched trace
+//! reads these logs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -40,8 +40,8 @@ impl LogTail {
     }
 }
 
-/// Identifies a log by the pod's name, the container's name, and whether it is the log of the
-/// container's previous run.
+/// Identifies a log by the pod's name, the container's name and a flag. The flag says whether the
+/// log is from the container's previous run.
 type LogId = (String, String, bool);
 /// The last part of each log, by pod name and container name.
 type LogTails = BTreeMap<(String, String), String>;
@@ -50,8 +50,8 @@ type LogTails = BTreeMap<(String, String), String>;
 /// polls the nodes repeatedly, and each poll reads only some of the logs.
 ///
 /// A log is read when its pod changes. However, no object changes when a waiting container prints
-/// more output. So a log that may still grow, or that did not arrive, is read again after a pause
-/// that doubles each time.
+/// more output. So a log is read again if it may still grow or did not arrive. The pause between
+/// these reads doubles each time.
 #[derive(Default)]
 pub(super) struct LogReadSchedule(HashMap<(String, String), LastLogRead>);
 
@@ -64,16 +64,16 @@ struct LastLogRead {
 }
 
 impl LastLogRead {
-    /// Whether it is time to read this log again. Logs are read only when the nodes are polled, so
-    /// the pause counts as over if less than half of a polling interval remains.
+    /// Whether it is time to read this log again. Logs are read only when the nodes are polled. The
+    /// pause therefore counts as over if less than half of a polling interval remains.
     fn is_pause_over(&self) -> bool {
         self.time.elapsed().saturating_add(PACKET_POLL_PERIOD / 2) >= self.pause
     }
 }
 
 impl LogReadSchedule {
-    /// Chooses which of the `wanted` container logs must be read in the next poll of the nodes, and
-    /// records them as read. `revision` returns the current revision of a pod.
+    /// Chooses which of the `wanted` container logs the next poll of the nodes must read. Records
+    /// these logs as read. `revision` returns the current revision of a pod.
     pub(super) fn choose_logs_to_read(
         &mut self,
         wanted: &[LogId],
@@ -107,8 +107,8 @@ impl LogReadSchedule {
         chosen
     }
 
-    /// `known` contains the container logs from earlier polls of the nodes. Returns those logs that
-    /// are still wanted, and that the current poll has not tried to read again.
+    /// Returns the logs in `known` that are still wanted. Leaves out a log if the current poll has
+    /// tried to read it again. `known` contains the container logs from earlier polls of the nodes.
     pub(super) fn logs_to_carry_over(&self, mut known: LogTails) -> LogTails {
         known.retain(|name, _| self.0.get(name).is_some_and(|last| !last.is_in_this_round));
         known

@@ -1,5 +1,5 @@
-//! Serves the mesh's traffic statistics at `/skiff/mesh/stats?namespace=&window=`, and a live
-//! stream of its requests (a tap) at `/skiff/mesh/tap?namespace=&…`.
+//! Serves the mesh's traffic statistics at `/skiff/mesh/stats?namespace=&window=`. Also serves a
+//! tap, which is a live stream of the mesh's requests, at `/skiff/mesh/tap?namespace=&…`.
 //!
 //! Both routes query the mesh proxy on each node, through the node's agent, and store nothing. For
 //! statistics, the user must be allowed to list pods. A tap shows individual requests, so the user

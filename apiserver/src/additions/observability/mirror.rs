@@ -20,11 +20,11 @@ use crate::stored::object_keys;
 pub(super) const REPLAYED_REVISIONS: u64 = 20_000;
 /// The minimum time during which changes are collected before they are applied as one update.
 const MIN_PAUSE: Duration = Duration::from_millis(25);
-/// Limits the CPU time of a trace that a client is watching. After each update of the trace, the
-/// server pauses for the duration of that update multiplied by this factor.
+/// Limits the CPU time of a trace that a client is watching. The server pauses after each update of
+/// the trace. The pause is the update's duration multiplied by this factor.
 const PAUSE_FACTOR: u32 = 10;
-/// When a cache with at least this many objects is dropped, the freed memory is returned to the
-/// operating system.
+/// Dropping a cache returns its memory to the operating system if the cache has at least this many
+/// objects.
 const MIN_OBJECTS_FOR_TRIM: usize = 500;
 
 /// The kinds and the namespace of the objects that one trace or dashboard may read.
@@ -139,9 +139,9 @@ impl WatchedObjectCache {
         Ok(())
     }
 
-    /// Sets how long this cache waits before it applies the next changes. The longer the caller
-    /// needed to compute its last result, the longer the wait, so that one client uses only a
-    /// limited share of a CPU core. `began` is the time at which that computation began.
+    /// Sets how long this cache waits before it applies the next changes. The wait grows with the
+    /// time that the caller needed to compute its last result. One client thus uses only a limited
+    /// share of a CPU core. `began` is the start time of that computation.
     pub(super) fn adjust_pause_between_cache_updates(&mut self, began: Instant) {
         self.pause = began
             .elapsed()

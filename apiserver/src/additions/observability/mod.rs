@@ -57,8 +57,8 @@ pub(crate) struct TraceAndDashboardService {
     scheduling: Arc<SchedulingExplainer>,
     pki: Arc<Pki>,
     /// Limits how many responses for `/metrics/state` are computed at the same time, because each
-    /// reads many objects. The API server also uses this semaphore to limit requests with large
-    /// bodies.
+    /// response reads many objects. The API server also uses this semaphore to limit requests with
+    /// large bodies.
     large_work_permits: Arc<Semaphore>,
     stream_limiter: TraceAndDashboardLimiter,
     one_shot_limiter: TraceAndDashboardLimiter,

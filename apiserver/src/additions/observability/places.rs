@@ -4,8 +4,8 @@
 //! memory. So each permit has a *weight*, which is roughly the size of that cache in megabytes, and
 //! the total weight is limited.
 //!
-//! Streaming requests and requests with a single response have separate limits, so that open
-//! dashboards never prevent a command from getting its response.
+//! Streaming requests and requests with a single response have separate limits. Open dashboards
+//! therefore never prevent a command from getting its response.
 
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ const MAX_PERMITS_PER_USER: usize = 64;
 /// The estimated memory use of a trace or dashboard is called its weight. One unit of weight is
 /// this many bytes (1 MiB).
 const BYTES_PER_WEIGHT_UNIT: usize = 1 << 20;
-/// The estimated number of bytes that an object needs in the cache of a trace or dashboard, in
-/// addition to the object's stored JSON.
+/// An object in the cache of a trace or dashboard needs more memory than its stored JSON. This is
+/// an estimate of the additional bytes.
 const OVERHEAD_BYTES_PER_OBJECT: usize = 2 << 10;
 
 /// Limits the total estimated memory of the traces, dashboards and mesh queries that run at the

@@ -1,12 +1,12 @@
 //! Combines the requests that watched traces and open dashboards send to the agents of nodes.
 //!
 //! Each request to an agent needs a TLS connection, and causes work for Docker and `nft`. So all
-//! traces and dashboards poll the nodes at the same moments, and their queries for one node are
-//! sent as one request. The number of requests then does not grow with the number of clients.
-//! Responses are not cached, so a response is never older than its query.
+//! traces and dashboards poll the nodes at the same moments. Their queries for one node are sent as
+//! one request. The number of requests then does not grow with the number of clients. Responses are
+//! not cached, so a response is never older than its query.
 //!
 //! Sharing a response is safe, because its content does not depend on the user. Each trace or
-//! dashboard shows only the parts that concern the objects that its user may read. Logs are never
+//! dashboard shows the parts about an object only if its user may read that object. Logs are never
 //! shared.
 
 use std::collections::HashMap;
@@ -37,13 +37,13 @@ const MIN_TIME_BETWEEN_ROUNDS: Duration = Duration::from_secs(1);
 const BATCHING_DELAY: Duration = Duration::from_millis(25);
 
 /// Lets all watched traces and open dashboards share their requests to the nodes' agents. It
-/// contains a common start time, so that they all poll at the same moments, and the queries that
-/// are not yet sent.
+/// contains the queries that are not yet sent. It also has a common start time, so that all traces
+/// and dashboards poll at the same moments.
 pub(super) struct SharedAgentQueries {
     start: Instant,
     pub(super) reports: AgentQueryBatches<Revisions, Report>,
-    /// The queries for the listening sockets and image IDs of pods that are not yet sent to the
-    /// agents. Each query is a list of pod UIDs.
+    /// The unsent queries to the agents for the listening sockets and image IDs of pods. Each query
+    /// is a list of pod UIDs.
     pub(super) facts: AgentQueryBatches<Vec<String>, NodeFacts>,
 }
 
@@ -61,14 +61,14 @@ impl SharedAgentQueries {
         Self { start: Instant::now(), reports, facts }
     }
 
-    /// Returns the time at which a watched trace or an open dashboard should poll the nodes again.
-    /// Call it when the responses to the previous poll have just arrived.
+    /// Returns when a watched trace or an open dashboard should poll the nodes again. Call this
+    /// method right after the responses to the previous poll have arrived.
     pub(super) fn next_node_poll_time(&self) -> Instant {
         self.next_tick(PACKET_POLL_PERIOD, MIN_TIME_BETWEEN_ROUNDS)
     }
 
-    /// Returns the time at which a watched trace should poll the nodes for new data, if one of the
-    /// traced objects has just changed.
+    /// Returns when a watched trace should poll the nodes for new data, if a traced object has just
+    /// changed.
     pub(super) fn node_poll_time_after_object_change(&self) -> Instant {
         self.next_tick(CHANGE_PERIOD, Duration::ZERO)
     }
@@ -87,9 +87,8 @@ impl<Q: Send + 'static, A: Send + Sync + 'static> AgentQueryBatches<Q, A> {
     /// Adds a query to the next batch for the agent of `node`, and returns the agent's response to
     /// the whole batch.
     ///
-    /// The batch is sent by the `send` function that came with its first query. This happens in a
-    /// separate task, so that a slow client cannot stall the other clients whose queries are in the
-    /// batch.
+    /// The `send` function of the batch's first query sends the batch. It runs in a separate task,
+    /// so that a slow client cannot stall the other clients in the batch.
     pub(super) async fn query_agent_in_batch(
         &self,
         node: &str,

@@ -79,8 +79,8 @@ pub(super) async fn serve_trace(
     ok_json_response(&trace)
 }
 
-/// Selects the kinds of objects that a trace reads. Fails if the user may not read a kind without
-/// which the trace would be misleading.
+/// Selects the kinds of objects that a trace reads. The trace would be misleading without some of
+/// these kinds. Fails if the user may not read such a kind.
 async fn select_readable_kinds(
     request: TraceOrDashboardRequest<'_>,
     key: &Key,

@@ -21,8 +21,8 @@ const MAX_ROUND_TIME: Duration = Duration::from_millis(25);
 /// The dashboard diagnoses its objects in batches (rounds). A batch is full when it needs data
 /// about this many pods.
 ///
-/// The limit must be higher than the number of pods that the diagnosis of one object can need.
-/// Otherwise each route to a large Service would fill a whole batch.
+/// The limit must be higher than the number of pods that one object's diagnosis can need. Otherwise
+/// each route to a large Service would fill a whole batch.
 const MAX_PODS_PER_ROUND: usize = 400;
 const MAX_NODES_PER_ROUND: usize = 2 * MAX_NODES;
 

@@ -1,9 +1,9 @@
 //! Delays the API writes of a component that is paused for slow motion. A write waits until the
 //! user lets it run. Afterwards, this module reports what the write has changed.
 //!
-//! Each write first runs as a dry run. The write is not delayed or shown to the user if it would
-//! change nothing, or if a newer version of its object has made it stale. The component then gets
-//! the usual response, and can make a new decision.
+//! Each write first runs as a dry run. The write may turn out to change nothing, or to be stale
+//! because its object has a newer version. Such a write is not delayed or shown to the user. The
+//! component gets the usual response, and can make a new decision.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use crate::stored::decode;
 /// write must wait for the user.
 enum DryRunResult {
     /// The real write must wait until the user lets it run. The value is the object that the write
-    /// would produce, if the dry run's response contains it.
+    /// would produce, if the dry run returned that object.
     NeedsStep(Value),
     Unchanged,
     Stale(Response<Body>),
@@ -49,8 +49,8 @@ impl ComponentPauser {
         }
         // Find out which component sent the request. Slow motion applies only to Skiff's own
         // components, not to Kubernetes' originals. Skiff's scheduler and controllers send the
-        // number of their term as leader, and the originals do not. Skiff's agent sends the user
-        // agent `kubelet`, without the version that the original adds.
+        // number of their term as leader, but the originals do not. Skiff's agent sends the user
+        // agent `kubelet`, while the original also adds a version.
         let is_agent = parts.headers.get(header::USER_AGENT).is_some_and(|name| name == "kubelet");
         let part = match (user.name.as_str(), user.leader_term()) {
             ("system:kube-scheduler", Some(_)) => SCHEDULER,
@@ -129,9 +129,9 @@ impl ComponentPauser {
             outcome.void = indicates_stale_write(response.status());
             outcome.error = Some(text(&result["message"]).to_owned());
         } else if write.creates_object() {
-            // Show the new object as the paused component (such as a controller) sent it. Leave out
-            // the default values that the API server added, because they are not part of the
-            // component's decision.
+            // Show the new object as the paused component sent it. Such a component is, for
+            // example, a controller. Leave out the defaults that the API server added, because they
+            // are not part of the component's decision.
             let mut created = write.body.clone();
             created.put(&["metadata", "name"], result["metadata"]["name"].clone());
             created.put(&["kind"], result["kind"].clone());

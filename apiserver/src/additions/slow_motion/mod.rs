@@ -5,9 +5,9 @@
 //! agents. A ConfigMap lists the paused parts, so that a pause survives restarts.
 //!
 //! The API writes of a paused part wait in the module `gate`. Agents also request permission before
-//! they change a container. All actions wait in one `queue` on the leading master, and the module
-//! `operations` serves the requests for that queue. The queue exists only in memory, so after a
-//! change of the leader, every component submits its action again.
+//! they change a container. All actions wait in one `queue` on the leading master. The module
+//! `operations` serves the requests for that queue. The queue exists only in memory, so every
+//! component submits its action again after the leader changes.
 //!
 //! To a component, slow motion looks like a slow API server. Reads, Leases, Events and the status
 //! reports of Nodes are not delayed, so that no node is considered lost.

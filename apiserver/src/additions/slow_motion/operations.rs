@@ -1,8 +1,8 @@
 //! Serves `POST /skiff/slow/OPERATION`, the API of slow motion.
 //!
 //! The actions of paused components wait in a queue until the user *releases* them, that is, lets
-//! them run. A `Step` describes one action. A released action gets a *ticket*, which is an id under
-//! which its result is reported. The queue is on the leading master, so other masters forward the
+//! them run. A `Step` describes one action. A released action gets a *ticket*, which is an id for
+//! reporting its result. The queue is on the leading master, so other masters forward the
 //! operations to it.
 //!
 //! - `step`: A user releases the next action. The response is its `Step`, or null if no action is
@@ -78,9 +78,9 @@ impl ComponentPauser {
         Ok(json!(self.wait_until_user_allows_action(&step).await?))
     }
 
-    /// Waits until the user lets the given action of a paused component run. Returns the id
-    /// (ticket) under which the action's result must be reported. Returns `None` if the user ends
-    /// the component's pause first. Fails if this master stops or loses its quorum.
+    /// Waits until the user lets the given action of a paused component run. Returns a ticket,
+    /// which is the id for reporting the action's result. Returns `None` if the user ends the
+    /// component's pause first. Fails if this master stops or loses its quorum.
     pub(super) async fn wait_until_user_allows_action(
         &self,
         step: &Step,

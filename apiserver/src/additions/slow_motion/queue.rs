@@ -1,5 +1,5 @@
-//! The queue in which the actions of paused components wait until the user lets them run (slow
-//! motion). It contains the waiting actions in the order of their arrival, and a history of the
+//! The queue of slow motion. The actions of paused components wait here until the user lets them
+//! run. The queue contains the waiting actions in the order of their arrival, and a history of the
 //! actions that have run.
 
 use std::collections::VecDeque;
@@ -11,15 +11,16 @@ use skiff_observability::slow::{Progress, Step};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::timeout;
 
-/// When the user asks to run the next action of a paused component, the queue may be empty. The
-/// request then waits this long for an action to arrive, because the previous action may need a
-/// moment to cause the next one.
+/// The queue may be empty when the user asks to run the next action of a paused component. The
+/// request then waits this long for an action to arrive. The previous action may need a moment to
+/// cause the next one.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// When the user lets a paused component run one action, the user's request waits at most this long
-/// for the action to finish. An action can be slow, for example when it pulls an image or stops a
+/// The user's request to run one action of a paused component waits at most this long for the
+/// action to finish. An action can be slow, for example when it pulls an image or stops a
 /// container.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum length of the history of actions that the user has let paused components run.
+/// The maximum length of the history. The history lists the actions of paused components that the
+/// user has let run.
 const MAX_KEPT_STEPS: usize = 100;
 /// The user can see which actions of paused components are waiting to run. This is the maximum
 /// number of actions in that list.
@@ -29,8 +30,8 @@ const MAX_SHOWN_ACTIONS: usize = 20;
 /// random, so that a new leading master does not mistake it for the id of another action.
 pub(super) type ActionTicket = u64;
 
-/// The result of an action that the user has let a paused component run. It is reported when the
-/// action has finished.
+/// The result of a paused component's action, which the user has let run. The result is reported
+/// when the action has finished.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outcome {
@@ -39,10 +40,10 @@ pub(super) struct Outcome {
     /// from the history that the user sees.
     pub(super) void: bool,
     /// A new text that describes what the component did. It replaces the text from before the
-    /// action ran, which lacks the generated name of a new object.
+    /// action ran. That old text lacks the generated name of a new object.
     pub(super) action: Option<String>,
-    /// Further lines that tell the user which information the component based its decision on. They
-    /// are appended to `Step::saw`.
+    /// Further lines that show the user the information behind the component's decision. They are
+    /// appended to `Step::saw`.
     pub(super) saw: Vec<String>,
     pub(super) diff: Vec<String>,
     pub(super) error: Option<String>,

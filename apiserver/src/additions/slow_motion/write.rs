@@ -1,6 +1,6 @@
-//! Describes an API write of a paused component for the user, who runs such writes one by one (slow
-//! motion). The description shows which component writes, what the write does, and which objects
-//! led to the write.
+//! Describes an API write of a paused component. In slow motion, the user runs such writes one by
+//! one. The description shows which component writes, what the write does, and which objects led to
+//! the write.
 
 use serde_json::Value;
 use skiff_api::untyped::{items, text};
@@ -13,8 +13,8 @@ use crate::request::user::UserInfo;
 use crate::stored::Objects;
 use crate::stored::object_keys;
 
-/// A write request that must wait, because the user has paused its sender (the scheduler, a
-/// controller or an agent) to watch the cluster in slow motion.
+/// A write request that must wait, because the user has paused its sender to watch the cluster in
+/// slow motion. The sender is the scheduler, a controller or an agent.
 pub(super) struct DelayedWrite<'a> {
     pub(super) part: &'static str,
     pub(super) info: &'a RequestInfo,
@@ -59,7 +59,7 @@ impl<'a> DelayedWrite<'a> {
                 }
             }
             (_, Some((controller, key, notes))) => {
-                // Describe the objects on which the controller based this write. One run of the
+                // Describe the objects that led the controller to this write. One run of the
                 // controller's reconcile function reads its objects only once. So the description
                 // is made at the run's first write, and reused for its later writes.
                 let inputs =

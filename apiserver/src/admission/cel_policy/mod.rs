@@ -30,9 +30,9 @@ use super::reinvocation::ReinvocationState;
 use crate::error::ApiError;
 use crate::extensions::crds::KindRegistry;
 
-/// Type-checks the expressions of a ValidatingAdmissionPolicy that is being written, against the
-/// kinds that the policy matches. Records the problems in the policy's status. Does nothing for
-/// other resources.
+/// Type-checks the expressions of a ValidatingAdmissionPolicy during a write of the policy. The
+/// check uses the kinds that the policy matches. Records the problems in the policy's status. Does
+/// nothing for other resources.
 pub(crate) fn add_type_check_status(kinds: &KindRegistry, resource: &Resource, policy: &mut Value) {
     if (resource.group, resource.plural) != (source::GROUP, "validatingadmissionpolicies") {
         return;

@@ -21,8 +21,7 @@ use crate::admission::{Attributes, review};
 use crate::error::{ApiError, Cause};
 use crate::stored::object::check_depth_and_size;
 
-/// The maximum number of failed policies that are listed as causes in the error of a rejected
-/// request.
+/// The error of a rejected request lists at most this many failed policies as causes.
 const MAX_CAUSES: usize = 100;
 
 /// The compiled mutations of a MutatingAdmissionPolicy.

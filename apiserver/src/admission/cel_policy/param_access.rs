@@ -1,5 +1,5 @@
-//! Checks that the author of an admission policy or binding may read the objects that the policy
-//! gets as parameters.
+//! An admission policy can get objects as parameters. This module checks that the author of a
+//! policy or binding may read these objects.
 //!
 //! Without this check, a user could write a policy whose messages reveal any Secret.
 

@@ -108,9 +108,9 @@ impl<R: PolicyRules> PolicySource<R> {
 }
 
 impl<R> CurrentPolicies<R> {
-    /// Returns the policy evaluations that this request needs: one for each pair of an admission
-    /// policy and a binding that matches the request. They are ordered by policy name, and then by
-    /// binding name.
+    /// Returns the policy evaluations that this request needs. Each matching pair of an admission
+    /// policy and a binding needs one evaluation. The evaluations are ordered by policy name, and
+    /// then by binding name.
     pub(super) fn policy_evaluations_for_request(
         &self,
         request: &Attributes<'_>,

@@ -27,8 +27,8 @@ pub(super) fn run_with_time_limit(
     recorder: &Recorder,
     work: impl Future<Output = Result<(), ApiError>>,
 ) -> impl Future<Output = Result<(), ApiError>> {
-    // The future is boxed, so that it does not enlarge the futures of requests that no policy
-    // applies to.
+    // Box the future. Otherwise it would enlarge the future of every request, even if no policy
+    // applies.
     let mut work = Box::pin(work);
     poll_fn(move |context| {
         let start = Instant::now();

@@ -1,5 +1,5 @@
-//! Evaluates ValidatingAdmissionPolicies. If a validation fails, the binding decides whether the
-//! request is rejected, the client is warned, or the failure is recorded in the audit log.
+//! Evaluates ValidatingAdmissionPolicies. If a validation fails, the binding decides what happens:
+//! a rejection of the request, a warning for the client, or a record in the audit log.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -24,8 +24,7 @@ use crate::error::{ApiError, Cause};
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 /// The maximum length in bytes of an audit annotation's value. Longer values are truncated.
 const MAX_ANNOTATION_BYTES: usize = 10 * 1024;
-/// The maximum number of validation failures, or of different values, that one audit annotation
-/// lists.
+/// One audit annotation lists at most this many validation failures or different values.
 const MAX_ANNOTATION_ENTRIES: usize = 50;
 
 /// The compiled validations and audit annotations of a ValidatingAdmissionPolicy.
@@ -100,8 +99,8 @@ struct PolicyOutcome {
 }
 
 impl Policy<Validations> {
-    /// Evaluates the policy's match conditions, and if they are met, its validations and audit
-    /// annotations.
+    /// Evaluates the policy's match conditions. If they are met, also evaluates its validations and
+    /// audit annotations.
     fn evaluate(&self, data: &Data<'_>) -> PolicyOutcome {
         let mut outcome = PolicyOutcome::default();
         let record_error = |outcome: &mut PolicyOutcome, index: usize, message: String| {

@@ -12,8 +12,8 @@ use crate::admission::{Attributes, Plugin, get_or_create_list};
 use crate::error::ApiError;
 
 /// The admission plug-in that resolves `matchLabelKeys` and `mismatchLabelKeys` in a new pod. For
-/// each listed key, it takes the value of that label from the pod, and adds it to the label
-/// selector of the affinity term or spread constraint.
+/// each listed key, it reads the pod's value of that label. It adds the value to the label selector
+/// of the affinity term or spread constraint.
 pub(crate) struct AffinityKeys;
 
 impl Plugin for AffinityKeys {

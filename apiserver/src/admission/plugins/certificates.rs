@@ -183,8 +183,8 @@ impl Plugin for CertificateApproval {
 }
 
 /// Fills in the missing timestamps of the conditions. `lastUpdateTime` is set to `now`.
-/// `lastTransitionTime` keeps its old value if the condition's status is unchanged, and is
-/// otherwise set to `now`.
+/// `lastTransitionTime` keeps its old value if the condition's status is unchanged. Otherwise it is
+/// also set to `now`.
 fn fill_in_condition_times(object: &mut Value, old: &Value, now: &Value) {
     let Some(conditions) = object.place(&["status", "conditions"]).as_array_mut() else { return };
     for condition in conditions {

@@ -12,8 +12,8 @@ use skiff_api::{meta, quota};
 use crate::admission::{Attributes, Operation, Plugin, containers_mut};
 use crate::error::ApiError;
 
-/// The pod annotation that lists the requests and limits that were filled in with defaults, as in
-/// Kubernetes.
+/// The pod annotation that lists the requests and limits that got default values. Kubernetes has
+/// the same annotation.
 const DEFAULTS_ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 /// The fields of a pod's spec that list containers. Each field is paired with the word for such a
@@ -104,8 +104,8 @@ impl Plugin for LimitRanger {
     }
 }
 
-/// Fills in defaults for the resources that a container does not set in `resources.requests` or
-/// `resources.limits`, as selected by `field`. Returns the sorted names of the resources that were
+/// Fills in defaults for the resources that a container does not set. `field` selects
+/// `resources.requests` or `resources.limits`. Returns the sorted names of the resources that were
 /// filled in.
 fn fill_in_default_resources(container: &mut Value, field: &str, defaults: &Value) -> Vec<String> {
     let Some(defaults) = defaults.as_object().filter(|defaults| !defaults.is_empty()) else {
@@ -142,7 +142,8 @@ fn parse_quantities(resources: &Value) -> impl Iterator<Item = (String, Quantity
         .filter_map(|(resource, value)| Some((resource.clone(), value.as_str()?.parse().ok()?)))
 }
 
-/// Returns a message for each bound in `limit`, an item of a LimitRange, that `resources` violates.
+/// Returns a message for each bound in `limit` that `resources` violates. `limit` is an item of a
+/// LimitRange.
 fn limit_violations(limit: &Value, resources: &Value) -> Vec<String> {
     let kind = text(&limit["type"]);
     // A claim has only requests, no limits.

@@ -40,11 +40,11 @@ impl Plugin for NamespaceLifecycle {
     }
 }
 
-/// Returns the transaction condition which ensures that the namespace at `key` is still active when
-/// a new object is committed. Fails if the namespace is already terminating.
+/// Returns a transaction condition for committing a new object. The condition ensures that the
+/// namespace at `key` is still active. Fails if the namespace is already terminating.
 ///
-/// The deletion of the namespace may begin after admission. The namespace controller lists the
-/// objects to delete, and would miss an object that is created after that list.
+/// The deletion of the namespace may begin after admission. The namespace controller then lists the
+/// objects to delete. It would miss an object that is created later.
 pub(crate) fn active_namespace_condition(
     state: &Snapshot,
     request: &Attributes<'_>,

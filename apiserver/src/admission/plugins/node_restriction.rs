@@ -86,7 +86,8 @@ fn message_for_pod_of_another_node(node: &str) -> String {
     format!("node {node:?} can only update pod status for pods with spec.nodeName set to itself")
 }
 
-/// If a mirror pod has no owner, makes its Node the owner, so that no controller can adopt the pod.
+/// Makes the Node the owner of a mirror pod that has no owner, so that no controller can adopt the
+/// pod.
 ///
 /// This prevents an attack by a malicious node. The node creates a mirror pod with the labels of a
 /// ReplicaSet. The ReplicaSet adopts the pod, has one pod too many, and deletes a real pod. The
@@ -436,8 +437,8 @@ fn volumes_need_token_for_audience(
     Ok(false)
 }
 
-/// Returns the name of the CSI driver of a pod's volume, if it has one. The driver is specified
-/// either in the volume itself, or in the PersistentVolume that the volume's claim is bound to.
+/// Returns the name of the CSI driver of a pod's volume, if it has one. Either the volume itself
+/// specifies the driver, or the PersistentVolume of the volume's bound claim does.
 fn csi_driver_name(
     request: &Attributes<'_>,
     pod: &str,

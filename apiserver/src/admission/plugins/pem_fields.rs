@@ -33,8 +33,8 @@ impl Plugin for PemFields {
     }
 }
 
-/// Returns the reason why no server could use the certificate and key in a TLS Secret, or `None` if
-/// no problem is found. The reason never quotes the secret data.
+/// Returns why the certificate and key in a TLS Secret are unusable for any server. Returns `None`
+/// if no problem is found. The reason never quotes the secret data.
 fn tls_key_pair_problem(data: &Value) -> Option<&'static str> {
     Some(
         match read_identity(

@@ -1,12 +1,12 @@
 //! UniquePodCidrs: rejects a Node's pod CIDR if it overlaps the pod CIDR of another Node, or if it
 //! contains the address of a master.
 //!
-//! With overlapping CIDRs, two nodes would give the same addresses to their pods, and the field
-//! cannot be changed afterwards. Only new CIDRs are checked, so that a Node that already has an
-//! overlap can still be updated.
+//! With overlapping CIDRs, two nodes would give the same addresses to their pods. The field cannot
+//! be changed afterwards. Only new CIDRs are checked, so that a Node with an existing overlap can
+//! still be updated.
 //!
 //! This plug-in does not detect an overlap between two Nodes that are written at the same time.
-//! Skiff itself never causes such an overlap: only its node IPAM controller assigns parts of the
+//! Skiff itself never causes such an overlap. Only its node IPAM controller assigns parts of the
 //! cluster CIDR, and it assigns them one at a time.
 
 use std::net::IpAddr;
@@ -51,8 +51,8 @@ impl Plugin for UniquePodCidrs {
     }
 }
 
-/// Whether the pod CIDR `range` contains the address of a master. Agents that route such a range
-/// would lose their connection to the API server, and so would never learn of a correction.
+/// Whether the pod CIDR `range` contains the address of a master. If agents routed such a range,
+/// they would lose their connection to the API server. They would then never learn of a correction.
 ///
 /// Always returns `false` for requests of the controller manager. Its IPAM controller assigns the
 /// pod CIDRs of nodes. If a CIDR were rejected, that controller would try the same CIDR again and

@@ -50,8 +50,8 @@ fn tolerates_no_execute(toleration: &Value, taint: &str) -> bool {
         && (text("effect") == "NoExecute" || text("effect").is_empty())
 }
 
-/// Adds the `not-ready` taint to a new node, so that no pods are scheduled there until the node
-/// controller has seen that the node is ready.
+/// Adds the `not-ready` taint to a new node. No pods are then scheduled there until the node
+/// controller sees the node as ready.
 pub(crate) struct TaintNodesByCondition;
 
 impl Plugin for TaintNodesByCondition {

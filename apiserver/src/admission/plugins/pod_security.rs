@@ -68,7 +68,7 @@ fn violation_message(policy: Policy, pod: &Value) -> Option<String> {
 }
 
 /// Whether an update changes the names or images of a pod's containers. Only such an update needs a
-/// new check, because all other fields that the security checks read are immutable.
+/// new check. All other fields that the security checks read are immutable.
 fn changes_containers(old: &Value, new: &Value) -> bool {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
     lists.iter().any(|list| {

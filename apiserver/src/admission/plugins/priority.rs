@@ -1,8 +1,8 @@
 //! Priority: sets a pod's priority from its PriorityClass. A client cannot set the priority
 //! directly.
 //!
-//! Unlike in Kubernetes, the system PriorityClasses are rejected in namespaces that `skiff user`
-//! has created. A pod with such a class would preempt the pods of other users.
+//! Unlike in Kubernetes, a system PriorityClass is rejected in a namespace that `skiff user` has
+//! created. A pod with such a class would preempt the pods of other users.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Prevents privilege escalation through RBAC. Rejects roles and bindings that grant permissions
-//! which the requesting user does not have.
+//! Prevents privilege escalation through RBAC. Rejects a role or binding if it grants permissions
+//! that the requesting user does not have.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, RoleBinding};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 //! This check is not a plug-in, but part of the commit. The transaction that writes an object also
 //! adds the object's usage to `status.used` of each quota. The transaction succeeds only if the
 //! quotas have not changed since the check. So two concurrent writes cannot both use the last free
-//! part of a quota, even through different masters, and a failed write uses no quota. The quota
+//! part of a quota, even through different masters. Also, a failed write uses no quota. The quota
 //! controller subtracts the usage of deleted objects.
 //!
 //! The current usage is read from the quota's status. The quota controller may lag behind, so the
@@ -35,8 +35,8 @@ use crate::stored::object_keys;
 const LOCK_COUNT: usize = 64;
 
 /// Locks that make the creations in a namespace with quotas run one at a time. Without the locks,
-/// concurrent creations would all update the same quota, and all but one of their transactions
-/// would fail with a conflict.
+/// concurrent creations would all update the same quota. All but one of their transactions would
+/// then fail with a conflict.
 pub(crate) struct QuotaLocks([Mutex<()>; LOCK_COUNT]);
 
 impl Default for QuotaLocks {
@@ -110,7 +110,8 @@ pub(crate) fn plan_quota_updates(
         let recorded = quota::parse(&quota["status"]["used"]);
         let mut used = recorded.clone();
         // The quota's `status.used` may be incomplete or outdated. So compute the namespace's usage
-        // from its objects if a value is missing there, or if the request would be rejected.
+        // from its objects in two cases: a value is missing in `status.used`, or the request would
+        // be rejected.
         if hard.keys().any(|key| !recorded.contains_key(key))
             || quota::exceeded(&name, &hard, &recorded, &requested).is_some()
         {
@@ -176,8 +177,8 @@ fn usage_increase(request: &Attributes<'_>, new: &Value, hard: &Usage, now: Time
 }
 
 /// Returns the store entries of the namespace's quotas that may count the request's kind. Other
-/// quotas are left out so that, for example, writing an Event does not wait for the lock of a quota
-/// on pods.
+/// quotas are left out. For example, the write of an Event thus does not wait for the lock of a
+/// quota on pods.
 fn relevant_quota_entries(snapshot: &Snapshot, request: &Attributes<'_>) -> Vec<Arc<Entry>> {
     let info = request.info;
     // Any quota may count pods, Services and claims. A quota can count another kind only if the

@@ -1,6 +1,6 @@
 //! ServiceAccount: gives every pod a ServiceAccount. Also mounts the ServiceAccount's token, the
-//! cluster's CA certificate and the namespace's name into the pod's containers, at the path where
-//! clients expect them.
+//! cluster's CA certificate and the namespace's name into the pod's containers. The mount is at the
+//! path that clients expect.
 
 use rand::Rng;
 use serde_json::{Value, json};
@@ -15,8 +15,8 @@ use crate::error::ApiError;
 /// the namespace's name.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
-/// The lifetime that is requested for the ServiceAccount token that this plug-in mounts into pods:
-/// one hour and seven seconds, as in Kubernetes. The value is unusual on purpose, so that the API
+/// The requested lifetime of the ServiceAccount token that this plug-in mounts into pods. It is one
+/// hour and seven seconds, as in Kubernetes. The value is unusual on purpose, so that the API
 /// server can recognize requests for such tokens.
 const TOKEN_LIFETIME_SECONDS: u32 = 3607;
 
@@ -64,8 +64,9 @@ impl Plugin for ServiceAccount {
     }
 }
 
-/// Rejects a mirror pod that refers to a ServiceAccount, or has a volume with a Secret or a token.
-/// A node creates mirror pods itself, and must not gain access to credentials that way.
+/// Rejects a mirror pod that refers to a ServiceAccount. Also rejects a mirror pod that has a
+/// volume with a Secret or a token. A node creates mirror pods itself, and must not gain access to
+/// credentials that way.
 ///
 /// Unlike in Kubernetes, this check does not cover Secrets in environment variables, projected
 /// volumes and image pull secrets.

@@ -67,8 +67,8 @@ fn needs_shared_class(request: &Attributes<'_>, claim: &Value, default_class_nam
             && volume["spec"]["storageClassName"] == default_class_name
             && size(&volume["spec"]["capacity"]) >= size(&spec["resources"]["requests"])
     };
-    // If the claim specifies a volume by name or by selector, that volume may not exist yet,
-    // because the user may create it after the claim.
+    // The claim may specify a volume by name or by selector. That volume may not exist yet, because
+    // the user may create it after the claim.
     let expects_prepared_volume = || match spec["volumeName"].as_str().unwrap_or_default() {
         "" => {
             spec["selector"].is_object()

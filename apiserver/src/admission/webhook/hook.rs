@@ -15,9 +15,9 @@ use crate::extensions::service_client::{
     parse_client_config,
 };
 
-/// The maximum number of concurrent calls to one webhook. A webhook may write objects for which it
-/// is called again. Without this limit, such a webhook could fill the API server with its own
-/// requests.
+/// The maximum number of concurrent calls to one webhook. A webhook may write objects, and these
+/// writes may call the webhook again. Without this limit, such a webhook could fill the API server
+/// with its own requests.
 const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// The API version of the `AdmissionReview` objects that the API server exchanges with a webhook.

@@ -1,8 +1,8 @@
 //! Calls admission webhooks, which are HTTPS servers that change or reject requests.
 //!
 //! The module `hook` parses a webhook's configuration, and `answer` parses the webhook's response.
-//! This file calls the webhooks that match a request: the mutating webhooks one after the other,
-//! and the validating webhooks in parallel.
+//! This file calls the webhooks that match a request. Mutating webhooks are called one after the
+//! other, and validating webhooks in parallel.
 //!
 //! For each request, the configurations are read from the newest snapshot of the store. If there
 //! are no configurations, no further work is done.
@@ -257,8 +257,8 @@ impl Webhooks {
 /// Reads the webhook configurations from the store, and returns one list of webhooks for each.
 /// `source` selects the mutating or the validating configurations.
 ///
-/// Returns an empty list if the request skips webhooks. That is the case for exempt resources, and
-/// for an internal step of another request that the webhooks have already checked.
+/// Returns an empty list if the request skips webhooks. Requests for exempt resources skip them. So
+/// does an internal step of another request, which the webhooks have already checked.
 fn read_webhook_configurations(
     source: &ParsedObjects<Vec<Webhook>>,
     request: &Attributes<'_>,
@@ -284,9 +284,9 @@ fn meets_match_conditions(
     }
 }
 
-/// Handles a webhook call that did not admit the request. Returns the error that rejects the
-/// request. If the call itself failed and the webhook's `failurePolicy` is `Ignore`, records an
-/// audit annotation and returns `Ok` instead.
+/// Handles a webhook call that did not admit the request, and returns the error that rejects the
+/// request. There is one exception: the call itself failed, and the webhook's `failurePolicy` is
+/// `Ignore`. The function then records an audit annotation and returns `Ok`.
 fn apply_failure_policy(
     request: &Attributes<'_>,
     hook: &Webhook,

@@ -60,7 +60,7 @@ pub(crate) async fn ensure_default_roles_and_bindings(
         }
     }
     // Create the missing roles and bindings before updating the existing ones. An upgrade of Skiff
-    // may move a rule from an existing role to a new role, and in this order no user loses the
+    // may move a rule from an existing role to a new role. With this order, no user loses the
     // permission in between.
     write_roles_and_bindings(client, Method::POST, missing).await?;
     write_roles_and_bindings(client, Method::PUT, changed).await
@@ -168,8 +168,8 @@ fn plan_role_repair(desired: &Value, observed: &Value) -> Option<Value> {
     Some(repaired)
 }
 
-/// Returns a copy of the `observed` binding in which the missing subjects are added. Returns `None`
-/// if the binding needs no repair.
+/// Returns a copy of the `observed` binding, with the missing subjects added. Returns `None` if the
+/// binding needs no repair.
 fn plan_role_binding_repair(desired: &Value, observed: &Value) -> Option<Value> {
     // The field `roleRef` is immutable. If it differs, a user has replaced the binding, so the
     // binding is left unchanged.

@@ -60,8 +60,7 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         ),
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![path_rule("post", crate::masters::JOIN_PATH)]),
-        // With this role, a master can request from the leading master the scheduler's explanation
-        // for a pod.
+        // This role lets a master ask the leading master for the scheduler's explanation for a pod.
         role(
             "skiff:master",
             vec![

@@ -1,5 +1,5 @@
-//! Lists the retired rules: rules that earlier releases of Skiff added to Kubernetes' default
-//! roles, but that Kubernetes does not have.
+//! Lists the retired rules. Earlier releases of Skiff added these rules to Kubernetes' default
+//! roles, but Kubernetes does not have them.
 //!
 //! When a master starts, it removes a rule only if the rule is exactly equal to a retired rule. So
 //! rules that users have added are kept.
@@ -8,8 +8,8 @@ use super::spec::rule;
 use super::{controllers, user_roles};
 use crate::authz::rbac::Rule;
 
-/// The RBAC rules that earlier releases of Skiff added to default roles, and that must now be
-/// removed. Each row has the role's name, the verbs, the API groups and the resources.
+/// The RBAC rules that must now be removed from default roles. Earlier releases of Skiff added
+/// them. Each row has the role's name, the verbs, the API groups and the resources.
 #[rustfmt::skip]
 const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:controller:attachdetach-controller", "create delete get list patch watch", "storage.k8s.io", "volumeattachments"],
@@ -22,7 +22,7 @@ const RETIRED_RULES: &[[&str; 4]] = &[
     ["system:persistent-volume-provisioner", "create list patch update watch", "core", "events"],
 ];
 
-/// Returns the rules that earlier releases added to `role` and that must now be removed from it.
+/// Returns the rules that must now be removed from `role`. Earlier releases added them.
 pub(super) fn retired_rules_of(role: &str) -> Vec<Rule> {
     match role {
         // Earlier releases added Skiff's own rules to the following three Kubernetes roles. Those

@@ -18,10 +18,11 @@ pub struct RoleSpec {
     pub name: String,
     /// The role's rules.
     pub rules: Vec<Rule>,
-    /// The keys of this role's labels, by which aggregated roles select it. Each label has the
-    /// value `true`.
+    /// The keys of this role's labels. Aggregated roles select this role by these labels. Each
+    /// label has the value `true`.
     pub labels: Vec<&'static str>,
-    /// If this role is aggregated, the label by which it selects the roles whose rules it collects.
+    /// An aggregated role collects the rules of the roles that have this label. It is set only for
+    /// an aggregated role.
     pub aggregates: Option<&'static str>,
 }
 
@@ -34,7 +35,7 @@ pub struct BindingSpec {
     pub subjects: Vec<Subject>,
 }
 
-/// A user, group or ServiceAccount to which a binding grants its role.
+/// A user, group or ServiceAccount that gets the role of a binding.
 #[derive(Debug, Clone)]
 pub enum Subject {
     /// The user with this name.

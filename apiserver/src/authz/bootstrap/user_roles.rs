@@ -30,7 +30,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
 }
 
 /// Returns the initial rules of the aggregated role that selects `label`. The rules are in the
-/// order that [`crate::authz::aggregation`] would produce, so that aggregation has nothing to write
+/// order that [`crate::authz::aggregation`] would produce. Aggregation thus has nothing to write
 /// when the cluster first starts.
 fn initial_aggregated_rules(label: &str) -> Vec<Rule> {
     match label {
@@ -58,8 +58,8 @@ fn rules_of_admin_role() -> Vec<Rule> {
 /// Returns the rules of the role `edit`.
 ///
 /// As in Kubernetes since 1.22, the role cannot write Endpoints and EndpointSlices. With that
-/// permission, a user could direct a Service to pods of other namespaces (CVE-2021-25740). Existing
-/// clusters in which the role has this permission keep it.
+/// permission, a user could direct a Service to pods of other namespaces (CVE-2021-25740). If the
+/// role already has this permission in an existing cluster, it keeps the permission.
 fn rules_of_edit_role() -> Vec<Rule> {
     let streams = "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy";
     vec![
@@ -137,7 +137,8 @@ fn rules_of_view_role() -> Vec<Rule> {
     ]
 }
 
-/// Returns the rules that let the role `edit` write the kinds that Skiff adds to Kubernetes.
+/// Skiff adds some kinds to Kubernetes. Returns the rules that let the role `edit` write these
+/// kinds.
 pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     vec![
         // The role `edit` may write routes, but not Gateways and ListenerSets, because those
@@ -152,7 +153,8 @@ pub(super) fn skiff_edit_rules() -> Vec<Rule> {
     ]
 }
 
-/// Returns the rules that let the role `view` read the kinds that Skiff adds to Kubernetes.
+/// Skiff adds some kinds to Kubernetes. Returns the rules that let the role `view` read these
+/// kinds.
 pub(super) fn skiff_view_rules() -> Vec<Rule> {
     vec![
         rule("get list", "metrics.k8s.io", "nodes pods"),

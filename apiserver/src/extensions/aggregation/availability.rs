@@ -3,8 +3,8 @@
 //!
 //! The leading master checks the aggregated API servers after every change of an APIService or of
 //! the Service behind it. It also checks them twice a minute, because no object changes when a
-//! server hangs. A failed check is repeated sooner. If there are no aggregated servers, the task
-//! only waits for the next change of an APIService.
+//! server hangs. A failed check is repeated sooner. Without aggregated servers, the task only waits
+//! for the next change of an APIService.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -272,7 +272,8 @@ async fn wait_for_relevant_change(
     futures::future::select_all(next).await.0
 }
 
-/// Waits for a watch event for whose key and value `is_relevant` returns true.
+/// Waits for a relevant watch event. An event is relevant if `is_relevant` returns true for its key
+/// and value.
 async fn wait_for_matching_event(
     watch: &mut Watch,
     is_relevant: &(impl Fn(&str, &[u8]) -> bool + Sync),

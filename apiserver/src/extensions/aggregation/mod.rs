@@ -112,7 +112,7 @@ impl Aggregation {
     }
 }
 
-/// The failure of a request that the aggregator has sent for its own needs, and not for a user.
+/// The failure of one of the aggregator's own requests. Such a request is not sent for a user.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(transparent)]
@@ -128,8 +128,8 @@ enum FetchError {
 }
 
 impl AggregatedApi {
-    /// Parses an APIService. Returns `None` unless it refers to a Service and its group version is
-    /// not built in.
+    /// Parses an APIService. Returns `None` if it does not refer to a Service, or if its group
+    /// version is built in.
     fn from_api_service(service: &Value) -> Option<Self> {
         let spec = &service["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

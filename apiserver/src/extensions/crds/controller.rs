@@ -1,8 +1,8 @@
 //! The controller for CustomResourceDefinitions (CRDs), which runs on the leading master.
 //!
 //! Normally the names of a CRD are accepted when the CRD is created. If another CRD already uses
-//! these names, the new CRD must wait, and this controller accepts its names when they become free.
-//! The controller also deletes the custom resources of a CRD that is being deleted.
+//! these names, the new CRD must wait. This controller accepts the names when they become free. The
+//! controller also deletes the custom resources of a CRD that is being deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

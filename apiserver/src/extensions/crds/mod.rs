@@ -1,5 +1,5 @@
-//! Watches the CustomResourceDefinitions (CRDs) in the store, and keeps the list of served kinds up
-//! to date.
+//! Watches the CustomResourceDefinitions (CRDs) in the store. Keeps the list of served kinds up to
+//! date.
 //!
 //! Every master reads the CRDs from its own copy of the store. So each master serves a custom kind,
 //! no matter on which master the CRD was created.
@@ -76,9 +76,9 @@ impl KindRegistry {
         self.current.borrow().clone()
     }
 
-    /// Reads the newest CRDs from this master's store, and then returns the kinds that are served.
-    /// Unlike [`Self::current`], the result includes a CRD that was created a moment ago, which a
-    /// client may already want to use.
+    /// Reads the newest CRDs from this master's store, and then returns the served kinds. Unlike
+    /// [`Self::current`], this method includes a CRD that was created a moment ago. A client may
+    /// already want to use such a CRD.
     pub(crate) fn newest_served_kinds(&self) -> ServedKinds {
         self.refresh(&self.store.snapshot());
         self.current()

@@ -28,8 +28,8 @@ use crate::stream::proxy::{DialError, ProxyTarget, is_proxyable, service_targets
 
 /// The time-out for connecting to an endpoint if there are further endpoints to try.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time-out for the TLS handshake, and for connecting if there is no other address left to try.
-/// That is the case for a host from a URL, and for the last of a Service's endpoints.
+/// The time-out for the TLS handshake. It is also the time-out for connecting to the last address
+/// that can be tried. Such an address is a host from a URL, or the last of a Service's endpoints.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of endpoints that are tried for one connection.
@@ -68,8 +68,8 @@ impl Dialer {
         }
     }
 
-    /// Returns the endpoints of a Service's port, in the order in which they are tried. Endpoints
-    /// on this machine come first.
+    /// Returns the endpoints of a Service's port, in the order to try them. Endpoints on this
+    /// machine come first.
     fn endpoints_to_try(
         &self,
         service: &Value,
@@ -146,8 +146,8 @@ async fn dial_host(host: &str, port: u16) -> Result<Box<dyn Stream>, ConnectErro
     }
 }
 
-/// Replaces the operating system's text for a refused connection by the text of Go's clients,
-/// because people search the web for that text.
+/// Replaces the operating system's text for a refused connection with the text of Go's clients.
+/// People search the web for Go's text.
 fn with_go_wording(why: &str) -> String {
     why.replace("Connection refused (os error 111)", "connect: connection refused")
 }

@@ -8,8 +8,8 @@
 //! Connections are kept open. They are shared by all callers that use the same server and trust the
 //! same certificates. Redirects are not followed.
 //!
-//! An error says which hop of the connection has failed. It uses the wording of Kubernetes' client
-//! where that client has an equivalent error.
+//! An error says which hop of the connection has failed. If Kubernetes' client has an equivalent
+//! error, the wording is the same.
 
 mod dial;
 mod trust;
@@ -55,7 +55,7 @@ pub(crate) enum ServerAddress {
 }
 
 impl ServerAddress {
-    /// Returns the host and the port in the form in which they appear in a URL.
+    /// Returns the host and the port as they appear in a URL.
     pub(crate) fn authority(&self) -> String {
         match self {
             Self::Service { port, .. } => format!("{}:{port}", self.host_name()),
@@ -64,7 +64,7 @@ impl ServerAddress {
         }
     }
 
-    /// Returns the host name for which the server's certificate must be valid.
+    /// Returns the host name that the server's certificate must be valid for.
     fn host_name(&self) -> String {
         match self {
             Self::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
@@ -78,7 +78,7 @@ impl ServerAddress {
 pub(crate) struct ServiceClient {
     dialer: Arc<dial::Dialer>,
     front_proxy: Arc<CurrentCertificate>,
-    /// The cached client for each server, with the time at which the client was last requested.
+    /// The cached client for each server, and the time when the client was last requested.
     clients: Mutex<HashMap<ServerConfig, (Arc<HttpsClient>, Instant)>>,
 }
 

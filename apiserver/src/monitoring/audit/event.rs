@@ -15,7 +15,7 @@ use super::policy::Stage;
 use crate::request::info::RequestInfo;
 use crate::request::user::UserInfo;
 
-/// The data that is collected about one request, from which its audit events are written.
+/// The collected data about one request. The request's audit events are written from this data.
 #[derive(Default)]
 pub(super) struct AuditEvent {
     pub(super) id: String,

@@ -163,9 +163,8 @@ impl AuditContext {
         self.omit_stages = decision.omit_stages;
     }
 
-    /// Records the authenticated user, and writes the `RequestReceived` event. `user` is the user
-    /// that the request acts as, who differs from `authenticated` if the request uses
-    /// impersonation.
+    /// Records the authenticated user, and writes the `RequestReceived` event. The request acts as
+    /// `user`. This user differs from `authenticated` if the request uses impersonation.
     pub(crate) fn record_request_received(
         &mut self,
         authenticated: UserInfo,

@@ -113,7 +113,7 @@ struct Resources {
 pub struct Decision {
     /// The amount of detail that is logged about the request.
     pub level: Level,
-    /// The stages for which no audit event is written.
+    /// No audit event is written for these stages.
     pub omit_stages: Vec<Stage>,
     /// Whether `managedFields` are left out of objects.
     pub omit_managed_fields: bool,

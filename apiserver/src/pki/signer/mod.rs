@@ -249,8 +249,8 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
 pub const BOOT_ID: &str = "skiff.dev/boot-id";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Returns the name of the node that the requesting machine wants to join as. Returns `None` unless
-/// the request was made with a join token and is for a node's certificate.
+/// Returns the node name that the requesting machine wants to join with. Returns `None` unless the
+/// request is for a node's certificate and was made with a join token.
 fn joining_node_name(
     request: &CertificateSigningRequest,
     requested: &Result<RequestedIdentity, SignerRuleViolation>,
@@ -260,8 +260,8 @@ fn joining_node_name(
     node_name_from_user(&requested.common_name).map(str::to_owned)
 }
 
-/// Returns an error message if `node` is Ready and runs on a different machine than the one that
-/// sent `request`. Two machines with the same node name would run the same pods.
+/// Returns an error message if `node` is Ready, but another machine sent `request`. Two machines
+/// with the same node name would run the same pods.
 ///
 /// Machines are compared by their boot IDs, so a machine that has only lost its data can get its
 /// node name back.
@@ -278,7 +278,7 @@ fn node_name_conflict(node: &Node, request: &CertificateSigningRequest) -> Optio
 }
 
 /// Returns the DNS name and the addresses that the node `name` may have in its serving certificate.
-/// Addresses that another node also reports are left out, because they would let this node
+/// An address is left out if another node also reports it. Such an address would let this node
 /// impersonate the other node.
 fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
     let is_requester = |node: &&Node| node.metadata.name.as_deref() == Some(name);
@@ -295,8 +295,8 @@ fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
 /// Returns whether the signing request comes from this machine, that is, whether it contains this
 /// machine's Linux boot ID.
 ///
-/// Other machines cannot easily forge the ID, because it is random. The API reveals it only in the
-/// status of a Node, so only after this machine has become a node.
+/// Other machines cannot easily forge the ID, because it is random. The API reveals the ID only in
+/// the status of a Node. This happens only after this machine has become a node.
 fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
     let request_boot_id =
         request.metadata.annotations.as_ref().and_then(|annotations| annotations.get(BOOT_ID));
@@ -304,9 +304,9 @@ fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
     request_boot_id.map(String::as_str) == Some(local_boot_id.trim())
 }
 
-/// Returns the names and addresses that no node may have in its certificate: those in the API
-/// server's certificate, and the addresses of all `masters`. If `is_local` is true, the node runs
-/// on this master's machine, so the host name is not reserved.
+/// Returns the names and addresses that no node may have in its certificate. These are the names
+/// and addresses in the API server's certificate, and the addresses of all `masters`. If `is_local`
+/// is true, the node runs on this master's machine, so the host name is not reserved.
 ///
 /// This master does not know the host names and the additional addresses of the other masters. So
 /// somebody with a join token can get a serving certificate for such a name or address.

@@ -26,8 +26,8 @@ pub(super) enum SigningStep {
     /// that Skiff does not implement.
     Wait,
     /// The signing request asks for a node's serving certificate with these IP addresses. Wait
-    /// until the requesting node is the only node that reports the addresses in its status, or
-    /// until a user approves the request.
+    /// until the requesting node, and no other node, reports the addresses in its status. A user's
+    /// approval of the request also ends the wait.
     AwaitNode(Vec<IpAddr>),
     /// Approve the request, with this reason.
     Approve(&'static str),
@@ -85,8 +85,8 @@ pub(super) struct RequestedIdentity {
     pub(super) other_names: bool,
 }
 
-/// A set of DNS names and IP addresses, against which the request for a node's serving certificate
-/// is checked.
+/// A set of DNS names and IP addresses. The request for a node's serving certificate is checked
+/// against this set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct NamesAndAddresses {
     pub(super) dns_names: HashSet<String>,
@@ -220,8 +220,8 @@ fn plan_node_serving_certificate(
     Ok(Leaf { organizations: vec![NODES.to_owned()], ..leaf })
 }
 
-/// Returns whether TLS clients that connect to `host` would accept a certificate for `name`.
-/// Clients ignore case and a final dot, and a `*` in `name` matches the first label of `host`.
+/// Returns whether a TLS client would accept a certificate for `name` when it connects to `host`.
+/// Clients ignore case and a final dot. A `*` in `name` matches the first label of `host`.
 fn certificate_name_matches_host(name: &str, host: &str) -> bool {
     let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
     name == host || host.split_once('.').is_some_and(|(_, domain)| name == format!("*.{domain}"))

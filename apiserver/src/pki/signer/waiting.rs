@@ -28,7 +28,7 @@ pub(super) struct WaitingRequests {
 
 impl WaitingRequests {
     /// Waits until a node gains or loses an IP address that a waiting CertificateSigningRequest
-    /// asks for, and returns the name of that request. This method is cancel-safe.
+    /// asks for. Returns the name of that request. This method is cancel-safe.
     pub(super) async fn next_signing_request_to_recheck(&mut self, api: &Api<Node>) -> String {
         if self.requests.is_empty() {
             *self = Self::default();

@@ -1,10 +1,10 @@
 //! Serves the gateway's lists and watches of Secrets and ConfigMaps. The gateway sees only the
 //! objects that routes refer to. `authz::gateway` selects these requests.
 //!
-//! A watch sends the difference between the objects that its client has and the objects that are
-//! referenced now. So an object is `ADDED` when it gets its first reference, and `DELETED` when it
-//! loses its last reference. The contents always come from the newest state, so a request with an
-//! old `resourceVersion` cannot reveal an old Secret.
+//! A watch compares the objects that its client has with the objects that are referenced now, and
+//! sends the difference. So an object is `ADDED` when it gets its first reference, and `DELETED`
+//! when it loses its last reference. The contents always come from the newest state, so a request
+//! with an old `resourceVersion` cannot reveal an old Secret.
 
 mod named;
 
@@ -33,8 +33,8 @@ use crate::request::user::UserInfo;
 use crate::stored::decode;
 use crate::stored::object_keys;
 
-/// The time after which the server closes a watch, so that the client must reconnect and its token
-/// is checked again.
+/// The server closes a watch after this time. The client must then reconnect, and its token is
+/// checked again.
 const MAX_WATCH_DURATION: Duration = Duration::from_secs(300);
 
 /// The types of Secrets that the gateway never receives, even if a route refers to them.
@@ -66,8 +66,8 @@ pub(crate) async fn serve_list_or_watch(
             Some((Ok::<_, Infallible>(stream.next_events().await?), stream))
         })),
         // The watch cannot start at the client's revision, so tell the client to list the objects
-        // again. One possible cause is a restore from a backup, after which the client's revision
-        // can be newer than the store's.
+        // again. One possible cause is a restore from a backup. After a restore, the client's
+        // revision can be newer than the store's.
         Err(error) => {
             watch_event_line("ERROR", &ApiError::expired(error.to_string()).to_value()).into()
         }
@@ -106,8 +106,8 @@ impl ReferencedObjectReader {
     }
 
     /// Returns the parts of a Secret or ConfigMap that the client may see: its identity and its
-    /// data. Returns `None` if the object cannot be decoded, or is a Secret of a type that the
-    /// gateway must never receive, such as a ServiceAccount token.
+    /// data. Returns `None` if the object cannot be decoded. Also returns `None` for the types of
+    /// Secrets that the gateway must never receive, such as ServiceAccount tokens.
     fn visible_object(&self, entry: &Entry) -> Option<Value> {
         let stored = decode(entry)?;
         if WITHHELD_SECRET_TYPES.iter().any(|withheld| stored["type"] == *withheld) {
@@ -144,7 +144,7 @@ struct RestrictedWatch {
     /// The encoded watch events that have not been sent to the client yet.
     unsent: String,
     changes: Watch,
-    /// The time at which the watch closes. It becomes `None` once that time has been reached.
+    /// The time when the watch closes. It becomes `None` once that time has been reached.
     deadline: Option<Instant>,
     bookmarks: bool,
 }

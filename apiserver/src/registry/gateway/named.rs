@@ -71,8 +71,8 @@ fn look_up_object(
     (key, entry)
 }
 
-/// Returns the key ranges in which a change can affect the referenced objects of the resource
-/// `plural`.
+/// Returns the key ranges to watch. A change in these ranges can affect the referenced objects of
+/// the resource `plural`.
 pub(super) fn ranges_to_watch(plural: &str) -> Vec<KeyRange> {
     let kinds = SOURCES.iter().map(|(group, plural, _)| (*group, *plural)).chain([("", plural)]);
     let settings = KeyRange::one(&object_keys::object("", "configmaps", NAMESPACE, NAME));
@@ -80,8 +80,8 @@ pub(super) fn ranges_to_watch(plural: &str) -> Vec<KeyRange> {
 }
 
 /// Returns whether a change in the store may affect the Secrets or ConfigMaps that the gateway
-/// receives. This is the case if it changes an object in `referenced`, the gateway's settings, or
-/// the list of objects that a route refers to.
+/// receives. The relevant changes are those of an object in `referenced`, of the gateway's
+/// settings, and of a route's list of referenced objects.
 pub(super) fn affects_referenced_objects(event: &Event, referenced: &ReferencedObjects) -> bool {
     let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) else { return false };
     let Some((group, plural, namespace, name)) = object_keys::split(&entry.key) else {

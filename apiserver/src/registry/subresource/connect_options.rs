@@ -1,8 +1,8 @@
 //! Converts the query of a streaming request into an object that admission can review, such as
 //! `PodExecOptions`, and back.
 //!
-//! The query that is sent to the agent is built from the reviewed object. So that query includes
-//! the changes that webhooks made, and contains nothing that the webhooks have not seen.
+//! The query for the agent is built from the reviewed object. So the query includes the webhooks'
+//! changes, and the webhooks have seen everything in it.
 
 use serde_json::{Value, json};
 use skiff_api::untyped::{Place as _, items, truthy};

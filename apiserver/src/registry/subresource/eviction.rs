@@ -1,9 +1,9 @@
 //! Serves evictions. An eviction deletes a pod if the pod's PodDisruptionBudget allows it.
 //!
 //! The disruption controller computes how many disruptions a budget allows. An eviction decrements
-//! that number and adds the pod to `disruptedPods` in one conditional write, so that two concurrent
-//! evictions cannot use the same allowed disruption. If the deletion of the pod then fails, the
-//! controller removes the pod from `disruptedPods` after a while.
+//! that number and adds the pod to `disruptedPods`, both in one conditional write. Two concurrent
+//! evictions therefore cannot use the same allowed disruption. If the deletion of the pod then
+//! fails, the controller removes the pod from `disruptedPods` after a while.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
@@ -24,8 +24,8 @@ use crate::request::options::DeleteOptions;
 use crate::request::user::UserInfo;
 use crate::stored::object;
 
-/// The maximum number of evictions in a budget's `disruptedPods` that the disruption controller has
-/// not processed yet. Kubernetes has the same limit.
+/// The maximum number of unprocessed evictions in a budget's `disruptedPods`. These evictions still
+/// wait for the disruption controller. Kubernetes has the same limit.
 const MAX_DISRUPTED_PODS: usize = 2000;
 
 /// The maximum number of attempts to evict a pod that keeps changing during the eviction.
@@ -39,8 +39,8 @@ const BUDGET_VIOLATION_MESSAGE: &str =
 enum EvictionPermission {
     /// The pod may be deleted without consulting a PodDisruptionBudget.
     Allowed,
-    /// The pod may be deleted without consulting a PodDisruptionBudget, but only if the pod has not
-    /// changed since it was examined.
+    /// The pod may be deleted without consulting a PodDisruptionBudget. However, the pod must be
+    /// unchanged since it was examined.
     AllowedIfUnchanged,
     /// The pod may be deleted only if the PodDisruptionBudget with this name allows a disruption.
     NeedsBudget(String),

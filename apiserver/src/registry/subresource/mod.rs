@@ -122,8 +122,9 @@ impl ObjectRegistry {
             let errors = vec![invalid_field("metadata.name", given.into(), why)];
             return Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", name, errors));
         }
-        // Read the ServiceAccount from an up-to-date snapshot of the store. This also ensures that
-        // this master knows a ServiceAccount or pod that was just written through another master.
+        // Read the ServiceAccount from an up-to-date snapshot of the store. A ServiceAccount or pod
+        // may just have been written through another master. This read ensures that this master
+        // knows that object too.
         let account = self.latest_snapshot().await?.get(&call.store_key(name));
         let account = object::decode_entry(&*account.ok_or_else(|| call.not_found(name))?)?;
         check_uid(call, name, object::meta(&request, "uid"), object::meta(&account, "uid"))?;

@@ -1,4 +1,4 @@
-//! Serves the `scale` subresource, with which clients read and set the number of replicas of a
+//! Serves the `scale` subresource. Clients use it to read and set the number of replicas of a
 //! workload.
 
 use axum::body::Body;

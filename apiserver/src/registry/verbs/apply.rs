@@ -21,16 +21,16 @@ use crate::registry::managed::{self, FieldWriter};
 use crate::registry::{ObjectRegistry, ResourceCall, WriteReply, takeover};
 use crate::stored::{object, scale};
 
-/// The maximum number of attempts to apply an object that other clients keep deleting and creating
-/// at the same time.
+/// The maximum number of attempts to apply an object, if other clients keep deleting and creating
+/// it at the same time.
 const MAX_ATTEMPTS: usize = 4;
 
 /// The partial object that a client sends in a server-side apply.
 pub(crate) struct ApplyConfiguration {
     /// The partial object of the server-side apply, exactly as the client sent it.
     sent: Value,
-    /// The client's partial object, converted to the API version in which the kind is stored.
-    /// Fields that belong to other subresources are removed.
+    /// The client's partial object, converted to the kind's stored API version. Fields that belong
+    /// to other subresources are removed.
     stored: Value,
     types: FieldTypes,
     writer: FieldWriter,
@@ -110,7 +110,7 @@ impl ObjectRegistry {
 
 impl ApplyConfiguration {
     /// Validates `sent`, the partial object in the body of a server-side apply. Then converts it to
-    /// the API version in which the kind is stored.
+    /// the kind's stored API version.
     pub(crate) fn new(call: &ResourceCall, sent: Value) -> Result<Self, ApiError> {
         let types = call.stored.behaviour.field_types();
         let types = types.ok_or_else(ApiError::no_such_resource)?;
@@ -200,8 +200,8 @@ impl ApplyConfiguration {
     }
 
     /// Client-side apply saves an object in the annotation `last-applied-configuration`. This
-    /// function converts that object to the API version in which the kind is stored. It returns
-    /// `None` if the saved object has a different API version than the current request.
+    /// function converts that object to the kind's stored API version. It returns `None` if the
+    /// saved object has a different API version than the current request.
     fn read_last_applied(call: &ResourceCall, mut applied: Value) -> Option<Value> {
         if applied.get("apiVersion")?.as_str()? != call.resource.api_version() {
             return None;

@@ -36,7 +36,7 @@ use crate::request::user::CONTROLLER_MANAGER;
 use crate::stored::{Objects, object, workload};
 
 /// Admission may reject an object only because the cache of RBAC roles is stale. So after a
-/// rejection, the request waits at most this long for that cache to catch up, before admission may
+/// rejection, the request waits at most this long for that cache to catch up. Then admission may
 /// run again.
 const ROLE_CACHE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -81,8 +81,8 @@ impl ObjectRegistry {
 
     /// Creates a decoded object, and returns the bytes that were stored.
     ///
-    /// A POST uses this function, and so does an update or a server-side apply of an object that
-    /// does not exist yet. Only a server-side apply passes `applied_managers`, which are the field
+    /// A POST uses this function. An update or a server-side apply uses it too, if the object does
+    /// not exist yet. Only a server-side apply passes `applied_managers`, which are the field
     /// managers that it has computed.
     pub(crate) async fn create_object(
         &self,
@@ -154,8 +154,9 @@ impl ObjectRegistry {
     /// Runs mutating admission on a new object. Returns the request as validating admission will
     /// see it, which includes the object's final name.
     ///
-    /// `unmutated` is a copy of the object before admission. `name_prefix` is the prefix from which
-    /// the name was generated, if any. It is updated if a webhook changes the name or the prefix.
+    /// `unmutated` is a copy of the object before admission. If the name was generated,
+    /// `name_prefix` is its prefix. `name_prefix` is updated if a webhook changes the name or the
+    /// prefix.
     async fn run_mutating_admission(
         &self,
         call: &ResourceCall,
@@ -243,16 +244,16 @@ fn fill_in_defaults(
 
 /// Determines the object's final name after a webhook has changed the object.
 ///
-/// Writes this name into `info`. Sets `name_prefix` to the prefix from which the name was
-/// generated, or to `None` if the name was not generated.
+/// Writes this name into `info`. Sets `name_prefix` to the prefix of a generated name, or to `None`
+/// if the name was not generated.
 fn update_name_after_webhook(
     call: &ResourceCall,
     object: &mut Value,
     info: &mut RequestInfo,
     name_prefix: &mut Option<String>,
 ) -> Result<(), ApiError> {
-    // If a webhook has renamed the object, use the webhook's name, and forget the prefix from which
-    // the earlier name was generated.
+    // If a webhook has renamed the object, use the webhook's name. Forget the prefix of the
+    // earlier, generated name.
     if object::meta(object, "name") != info.name {
         *name_prefix = None;
         object::meta(object, "name").clone_into(&mut info.name);
@@ -327,9 +328,9 @@ fn validate_object_from_controller_or_node(
         return errors;
     }
 
-    // A controller's pod may break a rule if its template already breaks that rule. But errors that
-    // a LimitRange or a webhook has added to the pod are still reported, unless the pod's workload
-    // was created before Skiff validated pods.
+    // A controller's pod may break a rule if its template already breaks that rule. But errors are
+    // still reported if a LimitRange or a webhook has added them to the pod. The exception is a
+    // workload that was created before Skiff validated pods.
     let is_controller_pod = call.user.name == CONTROLLER_MANAGER && call.stored.plural == "pods";
     if is_controller_pod && !workload::is_workload_older_than_pod_validation(objects, object) {
         return call.stored.validate_mutations(object, unmutated);
@@ -337,8 +338,8 @@ fn validate_object_from_controller_or_node(
     Vec::new()
 }
 
-/// Warns the client if a write adds a finalizer to a custom resource, and most built-in kinds would
-/// reject that finalizer's name.
+/// Warns the client if a write adds a badly named finalizer to a custom resource. Most built-in
+/// kinds would reject such a name.
 pub(crate) fn warn_of_finalizers(call: &ResourceCall, object: &Value, old: &Value) {
     if call.stored.behaviour.custom().is_some() {
         for warning in finalizer_warnings(object, old) {

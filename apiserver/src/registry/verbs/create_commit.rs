@@ -33,7 +33,7 @@ impl ObjectRegistry {
     /// Commits a new object that has passed validation, and returns the stored bytes. If a
     /// concurrent write makes the transaction fail, tries again where that can help.
     ///
-    /// `name_prefix` is the prefix from which the object's name was generated, if any.
+    /// If the object's name was generated, `name_prefix` is the prefix of that name.
     pub(crate) async fn commit_new_object(
         &self,
         call: &ResourceCall,
@@ -140,8 +140,9 @@ impl ObjectRegistry {
         object: &Value,
         custom_kind: Option<&Kind>,
     ) -> Result<CreateOutcome, ApiError> {
-        // The transaction that creates the object gets three conditions: the namespace is still
-        // active, the name is still free, and, for a custom resource, the CRD has not changed.
+        // The transaction that creates the object gets three conditions. The namespace must still
+        // be active, and the name must still be free. For a custom resource, the CRD must also be
+        // unchanged.
         let keys = CreateTransactionKeys::new(call, object, custom_kind);
         let mut txn = Txn::default();
         if let Some(namespace_key) = &keys.namespace {
@@ -209,9 +210,9 @@ impl ObjectRegistry {
     ) -> Result<CreationFailureCause, ApiError> {
         let obstacle = keys.explain_conflict_on_key(failed_key);
 
-        // The transaction requires that the Namespace object is unchanged. So it fails both if the
-        // namespace was deleted and if it was only modified. If the namespace still exists, a retry
-        // can succeed.
+        // The transaction requires an unchanged Namespace object. So it fails after a deletion of
+        // the namespace, but also after a simple modification. If the namespace still exists, a
+        // retry can succeed.
         if matches!(obstacle, CreationFailureCause::NamespaceMissing) {
             let newest = self.latest_snapshot().await?;
             if newest.get(failed_key).is_some() {
@@ -347,8 +348,8 @@ impl CreateTransactionKeys {
         }
     }
 
-    /// Returns why the object could not be created, given the store key whose condition made the
-    /// transaction fail.
+    /// Returns why the object could not be created. The argument is the store key of the
+    /// transaction's failed condition.
     fn explain_conflict_on_key(&self, failed_key: &Key) -> CreationFailureCause {
         if *failed_key == self.object {
             CreationFailureCause::NameTaken

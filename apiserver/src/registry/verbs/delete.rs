@@ -4,8 +4,8 @@
 //! `plan_delete` decides what to do, based on the object and the request's options. The rest of
 //! this file commits that decision.
 //!
-//! Unlike in Kubernetes, the query parameters are obeyed even if the request has a body, and an
-//! empty `preconditions.uid` counts as no precondition.
+//! There are two differences from Kubernetes. The query parameters are obeyed even if the request
+//! has a body. An empty `preconditions.uid` counts as no precondition.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ use crate::registry::{ObjectRegistry, ResourceCall, body, takeover, view};
 use crate::request::options::{DeleteOptions, PropagationPolicy};
 use crate::stored::object;
 
-/// The number of objects that are deleted concurrently when a collection is deleted. Concurrent
-/// deletions can share a commit in the store.
+/// The deletion of a collection deletes this many objects concurrently. Concurrent deletions can
+/// share a commit in the store.
 const CONCURRENT_DELETIONS: usize = 64;
 
 /// The finalizer that represents the propagation policy `Orphan`.
@@ -44,8 +44,8 @@ const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 pub(crate) enum DeletionPlan {
     /// The object is removed now.
     Remove,
-    /// The object is not removed yet. This version of the object, which normally has a deletion
-    /// timestamp, is stored instead.
+    /// The object is not removed yet. This version of the object is stored instead. It normally has
+    /// a deletion timestamp.
     Mark(Value),
     /// The object is already terminating, and the request changes nothing.
     Pending,
@@ -114,8 +114,8 @@ impl ObjectRegistry {
         view::ResponseFormat::from_call(call).list_response(items, &meta)
     }
 
-    /// Deletes one object. Returns a `bool` that is true if the object still exists, for example
-    /// because it has finalizers, and the bytes of the object's last state.
+    /// Deletes one object. Returns a `bool` and the bytes of the object's last state. The `bool` is
+    /// true if the object still exists, for example because it has finalizers.
     pub(crate) async fn delete_object(
         &self,
         call: &ResourceCall,
@@ -357,8 +357,8 @@ pub(crate) fn plan_delete(
         let requested_at = deletion_requested_at(object).unwrap_or(now);
         if now.duration_since(requested_at) > SignedDuration::from_secs(grace) {
             // This request shortens the pod's grace period, and the new period has already passed.
-            // Unless the deletion is forced (a period of 0), keep a period of one second, so that
-            // the pod is not removed before its node has stopped it.
+            // Keep a period of one second, so that the pod is not removed before its node has
+            // stopped it. The exception is a forced deletion, which has a period of 0.
             set_deletion_timestamp(&mut marked, now, 0);
             marked.put(&["metadata", "deletionGracePeriodSeconds"], json!(grace.min(1)));
         } else {
@@ -371,7 +371,7 @@ pub(crate) fn plan_delete(
     if marked == *object { DeletionPlan::Pending } else { DeletionPlan::Mark(marked) }
 }
 
-/// Returns the time at which the deletion of an object was first requested.
+/// Returns when the deletion of an object was first requested.
 fn deletion_requested_at(object: &Value) -> Option<Timestamp> {
     let deadline: Timestamp = object::meta(object, "deletionTimestamp").parse().ok()?;
     let grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64()?;
@@ -395,8 +395,8 @@ fn set_deletion_timestamp(object: &mut Value, requested_at: Timestamp, grace: i6
     }
 }
 
-/// Returns the grace period of a deletion in seconds. It is 0 for all objects except pods that have
-/// a node and have not finished.
+/// Returns the grace period of a deletion in seconds. Only an unfinished pod that has a node can
+/// have a grace period. For all other objects, it is 0.
 fn grace_seconds(resource: &Resource, object: &Value, requested: Option<i64>) -> i64 {
     if !(resource.group.is_empty() && resource.plural == "pods") {
         return 0;
@@ -409,7 +409,7 @@ fn grace_seconds(resource: &Resource, object: &Value, requested: Option<i64>) ->
     }
     let seconds =
         requested.or_else(|| spec["terminationGracePeriodSeconds"].as_i64()).unwrap_or(30);
-    // As in Kubernetes, a negative grace period means one second, which is the shortest period that
+    // As in Kubernetes, a negative grace period means one second. This is the shortest period that
     // does not force the deletion.
     if seconds < 0 { 1 } else { seconds }
 }

@@ -50,8 +50,8 @@ impl ObjectRegistry {
         let patch = PatchRequest::from_body(call, BodyType::Resource(call.resource), &bytes)?;
         let mut warnings = Vec::new();
         let make_patched = |old: &Value, _: &_| {
-            // Apply the patch to the object in the form in which the client would read it, which is
-            // the API version of the request.
+            // Apply the patch to the object as the client would read it, in the API version of the
+            // request.
             let shown = object::convert_to_version(
                 call.resource,
                 object::with_empty_fields(call.stored, old)?,
@@ -111,8 +111,8 @@ impl PatchRequest {
         };
         let invalid = |why: String| invalid_patch_error(&patched, &why);
         match (&self.patch, self.body_type) {
-            // Set `apiVersion` and `kind` to the expected values instead of checking them, because
-            // some clients send a whole workload, such as a Deployment, as the patch for its Scale.
+            // Set `apiVersion` and `kind` to the expected values instead of checking them. Some
+            // clients send a whole workload, such as a Deployment, as the patch for its Scale.
             (Patch::Strategic(_), _) | (_, BodyType::Subresource { .. }) => {
                 self.body_type.set_api_version_and_kind(&mut new)
             }
@@ -181,8 +181,8 @@ impl Patch {
         }
     }
 
-    /// Returns messages about duplicate and unknown fields in the patch. `bytes` is the text from
-    /// which the patch was parsed.
+    /// Returns messages about duplicate and unknown fields in the patch. `bytes` is the patch's
+    /// original text.
     fn find_field_problems(&self, bytes: &[u8]) -> Vec<String> {
         let repeated = duplicate_fields(bytes);
         match self {
@@ -207,8 +207,8 @@ impl Patch {
         }
     }
 
-    /// Applies the patch to `target`. `shape` describes the target's type, from which a strategic
-    /// merge patch takes the merge keys of lists.
+    /// Applies the patch to `target`. `shape` describes the target's type. A strategic merge patch
+    /// takes the merge keys of lists from this description.
     pub(crate) fn apply(
         &self,
         mut target: Value,

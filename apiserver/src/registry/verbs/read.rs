@@ -46,8 +46,8 @@ impl ObjectRegistry {
         ResponseFormat::from_call(call).object_response(StatusCode::OK, &bytes)
     }
 
-    /// Reads the store entry of the object `name`, from a snapshot that is at least as new as the
-    /// client requires. Fails with a 404 if the object does not exist.
+    /// Reads the store entry of the object `name`. The snapshot is at least as new as the client
+    /// requires. Fails with a 404 if the object does not exist.
     pub(crate) async fn read_entry(
         &self,
         call: &ResourceCall,
@@ -151,8 +151,8 @@ impl ObjectRegistry {
             let next_token = next_page_token(last_entry, &key_prefix, &snapshot, token.as_ref());
             meta.continue_token = next_token.encode();
             if filter.matches_everything() {
-                // Count the objects after this page. Add 1, because the first of them has already
-                // been taken from the iterator when the page turned out to be full.
+                // Count the objects after this page. Add 1, because the first of them was already
+                // taken from the iterator before the page was found to be full.
                 meta.remaining = Some(unread_entries.count() + 1);
             }
             // Keep the snapshot available for the next page.
@@ -161,8 +161,8 @@ impl ObjectRegistry {
         Ok(ListPage { entries: items, meta })
     }
 
-    /// Returns the snapshot from which the first page of a list is read. The options
-    /// `resourceVersion` and `resourceVersionMatch` select the snapshot.
+    /// Returns the snapshot for reading the first page of a list. The options `resourceVersion` and
+    /// `resourceVersionMatch` select the snapshot.
     async fn snapshot_for_first_page(&self, call: &ResourceCall) -> Result<Snapshot, ApiError> {
         let options = &call.options;
         match (options.version_match, options.resource_version) {
@@ -199,8 +199,8 @@ impl ObjectRegistry {
         Ok(self.store.snapshot_at(Revision(wanted))?)
     }
 
-    /// Returns the snapshot from which a later page of a list is read. This is normally the same
-    /// snapshot as for the first page.
+    /// Returns the snapshot for reading a later page of a list. This is normally the same snapshot
+    /// as for the first page.
     async fn snapshot_for_later_page(
         &self,
         call: &ResourceCall,
@@ -264,8 +264,8 @@ fn next_page_token(
     ContinueToken::for_page(&start, revision, first_page_time)
 }
 
-/// Returns the 410 error for a continue token that is too old. The error contains a new token,
-/// with which the client can read the remaining pages from the newest snapshot.
+/// Returns the 410 error for a continue token that is too old. The error contains a new token. The
+/// client can use it to read the remaining pages from the newest snapshot.
 fn expired_token_error(token: &ContinueToken) -> ApiError {
     let mut error = ApiError::expired(
         "The provided continue parameter is too old to display a consistent list result. You can \

@@ -1,9 +1,8 @@
 //! Updates objects. This file handles PUT, and contains the steps that every change to an existing
 //! object goes through.
 //!
-//! There are two differences from Kubernetes for an update that changes nothing. Such an update can
-//! call webhooks twice, and it does not store the defaults that were added to a CRD after the
-//! object was written.
+//! An update that changes nothing differs from Kubernetes in two ways. It can call webhooks twice.
+//! Also, it does not store defaults that were added to a CRD after the object was written.
 
 use std::sync::Arc;
 
@@ -32,9 +31,9 @@ use crate::registry::{
 };
 use crate::stored::object;
 
-/// The maximum number of attempts to change the same version of an object before the client gets a
-/// conflict error. The count restarts whenever another writer has changed the object, so in that
-/// case only the request's timeout limits the attempts.
+/// The maximum number of attempts to change the same version of an object. After that, the client
+/// gets a conflict error. The count restarts whenever another writer has changed the object. In
+/// that case, only the request's timeout limits the attempts.
 const MAX_ATTEMPTS_PER_VERSION: usize = 30;
 
 /// The part of a pod that the scheduler writes when it binds the pod to a node.
@@ -127,9 +126,9 @@ impl ObjectRegistry {
         let mut previous_version = None;
         while attempts < MAX_ATTEMPTS_PER_VERSION {
             // The first try of the update reads this master's copy of the store, which may be
-            // stale. This is safe if the try ends in a write, because the commit fails if the
-            // object has changed. Any other result, such as an error or "unchanged", is confirmed
-            // by a second try on up-to-date data.
+            // stale. This is safe if the try ends in a write, because a changed object makes the
+            // commit fail. A second try on up-to-date data confirms any other result, such as an
+            // error or "unchanged".
             let use_latest = attempts > 0;
             let snapshot =
                 if use_latest { self.latest_snapshot().await? } else { self.store.snapshot() };
@@ -141,8 +140,8 @@ impl ObjectRegistry {
                 Ok(ReplaceOutcome::Unchanged(bytes)) if use_latest => return Ok(bytes),
                 Err(refused) if use_latest => return Err(refused),
                 // A webhook has rejected the update. If the webhook has seen the newest version of
-                // the object, return the error now, because a retry would only send the same data
-                // to the webhook again.
+                // the object, return the error now. A retry would only send the same data to the
+                // webhook again.
                 Err(refused)
                     if refused.by_webhook && self.has_latest_version(&snapshot, &key).await? =>
                 {
@@ -345,9 +344,9 @@ impl ObjectRegistry {
     }
 }
 
-/// Returns whether a custom resource is stored in a version that is no longer its CRD's storage
-/// version. Such an object must be rewritten even if an update changes nothing, because migration
-/// tools rely on such updates.
+/// Returns whether a custom resource is stored in a former storage version of its CRD. Such an
+/// object must be rewritten even if an update changes nothing. Migration tools rely on such
+/// updates.
 fn needs_storage_migration(call: &ResourceCall, entry: &Entry) -> bool {
     call.stored.behaviour.custom().is_some_and(|kind| {
         object::stored_kind_and_version(&entry.value)
@@ -359,8 +358,8 @@ fn needs_storage_migration(call: &ResourceCall, entry: &Entry) -> bool {
 async fn decode_old_object(call: &ResourceCall, entry: &Entry) -> Result<Value, ApiError> {
     let mut old = call.converter.convert_value(object::decode_entry(entry)?).await?;
     object::canonicalize(call.stored, &mut old);
-    // A node may only change its own pods. Decide by the kind that is being written, which can
-    // differ from the kind of the client's request. For example, the eviction of a pod updates a
+    // A node may only change its own pods. Decide by the kind that is being written. It can differ
+    // from the kind of the client's request. For example, the eviction of a pod updates a
     // PodDisruptionBudget.
     if call.stored.group.is_empty() && call.stored.plural == "pods" {
         admission::check_pod_belongs_to_node(&call.user, &call.info.name, &old)?;
@@ -375,8 +374,8 @@ struct ManagedFieldsLists {
     given: Option<Value>,
 }
 
-/// Computes the new object with `make`, and checks that its `uid` and `resourceVersion` match the
-/// stored object if they are set. Also returns the `managedFields` lists, which are detached from
+/// Computes the new object with `make`. If its `uid` and `resourceVersion` are set, checks that
+/// they match the stored object. Also returns the `managedFields` lists, which are detached from
 /// both objects.
 fn compute_new_object(
     call: &ResourceCall,
@@ -387,8 +386,8 @@ fn compute_new_object(
 ) -> Result<(Value, ManagedFieldsLists), ApiError> {
     let name = call.info.name.as_str();
     // Binding a pod to a node does not need `managedFields`. So remove that list from the old pod
-    // first. Otherwise the callback `make`, which builds the new pod from the old pod, would copy
-    // the list.
+    // first. Otherwise the callback `make` would copy the list when it builds the new pod from the
+    // old pod.
     let detached_early =
         if part == BINDING_PART { managed::take_managed_fields(old) } else { None };
     let mut new = make(old, entry)?;

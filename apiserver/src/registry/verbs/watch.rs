@@ -9,8 +9,8 @@
 //!    the objects skips this phase, by passing the list's `resourceVersion`.
 //! 2. All later events come from the store's history of changes.
 //!
-//! A client can also request bookmarks. A bookmark is an event that only reports the revision that
-//! the watch has reached, so that the client can resume from there after a disconnection.
+//! A client can also request bookmarks. A bookmark is an event that only reports the watch's
+//! current revision. The client can resume from that revision after a disconnection.
 //!
 //! The watch reads the store's history only when the connection can accept the next chunk of the
 //! response. So a slow client needs no queue, only a position in the history. If the history no
@@ -57,7 +57,7 @@ const MIN_DEFAULT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A watch sends its initial events in chunks of about this many bytes.
 const INITIAL_CHUNK_BYTES: usize = 64 * 1024;
 
-/// The annotation of the bookmark which tells the client that all initial events have been sent.
+/// This annotation on a bookmark tells the client that all initial events have been sent.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 impl ObjectRegistry {
@@ -153,7 +153,7 @@ impl ObjectRegistry {
         Ok(())
     }
 
-    /// Returns the snapshot at which a watch starts, if the watch does not resume from a revision.
+    /// Returns the starting snapshot for a watch that does not resume from a revision.
     async fn snapshot_for_watch_start(
         &self,
         resource_version: Option<u64>,
@@ -191,7 +191,7 @@ fn check_watch_options(call: &ResourceCall) -> Result<(), ApiError> {
     Err(invalid_list_options_error("resourceVersionMatch", "", problem))
 }
 
-/// Returns the time after which the server closes the watch.
+/// Returns the watch's timeout. The server closes the watch after this time.
 fn watch_timeout(call: &ResourceCall) -> Duration {
     if let Some(requested) = call.options.timeout
         && !requested.is_zero()
@@ -218,8 +218,8 @@ struct WatchStream {
     store_watch: Option<Watch>,
     end_conditions: WatchEndConditions,
     bookmarks: Bookmarks,
-    /// The client's permission for this watch, which is checked again before events about changed
-    /// objects are sent to the client. It is only set if a node watches Secrets or ConfigMaps.
+    /// The client's permission for this watch. It is checked again before the client gets events
+    /// about changed objects. It is only set if a node watches Secrets or ConfigMaps.
     grant: Option<Box<WatchReauthorizer>>,
     /// The error that prevented the watch from starting. The client gets it as the only event.
     start_error: Option<ApiError>,
@@ -231,8 +231,8 @@ struct WatchStream {
 struct InitialEvents {
     /// The existing objects that have not yet been sent to the watching client as `ADDED` events.
     entries: std::vec::IntoIter<Arc<Entry>>,
-    /// The revision of the bookmark that marks the end of the initial events. It is `None` if the
-    /// client did not request this bookmark, or if the bookmark has already been sent.
+    /// The revision of the bookmark that ends the initial events. It is `None` if the client did
+    /// not request this bookmark, or if the bookmark has already been sent.
     end_revision: Option<Revision>,
 }
 
@@ -246,7 +246,7 @@ struct WatchEndConditions {
     crd: Option<WatchedCrd>,
 }
 
-/// The state from which a watch decides when to send a bookmark event.
+/// The state that a watch needs to decide when to send a bookmark event.
 struct Bookmarks {
     /// Whether the client has requested bookmarks, with the option `allowWatchBookmarks`.
     is_requested: bool,
@@ -266,8 +266,8 @@ struct WatchedCrd {
 }
 
 impl WatchedCrd {
-    /// Returns the name and the current generation of the CRD that defines `resource`, so that a
-    /// watch can notice when the CRD changes. Returns `None` for a built-in kind.
+    /// Returns the name and the current generation of the CRD that defines `resource`. A watch uses
+    /// them to notice a change of the CRD. Returns `None` for a built-in kind.
     fn for_resource(resource: &Resource, served_rx: watch::Receiver<ServedKinds>) -> Option<Self> {
         let kind = resource.behaviour.custom()?;
         let crd = kind.definition();

@@ -1,14 +1,14 @@
 //! Decodes request bodies in Kubernetes' protobuf encoding.
 //!
 //! Go clients, such as `kubectl create` and controllers, send typed objects as protobuf. A body
-//! starts with `k8s\0`, followed by an envelope that contains the object's type, its content
-//! encoding and the message itself. The message is decoded into a JSON value, using the shape of
-//! its type and the field numbers in `fields.txt`. Responses are always JSON, which all these
-//! clients accept.
+//! starts with `k8s\0`, followed by an envelope. The envelope contains the object's type, its
+//! content encoding and the message itself. The message is decoded into a JSON value, using the
+//! shape of its type and the field numbers in `fields.txt`. Responses are always JSON, which all
+//! these clients accept.
 //!
 //! Kubernetes' protobuf encoder writes unset fields as zero values, whereas JSON omits them. So
 //! this decoder omits zero values too. It keeps them only in required fields and in fields that are
-//! pointers in Go, because the encoder writes a pointer field only if it is set.
+//! pointers in Go. The encoder writes a pointer field only if it is set.
 
 mod table;
 mod wire;
@@ -27,7 +27,7 @@ pub(crate) const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";
 
 const MAGIC_PREFIX: &[u8] = b"k8s\0";
 
-/// The maximum depth to which protobuf messages may be nested.
+/// The maximum nesting depth of protobuf messages.
 const MAX_DEPTH: usize = 64;
 
 /// The reason why a protobuf request body cannot be decoded.

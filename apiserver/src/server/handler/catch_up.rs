@@ -1,4 +1,4 @@
-//! Rejects requests until a master that has just started has caught up with the other masters.
+//! A master that has just started rejects requests until it has caught up with the other masters.
 //!
 //! Tokens and roles may have been revoked while this master was down, but its disk still contains
 //! them. If the master served requests at once, it could allow access that is now forbidden. So it
@@ -45,9 +45,9 @@ impl ServerState {
         }
     }
 
-    /// Fails with a 503 if this master has just started, and its copy of the store has not caught
-    /// up with the other masters yet. That copy may contain tokens or roles that have been revoked.
-    /// Requests from administrators and other masters, and health checks, are always let through.
+    /// Fails with a 503 if this master has just started and has not yet caught up with the other
+    /// masters. Its copy of the store may contain revoked tokens or roles. Health checks are always
+    /// let through, and so are requests from administrators and other masters.
     pub(super) fn check_store_caught_up_since_start(
         &self,
         parts: &Parts,

@@ -35,8 +35,8 @@ use crate::request::user::UserInfo;
 use crate::stream::watch_socket::WatchSocket;
 
 impl ServerState {
-    /// Produces the response to an authorized request. If the request is a watch, also enforces the
-    /// limit on its user's open watches, and serves a WebSocket if the client wants one.
+    /// Produces the response to an authorized request. For a watch, also enforces the limit on the
+    /// user's open watches. The watch is served over a WebSocket if the client wants one.
     pub(super) async fn dispatch_request(
         self: &Arc<Self>,
         info: RequestInfo,
@@ -251,9 +251,8 @@ impl ServerState {
         let path = info.path.trim_end_matches('/');
         let store = &self.registry.store;
 
-        // Among the paths that are not resources, only two groups accept methods other than GET and
-        // HEAD: the paths that manage the masters, and the path for key rotation. Handle these
-        // first.
+        // Only two groups of non-resource paths accept methods other than GET and HEAD. These are
+        // the paths that manage the masters, and the path for key rotation. Handle these first.
         if let Some(response) =
             members::handle_request(&parts.method, path, body, store, &self.config).await
         {
@@ -306,8 +305,8 @@ impl ServerState {
         self.serve_api_description(path, user, parts).await
     }
 
-    /// Serves the documents from which clients learn about the API: the OpenAPI schemas and the
-    /// discovery documents. Fails with a 404 if `path` refers to no such document.
+    /// Serves the documents that describe the API to clients: the OpenAPI schemas and the discovery
+    /// documents. Fails with a 404 if `path` refers to no such document.
     async fn serve_api_description(
         &self,
         path: &str,

@@ -1,9 +1,9 @@
 //! Handles every request to the API server.
 //!
-//! Whoever can use the API can control the cluster. So no request may reach an object before the
-//! server knows who sent the request, and that this user may make it. The server must also stay
+//! Whoever can use the API can control the cluster. So before a request reaches an object, the
+//! server must know who sent it, and that this user may make it. The server must also stay
 //! responsive when it is overloaded. To guarantee this, all requests pass through one tower
-//! service, whether they come from a TLS connection or from the in-process client.
+//! service. This includes both TLS connections and the in-process client.
 //!
 //! The function `answer` takes each request through five steps:
 //!
@@ -189,7 +189,8 @@ impl ServerState {
         span.in_scope(|| tracing::debug!(code = code.as_u16(), "request answered"));
 
         // Add the request's ID to the response. If the request has the cluster ID header, also add
-        // the ID of this master's cluster, unless the client's authentication has failed.
+        // the ID of this master's cluster. Leave out the cluster ID if the client's authentication
+        // has failed.
         response.headers_mut().insert(id::REQUEST_ID_HEADER, request_id);
         if wants_cluster_id
             && code != StatusCode::UNAUTHORIZED
@@ -284,8 +285,8 @@ impl ServerState {
     }
 
     /// Serves an authorized request that may last for hours. This is a watch, a stream, or a
-    /// request in the teaching mode "slow motion", in which writes wait until the user lets them
-    /// continue.
+    /// request in the teaching mode "slow motion". In that mode, writes wait until the user lets
+    /// them continue.
     async fn serve_without_timeout(
         self: &Arc<Self>,
         info: RequestInfo,
@@ -301,7 +302,7 @@ impl ServerState {
         self.serve_pause_control_or_paused_write(&info, &user, &parts, body, audit, recorder).await
     }
 
-    /// Returns the user as whom the request acts. This is the request's sender, unless the sender
+    /// Returns the user that the request acts as. This is the request's sender, unless the sender
     /// impersonates another user.
     async fn authenticate(
         &self,
@@ -361,7 +362,7 @@ impl ServerState {
             if is_allowed_in_lab { Ok(()) } else { self.authorizer.require(&access).await };
 
         // A WebSocket must begin with a GET request. But the permission to read a pod must not be
-        // enough to run commands in the pod, so such a request also needs the verb `create`.
+        // enough to run commands in the pod. So such a request also needs the verb `create`.
         if decision.is_ok() && is_get_that_can_change_pod(info) {
             let create_access = Attributes { verb: "create", ..access };
             decision = self.authorizer.require(&create_access).await;

@@ -30,9 +30,9 @@ use crate::request::response::json_response;
 use crate::request::user::UserInfo;
 
 impl ServerState {
-    /// Slow motion is a teaching mode in which a user can pause components such as the scheduler.
-    /// Returns whether the request controls this mode (a path below `/skiff/slow`), or is a write
-    /// from a paused component.
+    /// Returns whether the request controls slow motion, or is a write from a paused component.
+    /// Slow motion is a teaching mode that lets a user pause components such as the scheduler. The
+    /// paths below `/skiff/slow` control this mode.
     pub(super) fn is_pause_control_or_paused_write(
         &self,
         user: &UserInfo,
@@ -72,8 +72,9 @@ impl ServerState {
         })
     }
 
-    /// In the teaching mode "slow motion", a user can pause components such as the scheduler, whose
-    /// writes must then wait. If the request is such a write, returns the name of the component.
+    /// Returns the name of the component if the request is a write from a paused component. In the
+    /// teaching mode "slow motion", a user can pause components such as the scheduler. Their writes
+    /// must then wait.
     fn paused_component_of_request(
         &self,
         user: &UserInfo,
@@ -84,8 +85,8 @@ impl ServerState {
         slow_motion.paused_component_of_request(user, info, parts)
     }
 
-    /// Serves the paths below `/skiff/slow`. With them, clients control slow motion, the teaching
-    /// mode in which components such as the scheduler can be paused.
+    /// Serves the paths below `/skiff/slow`, which clients use to control slow motion. This
+    /// teaching mode can pause components such as the scheduler.
     async fn serve_component_pause_api(
         self: &Arc<Self>,
         info: &RequestInfo,
@@ -120,9 +121,9 @@ impl ServerState {
                 json!(Mode { paused: slow_motion.paused_parts(), steerable: true })
             }
 
-            // Handle any other POST, such as `/skiff/slow/step`, which lets a paused component
+            // Handle any other POST. For example, `/skiff/slow/step` lets a paused component
             // perform one action. Masters forward these requests to the leader. If the request
-            // comes from another master, this master must be the leader, so that the request is not
+            // comes from another master, this master must be the leader. A request is thus never
             // forwarded twice.
             (Some(slow_motion), "post", _) => {
                 if user.name == PEER_USER {

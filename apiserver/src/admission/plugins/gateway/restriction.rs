@@ -77,9 +77,9 @@ impl Plugin for GatewayRestriction {
     }
 }
 
-// This plug-in reads Gateways, GatewayClasses and TrafficPolicies to decide whether a write by the
-// gateway is allowed. The following types contain the fields that it needs. If a field is missing,
-// the write that depends on it is not allowed.
+// This plug-in reads Gateways, GatewayClasses and TrafficPolicies to decide whether the gateway may
+// make a write. The following types contain the necessary fields. A write is not allowed if it
+// depends on a missing field.
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -146,9 +146,9 @@ fn service_matches_gateway_or_ingress_class(
         && new.load_balancer_ip == old.load_balancer_ip)
 }
 
-/// `request` writes a Service. This function finds the Gateway or IngressClass to which that
-/// Service belongs, and returns the type and addresses that the Service should have. Returns `None`
-/// if the Service belongs neither to the Ingresses nor to a Gateway that Skiff manages.
+/// `request` writes a Service. This function finds the Service's Gateway or IngressClass, and
+/// returns the type and addresses that the Service should have. Returns `None` if the Service
+/// belongs neither to the Ingresses nor to a Gateway that Skiff manages.
 fn desired_service_settings(
     request: &Attributes<'_>,
     service: &ObjectMeta,

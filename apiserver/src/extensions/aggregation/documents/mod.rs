@@ -36,7 +36,7 @@ use crate::error::{ApiError, internal};
 use crate::extensions::service_client;
 use crate::request::response::json_response;
 
-/// The time for which a document from an aggregated API server is cached.
+/// A document from an aggregated API server is cached for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Time-out for fetching a document.
@@ -47,7 +47,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct DocumentCache(Mutex<HashMap<String, (Instant, Option<Bytes>)>>);
 
-/// A discovery or OpenAPI document of this server to which the aggregated APIs must be added.
+/// One of this server's discovery or OpenAPI documents that must also include the aggregated APIs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MergedDocument<'a> {
     /// The list of all API groups at `/apis`, in the plain or the aggregated discovery format.
