@@ -71,8 +71,9 @@ pub(crate) fn copy_volume_image(from: &Path, to: &Path, reserve: bool) -> io::Re
     Ok(())
 }
 
-/// Moves the entries of the directory `from` into `to`. A directory that already exists in `to` is
-/// merged, because it contains files of the user, which must be kept.
+/// Moves the entries of the directory `from` into `to`. If a directory already exists in `to`, the
+/// two directories are merged. The existing directory contains files of the user, which must be
+/// kept.
 pub(crate) fn move_entries_into(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
         let target = to.join(entry.file_name());

@@ -12,8 +12,8 @@ use crate::netns;
 ///
 /// `switch` names the network namespace with the bridge that connects the lab's machines. The port
 /// is first bound in the host's network namespace. Then the process enters the namespace `switch`,
-/// from which it can reach the masters. The listener keeps working, because a socket stays in the
-/// namespace in which it was created.
+/// where it can reach the masters. The listener keeps working, because a socket stays in its
+/// original namespace.
 pub fn serve<F: Future<Output = io::Result<()>>>(
     switch: &str,
     port: u16,

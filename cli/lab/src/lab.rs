@@ -18,7 +18,7 @@ use crate::{process, switch};
 const STOP_GRACE: Duration = Duration::from_secs(20);
 /// The API port of every master. Each master listens on its own address.
 const API_PORT: u16 = 6443;
-/// The range from which a lab takes the host's loopback port for its API. The range is below the
+/// A lab takes the host's loopback port for its API from this range. The range is below the
 /// kernel's ephemeral ports, so that the chosen port is still free after a reboot.
 const HOST_API_PORTS: Range<u16> = 20_000..28_000;
 /// The duration of a node's Lease in a lab. It is short, so that a killed node is detected in a few
@@ -168,8 +168,8 @@ impl Lab {
         let plan = serde_json::from_slice(&text).map_err(io::Error::from);
         let plan: Plan = with_io_context("read lab.json", plan)?;
         // Refuse a copy of a lab's directory, because it would act on the processes, namespaces and
-        // volumes of the original. The copy works after `lab down` has removed the original and the
-        // copy has been moved to the original's path.
+        // volumes of the original. To make the copy work, remove the original with `lab down`, and
+        // move the copy to the original's path.
         if !skiff_files::is_same_place(dir, &plan.dir) {
             let original_dir = plan.dir.display();
             let why = format!(
@@ -329,8 +329,8 @@ impl Lab {
         with_io_context(format!("write the lab's file `{MASTER_NODES_FILE}`"), written)
     }
 
-    /// Returns the list of Skiff's optional components that the lab's masters do not run, in the
-    /// format of the flag `--without`. The default is `none`.
+    /// Returns the list of Skiff's optional components that the lab's masters do not run. The list
+    /// has the format of the flag `--without`. The default is `none`.
     pub fn without(&self) -> Result<String, LabError> {
         match fs::read_to_string(self.plan.dir.join("without")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok("none".into()),
@@ -338,8 +338,8 @@ impl Lab {
         }
     }
 
-    /// Saves the list of Skiff's optional components that the masters must not run, in the format
-    /// of the flag `--without`. The list takes effect at the masters' next start.
+    /// Saves the list of Skiff's optional components that the masters must not run. The list has
+    /// the format of the flag `--without`. It takes effect at the masters' next start.
     pub fn set_without(&self, parts: &str) -> Result<(), LabError> {
         let file = self.plan.dir.join("without");
         let written = skiff_files::replace(&file, parts.as_bytes(), skiff_files::Access::Public);
@@ -444,7 +444,7 @@ impl Lab {
         process::running(&self.pid_file(machine))
     }
 
-    /// Returns the URL at which a master is reached from inside the lab's network.
+    /// Returns a master's URL inside the lab's network.
     pub fn url(&self, master: &Machine) -> String {
         format!("https://{}", SocketAddr::new(master.address, API_PORT))
     }

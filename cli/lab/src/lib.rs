@@ -1,5 +1,5 @@
-//! Runs labs. A lab is a test cluster of many masters and nodes on one computer, into which the
-//! user can inject faults.
+//! Runs labs. A lab is a test cluster of many masters and nodes on one computer. The user can
+//! inject faults into it.
 //!
 //! Every machine of a lab is a network namespace with one interface, an address, no default route,
 //! and one Skiff process. The machines are connected by a bridge in a separate namespace, which is
@@ -39,7 +39,7 @@ pub use plan::{Machine, Plan, Role, Size};
 /// The environment variable that tells a lab's master or agent the name of its machine.
 const MACHINE_VARIABLE: &str = "SKIFF_LAB_MACHINE";
 
-/// Returns true if `skiff lab` started this process as a master or an agent of a lab, which is a
+/// Returns true if `skiff lab` started this process as a master or an agent of a lab. A lab is a
 /// test cluster on one computer.
 pub fn is_machine() -> bool {
     std::env::var_os(MACHINE_VARIABLE).is_some()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// The directory in which iproute2 keeps a file for each named network namespace.
+/// iproute2 keeps a file for each named network namespace in this directory.
 const NETNS_DIR: &str = "/run/netns";
 
 /// Returns the path of the file that represents the network namespace `name`.

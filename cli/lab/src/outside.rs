@@ -25,8 +25,8 @@ use crate::{netns, process, switch};
 /// networks. A file with this name in the lab's directory enables that process.
 pub(crate) const ROUTER_NAME: &str = "outside";
 const ROUTER_PROGRAM: &str = "slirp4netns";
-/// The name of the network interface that connects `slirp4netns` (the lab's router to outside
-/// networks) to the bridge between the lab's machines.
+/// The name of the network interface that connects `slirp4netns` to the bridge between the lab's
+/// machines. `slirp4netns` is the lab's router to outside networks.
 const ROUTER_PORT: &str = "skiffout";
 /// The router's subnet, which is a part of the lab's network that no machine uses. `slirp4netns`
 /// takes the addresses `.2` and `.3` in it.
