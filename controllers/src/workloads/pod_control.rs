@@ -71,11 +71,11 @@ fn default_event_message(
     }
 }
 
-/// Creates and deletes pods for one controller, and keeps the state that this needs for each of the
+/// Creates and deletes pods for one controller. Also keeps the necessary state for each of the
 /// controller's workloads.
 pub(crate) struct WorkloadPodWriter {
     context: Context,
-    /// The name under which the controller records Events.
+    /// The component name in the controller's Events.
     component: &'static str,
     /// Builds the message of the Event for each action on a pod.
     format_message: EventMessageFormatter,
@@ -106,18 +106,18 @@ impl WorkloadPodWriter {
         }
     }
 
-    /// Forgets the state of a workload that was deleted: its back-off, and its writes to pods that
-    /// the cache does not show yet.
+    /// Forgets the state of a deleted workload. The state consists of the back-off, and of the
+    /// writes to pods that the cache does not show yet.
     pub(crate) fn forget(&self, key: &Key) {
         self.expectations.forget(key);
         self.attempts.lock().remove(key);
     }
 
-    /// Returns how long `owner` must wait before it creates more pods, because its last pods never
-    /// ran. Returns `None` if `owner` does not have to wait. A back-off is also reported in an
-    /// Event.
+    /// If the last pods of `owner` never ran, it must wait before it creates more pods. Returns the
+    /// remaining time, or `None` if `owner` does not have to wait. A back-off is also reported in
+    /// an Event.
     ///
-    /// Call this function each time that the workload is reconciled, so that it notices when the
+    /// Call this function in every reconciliation of the workload, so that it notices when the
     /// workload makes progress. `creates_pods` says whether the caller wants to create pods now.
     pub(crate) fn remaining_back_off<'a>(
         &self,
@@ -180,7 +180,7 @@ pub(crate) struct OwnedPods<'a> {
     key: &'a Key,
     /// The API for pods in the workload's namespace.
     api: Api<Pod>,
-    /// The reference to the workload, on which the Events are recorded.
+    /// The reference to the workload. The Events are recorded on this object.
     owner: ObjectReference,
 }
 
@@ -197,8 +197,9 @@ pub(crate) enum CreateOutcome {
 /// Calls `create_pod` for up to [`MAX_PODS_PER_PASS`] pods, in batches of 1, 2, 4 and so on. The
 /// requests of one batch run concurrently.
 ///
-/// The function stops after the first batch with a failure. If the API server rejects all pods, for
-/// example because of a quota or an invalid template, this costs one request instead of hundreds.
+/// The function stops after the first batch with a failure. The API server may reject all pods, for
+/// example because of a quota or an invalid template. Such a rejection then costs one request
+/// instead of hundreds.
 pub(crate) async fn create_in_batches<P, M>(
     pods: impl IntoIterator<Item = P, IntoIter: Send>,
     create_pod: impl Fn(P) -> M,
@@ -249,8 +250,8 @@ impl OwnedPods<'_> {
                 Ok(CreateOutcome::Exists)
             }
             Err(err) if is_namespace_terminating(&err) => Ok(CreateOutcome::NamespaceTerminating),
-            // Either an earlier request created the pod although the request reported an error, or
-            // another owner has a pod with this name.
+            // There are two possible causes. An earlier request may have created the pod although
+            // it reported an error. Or another owner has a pod with this name.
             Err(err) if is_already_exists(&err) => {
                 let name = meta::name(&pod.metadata);
                 Err(Error::Unfinished(format!(
@@ -273,8 +274,8 @@ impl OwnedPods<'_> {
         }
     }
 
-    /// Lists all pods that have the labels of `pod` on the API server. The workload is not
-    /// reconciled again until the cache shows all these pods.
+    /// Asks the API server for all pods with the labels of `pod`. The workload is not reconciled
+    /// again until the cache shows all these pods.
     ///
     /// This is needed after a create request without a clear response, because the pod may exist
     /// anyway. If the controller did not see that pod in its cache, it would create a second pod

@@ -53,7 +53,7 @@ use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_r
 use skiff_api::reasons;
 use skiff_api::shape::equal;
 
-/// The name under which this controller records Events.
+/// The component name in this controller's Events.
 const COMPONENT: &str = "deployment-controller";
 
 /// The controller that creates and resizes the ReplicaSets of each Deployment.
@@ -81,7 +81,7 @@ impl Controller for DeploymentController {
             return Ok(NextReconcile::OnChange);
         };
 
-        // Wait until the caches show what the controller wrote when it last reconciled this
+        // Wait until the caches show the controller's writes from its last reconciliation of this
         // Deployment.
         let cache_delay =
             self.delay_for_stale_caches(key, deployment_cache_revision, replica_set_cache_revision);
@@ -153,7 +153,7 @@ impl DeploymentController {
     }
 
     /// Checks whether the caches show the controller's earlier writes for the Deployment `key`.
-    /// Returns `None` if they do. Otherwise returns the longest time to wait before checking again.
+    /// Returns `None` if they do. Otherwise returns the maximum delay before the next check.
     fn delay_for_stale_caches(
         &self,
         key: &Key,
@@ -209,8 +209,8 @@ impl DeploymentController {
     ) -> Result<bool, Error> {
         let Some(new) = &replica_sets.new else { return Ok(false) };
 
-        // Compute what the new ReplicaSet must have: an annotation with its revision number, copies
-        // of the Deployment's annotations, and the Deployment's `minReadySeconds`.
+        // Compute the desired state of the new ReplicaSet. It needs an annotation with its revision
+        // number, copies of the Deployment's annotations, and the Deployment's `minReadySeconds`.
         let next_revision = revision::next_revision(replica_sets);
         let annotations = revision::desired_annotations(deployment, new, next_revision);
         let current_revision = annotations.get(REVISION).cloned().unwrap_or_default();
@@ -449,8 +449,9 @@ fn selects_replica_set(deployment: &Deployment, replica_set: &ReplicaSet) -> boo
     meta::selects(&selector, &replica_set.metadata)
 }
 
-/// Makes `queue` receive a Deployment with the strategy `Recreate` whenever one of its pods stops.
-/// Such a Deployment creates new pods only after its last old pod has stopped.
+/// Watches the pods of Deployments with the strategy `Recreate`. When such a pod stops, its
+/// Deployment is added to `queue`. Such a Deployment creates new pods only after its last old pod
+/// has stopped.
 fn watch_pods_for_recreate_strategy(queue: &Queue<Key>, context: &Context) {
     let caches = Arc::clone(&context.caches);
     queue.watches(&context.caches.pods, move |old, new| {

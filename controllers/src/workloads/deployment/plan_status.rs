@@ -35,9 +35,9 @@ const NEW_REPLICA_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 /// The reason of the `Progressing` condition while the Deployment is paused.
 const DEPLOYMENT_PAUSED: &str = "DeploymentPaused";
 
-/// Says whether the controller has just tried to create the Deployment's new ReplicaSet, and with
-/// what result. The Deployment's status must report this, but the cached ReplicaSets do not show
-/// it.
+/// The result of the controller's attempt to create the Deployment's new ReplicaSet, if it has just
+/// made one. The Deployment's status must report this result, but the cached ReplicaSets do not
+/// show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CreationOutcome<'a> {
     /// The controller did not try to create a ReplicaSet this time.
@@ -50,7 +50,7 @@ pub(crate) enum CreationOutcome<'a> {
     NameCollision,
 }
 
-/// The status that a Deployment should have, and the time after which to compute it again.
+/// The desired status of a Deployment, and the delay before the status is computed again.
 #[derive(Debug, PartialEq)]
 pub(crate) struct StatusPlan {
     pub(crate) status: DeploymentStatus,
@@ -113,7 +113,7 @@ fn status_with_pod_counts(
         None => 0,
     };
 
-    // A pod that a ReplicaSet should have, but has not created yet, counts as unavailable.
+    // If a ReplicaSet has not created one of its pods yet, that pod counts as unavailable.
     let available = replica_sets.sum_over_all(available_pod_count);
     let total_size = replica_sets.sum_over_all(replica_set_size);
     let unavailable = total_size.saturating_sub(available).max(0);
@@ -203,9 +203,9 @@ fn set_progressing_condition(
         conditions.set_condition_if_changed(PROGRESSING, "Unknown", "DeploymentResumed", message);
     }
 
-    // Add the condition `Progressing` if it is missing although the new ReplicaSet exists. This
-    // happens, for example, if the Deployment took over an existing ReplicaSet instead of creating
-    // one.
+    // If the new ReplicaSet exists but the condition `Progressing` is missing, add the condition.
+    // This happens, for example, when the Deployment took over an existing ReplicaSet instead of
+    // creating one.
     if conditions.get(PROGRESSING).is_none()
         && let Some(new) = &replica_sets.new
     {
@@ -231,8 +231,8 @@ fn track_rollout_progress(
         return None;
     }
 
-    // Choose the object that the message of the condition `Progressing` names. It is the new
-    // ReplicaSet, or the Deployment if there is no new ReplicaSet.
+    // The message of the condition `Progressing` names an object. Use the new ReplicaSet, or the
+    // Deployment if there is no new ReplicaSet.
     let subject = match &replica_sets.new {
         Some(new) => format!("ReplicaSet {:?}", meta::name(&new.metadata)),
         None => format!("Deployment {:?}", meta::name(&deployment.metadata)),
@@ -276,8 +276,8 @@ fn track_rollout_progress(
     None
 }
 
-/// Returns true if the status counts exactly `desired` pods, and all these pods have the current
-/// template and are available. The rollout is then complete.
+/// Returns true if the rollout is complete. The status must count exactly `desired` pods, and all
+/// these pods must have the current template and be available.
 pub(crate) fn all_pods_updated_and_available(desired: i32, status: &DeploymentStatus) -> bool {
     zero_if_none(status.updated_replicas) == desired
         && zero_if_none(status.replicas) == desired

@@ -31,8 +31,8 @@ pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 /// The annotation with a ReplicaSet's revision number, which is its position in the Deployment's
 /// history.
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
-/// The annotation that lists the earlier revision numbers of a ReplicaSet that a rollback has
-/// reused.
+/// A rollback can reuse a ReplicaSet. This annotation then lists the ReplicaSet's earlier revision
+/// numbers.
 const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// The maximum length of the annotation [`REVISION_HISTORY`]. If the annotation gets longer, its
 /// oldest revision numbers are removed.
@@ -99,7 +99,7 @@ impl OwnedReplicaSets {
     }
 }
 
-/// Returns the key by which ReplicaSets are sorted, so that the oldest ReplicaSet comes first.
+/// Returns the sort key that puts the oldest ReplicaSet first.
 fn creation_time_and_name(replica_set: &ReplicaSet) -> (Option<jiff::Timestamp>, &str) {
     let created = replica_set.metadata.creation_timestamp.as_ref().map(|time| time.0);
     (created, meta::name(&replica_set.metadata))
@@ -313,9 +313,9 @@ fn annotations_to_copy(deployment: &Deployment) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the two annotations that record on a ReplicaSet how many replicas its Deployment
-/// currently wants. The controller later compares these annotations with the Deployment, to find
-/// out whether the Deployment was scaled.
+/// Returns two annotations for a ReplicaSet. They record how many replicas its Deployment currently
+/// wants. The controller later compares them with the Deployment, to find out whether the
+/// Deployment was scaled.
 pub(crate) fn replica_count_annotations(deployment: &Deployment) -> [(String, String); 2] {
     [
         (DESIRED_REPLICAS.into(), desired_pod_count(deployment).to_string()),

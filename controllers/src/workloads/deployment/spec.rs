@@ -163,8 +163,8 @@ pub(crate) fn available_pod_count(replica_set: &ReplicaSet) -> i32 {
     replica_set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
 }
 
-/// Returns the number of *serving* pods, which are the available pods that the ReplicaSet will
-/// keep.
+/// Returns the number of *serving* pods. A pod is serving if it is available and the ReplicaSet
+/// will keep it.
 ///
 /// Just after a ReplicaSet is scaled down, its status still counts the pods that are about to be
 /// deleted. The result is therefore never larger than the ReplicaSet's size.

@@ -4,8 +4,8 @@
 //! `status` of the budgets.
 //!
 //! When a pod is evicted through its `eviction` subresource, the API server decrements
-//! `disruptionsAllowed` and adds the pod to `disruptedPods`. This controller removes that entry
-//! when the pod is terminating, or if the pod was not deleted within two minutes.
+//! `disruptionsAllowed` and adds the pod to `disruptedPods`. This controller removes the entry when
+//! the pod is terminating. It also removes the entry if the pod was not deleted within two minutes.
 //!
 //! `maxUnavailable` and percentages refer to the desired `replicas` of the workloads. While that
 //! number is unknown, the budget allows no eviction.

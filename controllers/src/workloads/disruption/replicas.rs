@@ -1,4 +1,5 @@
-//! Adds up the desired replicas of the workloads whose pods a PodDisruptionBudget covers.
+//! A PodDisruptionBudget covers the pods of some workloads. This module adds up the desired
+//! replicas of these workloads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -72,9 +72,9 @@ impl Controller for DisruptionTargetResetController {
     }
 }
 
-/// Returns the time since which an active pod has the condition `DisruptionTarget` and waits for
-/// its deletion. Returns `None` if the pod's node set the condition, because a node stops pods
-/// without deleting them.
+/// Returns when an active pod got the condition `DisruptionTarget` and began to wait for its
+/// deletion. Returns `None` if the pod's node set the condition, because a node stops pods without
+/// deleting them.
 fn disruption_target_since(pod: &Pod) -> Option<Timestamp> {
     let condition = skiff_api::pod::condition(pod, DISRUPTION_TARGET)?;
     let is_set_by_node = condition.reason.as_deref() == Some("TerminationByKubelet");

@@ -44,7 +44,7 @@ pub(super) struct SuccessAndFailureCounts {
     pub(super) failed_indexes: Option<Indexes>,
 }
 
-/// Removes each UID from `status.uncountedTerminatedPods` whose pod is gone or has lost its
+/// Removes a pod's UID from `status.uncountedTerminatedPods` if the pod is gone or has lost its
 /// finalizer. Increases `status.succeeded` or `status.failed` for each removed UID.
 pub(super) fn count_pods_whose_finalizer_is_gone(status: &mut JobStatus, observed: &[Arc<Pod>]) {
     let tracked_uids: HashSet<&str> = observed
@@ -83,15 +83,15 @@ pub(super) fn count_succeeded_and_failed_pods(
     let counts_as_failed = |pod: &Pod| {
         has_pod_failed(spec, pod) && failure_action_for_pod(spec, pod) != FailureAction::Ignore
     };
-    // A terminating pod that the status already lists as failed may still exit with code 0.
-    // Such a pod does not also count as succeeded.
+    // The status may already list a terminating pod as failed, but the pod may still exit with
+    // code 0. Such a pod does not also count as succeeded.
     let counts_as_succeeded = |pod: &Pod| {
         pods::phase(pod) == "Succeeded" && !uncounted.failed.contains(meta::uid(&pod.metadata))
     };
 
     // This closure counts either the succeeded or the failed pods that are not in the status's
-    // totals yet. `listed_uids` are the pods that `uncountedTerminatedPods` already lists. It adds
-    // the other pods for which `has_outcome` is true.
+    // totals yet. `listed_uids` are the pods that `uncountedTerminatedPods` already lists. The
+    // closure adds each other pod if `has_outcome` is true for it.
     let count_pods = |listed_uids: &HashSet<&str>, has_outcome: &dyn Fn(&Pod) -> bool| {
         let unlisted_pods = tracked_pods()
             .filter(|pod| !listed_uids.contains(meta::uid(&pod.metadata)) && has_outcome(pod));
@@ -149,11 +149,11 @@ pub(super) fn count_succeeded_and_failed_pods(
 }
 
 /// Records the finished pods in the Job's `status`. Returns the pods whose tracking finalizer can
-/// be removed, because their success or failure is already stored or does not count.
+/// be removed. The result of such a pod is either already stored or does not count.
 ///
 /// With `backoffLimitPerIndex`, a new pod copies its failure count from the failed pod that it
-/// replaces. The failed pods in `awaiting_replacement` therefore keep their finalizer until that
-/// has happened.
+/// replaces. The failed pods in `awaiting_replacement` therefore keep their finalizer until their
+/// count has been copied.
 pub(super) fn record_finished_pods(
     spec: &JobSpec,
     status: &mut JobStatus,
@@ -170,9 +170,9 @@ pub(super) fn record_finished_pods(
     let listed = UncountedUids::from_status(status);
     let listed_count = listed.succeeded.len().saturating_add(listed.failed.len());
 
-    // A finished pod's UID must be stored in the status before the pod loses its finalizer, or the
-    // pod could disappear uncounted. So add the UID if it is still missing, and otherwise plan to
-    // remove the finalizer.
+    // The status must store a finished pod's UID before the pod loses its finalizer. Otherwise, the
+    // pod could disappear uncounted. So add the UID if it is still missing. If it is already
+    // stored, plan to remove the finalizer.
     let mut pods_to_untrack = Vec::new();
     let mut new_succeeded_uids = Vec::new();
     let mut new_failed_uids = Vec::new();
@@ -308,7 +308,7 @@ pub(super) fn has_tracking_finalizer(pod: &Pod) -> bool {
 
 /// Returns whether the pod's success or failure affects the Job.
 ///
-/// It does not if the controller deleted the pod because the Job had too many pods. Such a pod is
+/// A pod does not affect the Job if the controller deleted it as a surplus pod. Such a pod is
 /// terminating and no longer has the tracking finalizer.
 pub(super) fn does_pod_outcome_affect_job(pod: &Pod) -> bool {
     has_tracking_finalizer(pod) || !meta::is_deleting(&pod.metadata)
@@ -345,9 +345,9 @@ pub(super) fn count_earlier_failures_of_same_index(pod: &Pod) -> i32 {
     counted.saturating_add(ignored)
 }
 
-/// Returns the time at which the pod's last container exited. If that time is unknown, returns the
-/// first known time of these: when the pod became unready, when its deletion was requested, and
-/// when it was created.
+/// Returns the time when the pod's last container exited. If that time is unknown, returns the time
+/// when the pod became unready. The next fallback is the time of its deletion request, and the last
+/// is its creation time.
 pub(super) fn pod_finished_at(pod: &Pod) -> Option<jiff::Timestamp> {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     // This is `None` if any container has not exited.

@@ -60,8 +60,8 @@ const COMPLETION_INDEX_KEY: &str = "batch.kubernetes.io/job-completion-index";
 /// The pod annotation that counts the earlier failures of the pod's index. It is set only if the
 /// Job has `backoffLimitPerIndex`.
 const INDEX_FAILURES_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
-/// The pod annotation that counts ignored failures. These are earlier pods with the same completion
-/// index that failed, but that the Job's pod failure policy ignored.
+/// The pod annotation that counts ignored failures. These are failures of earlier pods with the
+/// same completion index, which the Job's pod failure policy ignored.
 const INDEX_IGNORED_FAILURES_ANNOTATION: &str =
     "batch.kubernetes.io/job-index-ignored-failure-count";
 
@@ -71,7 +71,7 @@ const INDEX_IGNORED_FAILURES_ANNOTATION: &str =
 pub(crate) enum JobQueueKey {
     /// Reconcile this Job and its pods.
     Job(Key),
-    /// Check whether this pod has lost its Job, so that its finalizer must be removed.
+    /// Check whether this pod has lost its Job. If so, its finalizer must be removed.
     Pod(Key),
 }
 
@@ -243,9 +243,9 @@ impl Jobs {
         let untrack_result = untrack_results.into_iter().collect::<Result<(), _>>();
         let pods = self.pods.for_owner(key, job);
 
-        // If the removal of a finalizer failed with a conflict, the cached pods are stale, and the
-        // remaining deletions and creations in `plan` may be wrong. So skip them. Other errors may
-        // be permanent, so they must not block the work on the other pods.
+        // A conflict during the removal of a finalizer means that the cached pods are stale. The
+        // remaining deletions and creations in `plan` may then be wrong, so skip them. Other errors
+        // may be permanent, so they must not block the work on the other pods.
         if untrack_result.as_ref().is_err_and(Error::is_routine_failure) {
             pods.delete(&pods_to_delete).await?;
             return untrack_result;

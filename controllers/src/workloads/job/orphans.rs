@@ -3,8 +3,8 @@
 //! No Job will count such a pod and remove its finalizer. So this controller removes the finalizer,
 //! unless a Job is about to adopt the pod.
 //!
-//! A Job that is missing from the cache may have just been created. The controller therefore checks
-//! with the API server before it removes the finalizer from the pod of such a Job.
+//! A Job that is missing from the cache may have just been created. The controller therefore asks
+//! the API server first, and only then removes the finalizer from that Job's pod.
 
 use std::sync::Arc;
 
@@ -27,8 +27,9 @@ pub(super) enum JobFinalizerState {
     Orphaned,
 }
 
-/// Decides whether `pod` still needs its Job tracking finalizer. It does if a Job will still record
-/// the pod's success or failure in its status. `jobs` contains the Jobs in the pod's namespace.
+/// Decides whether `pod` still needs its Job tracking finalizer. The pod needs it if a Job will
+/// still record the pod's success or failure in its status. `jobs` contains the Jobs in the pod's
+/// namespace.
 pub(super) fn job_finalizer_state_of_pod(pod: &Pod, jobs: &[Arc<Job>]) -> JobFinalizerState {
     if !meta::has_finalizer(&pod.metadata, TRACKING_FINALIZER) {
         return JobFinalizerState::KeepFinalizer;

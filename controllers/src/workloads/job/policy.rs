@@ -83,8 +83,8 @@ fn describe_rule_match(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String>
     Some(format!("Pod {namespace}/{name} has condition {}", condition.type_))
 }
 
-/// Returns the container's name and exit code if the container failed with an exit code that
-/// `codes` matches.
+/// If the container failed and its exit code matches `codes`, returns the container's name and exit
+/// code.
 fn matching_exit_code<'a>(
     codes: &PodFailurePolicyOnExitCodesRequirement,
     container: &'a ContainerStatus,

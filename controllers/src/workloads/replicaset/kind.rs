@@ -40,7 +40,7 @@ pub(crate) trait Replicated:
 {
     /// The name of this kind's controller in the logs.
     const CONTROLLER: &'static str;
-    /// The name under which this kind's controller records Events.
+    /// The component name in the Events of this kind's controller.
     const COMPONENT: &'static str;
     /// True if the status of this kind has a field for the number of terminating pods.
     const REPORTS_TERMINATING: bool;
@@ -51,7 +51,7 @@ pub(crate) trait Replicated:
     fn min_ready(&self) -> Duration;
     /// Returns the label selector for the object's pods, or an error if the selector is invalid.
     fn selector(&self) -> Result<Selector, Error>;
-    /// Returns the template from which new pods are created.
+    /// Returns the template for new pods.
     fn template(&self) -> Option<&PodTemplateSpec>;
     /// Returns the status that the object currently has.
     fn status(&self) -> ReplicaStatus;
@@ -74,7 +74,7 @@ pub(crate) struct ReplicaStatus {
     pub(crate) available: i32,
     /// The number of pods that are being deleted and have not finished yet.
     pub(crate) terminating: i32,
-    /// The `metadata.generation` of the object for which this status was computed.
+    /// The object's `metadata.generation` when this status was computed.
     pub(crate) observed_generation: i64,
     /// The current failure to create or delete pods, or `None` if there is no failure.
     pub(crate) failure: Option<ReplicaFailure>,

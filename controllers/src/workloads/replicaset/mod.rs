@@ -58,8 +58,8 @@ impl<O: Replicated> Controller for ReplicaSetController<O> {
     const NAME: &'static str = O::CONTROLLER;
 
     async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
-        // Observe the ReplicaSet. Read the revisions of the caches first, so that all objects that
-        // are read afterwards are at least as new as these revisions.
+        // Observe the ReplicaSet. Read the revisions of the caches first. Any object that is read
+        // afterwards is then at least as new as these revisions.
         let pod_cache = &self.context.caches.pods;
         let replica_set_cache_revision = self.replica_sets.revision();
         let pod_cache_revision = pod_cache.revision();
@@ -226,8 +226,8 @@ impl<O: Replicated> ReplicaSetController<O> {
             let desired = replica_set.with_status(&plan.status);
             let updated = self.context.write_status(&O::kind(&()), key, &desired).await?;
             // Remember this status update, so that the controller waits for the cache to show it. A
-            // pod's change often triggers the next reconciliation earlier than that. With a stale
-            // ReplicaSet, its status update would fail with a conflict.
+            // pod's change often triggers the next reconciliation before the cache shows the
+            // update. With a stale ReplicaSet, the next status update would fail with a conflict.
             self.status_expectations.expect_write(key, updated.meta());
         }
         Ok(plan.recheck_after)
@@ -289,7 +289,7 @@ fn plan_pods(
     PodPlan::Delete(choose_pods_to_delete(active, &related, delete_count, now))
 }
 
-/// The status that a ReplicaSet should have, and the time after which to compute it again.
+/// The desired status of a ReplicaSet, and the delay before the status is computed again.
 struct StatusPlan {
     status: ReplicaStatus,
     /// The time until the next ready pod has been ready for `minReadySeconds`. The pod then counts
@@ -297,8 +297,8 @@ struct StatusPlan {
     recheck_after: Option<Duration>,
 }
 
-/// Computes the ReplicaSet's status from its `observed` pods. `failure` is the error, if any, that
-/// the controller has just got while it created or deleted pods.
+/// Computes the ReplicaSet's status from its `observed` pods. If the controller has just failed to
+/// create or delete pods, `failure` is the error.
 fn plan_status<O: Replicated>(
     replica_set: &O,
     observed: &[Arc<Pod>],

@@ -26,8 +26,8 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::framework::meta;
 use crate::framework::pods;
 
-/// The annotation with which users influence the order of deletion. Pods with a lower value are
-/// deleted first.
+/// Users influence the order of deletion with this annotation. Pods with a lower value are deleted
+/// first.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Chooses the `count` least useful pods among `pods`. `related` contains the pods of all
@@ -61,7 +61,7 @@ pub(crate) fn choose_pods_to_delete(
     ranked.into_iter().take(count).map(|(_, pod)| pod).collect()
 }
 
-/// The key by which pods are sorted for deletion. The pod with the lowest rank is deleted first.
+/// The sort key for the deletion of pods. The pod with the lowest rank is deleted first.
 ///
 /// The derived `Ord` compares the fields from top to bottom, and `false` is lower than `true`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -78,7 +78,8 @@ struct DeletionRank {
     /// Roughly how long the pod has been ready. The value grows by one whenever that time doubles,
     /// so that similar times compare as equal.
     ready_magnitude: u32,
-    /// The highest restart count of the pod's main containers, followed by that of its sidecars.
+    /// Two restart counts: first the highest among the pod's main containers, then the highest
+    /// among its sidecars.
     restarts: Reverse<[i32; 2]>,
     /// The order of magnitude of the pod's age.
     age_magnitude: u32,
@@ -116,7 +117,7 @@ impl DeletionRank {
 }
 
 /// Returns the order of magnitude of the time between `since` and `now`. This is the number of
-/// binary digits that the time has in seconds, so all times from 64 to 127 seconds give 7.
+/// binary digits in the number of seconds. For example, all times from 64 to 127 seconds give 7.
 fn elapsed_seconds_on_log2_scale(since: Timestamp, now: Timestamp) -> u32 {
     let seconds = skiff_clock::elapsed(since, now).as_secs();
     u64::BITS - seconds.leading_zeros()

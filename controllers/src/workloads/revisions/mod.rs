@@ -36,7 +36,7 @@ use crate::framework::meta::{self, Key};
 use crate::framework::pods;
 use crate::workloads::claim::{apply_adoptions_and_releases, plan_adoptions_and_releases};
 
-/// The pod label that identifies the revision from which the pod was created.
+/// The pod label that says which revision was used to create the pod.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// A workload that stores its current and earlier pod templates in ControllerRevisions.
@@ -57,7 +57,7 @@ pub(crate) trait RevisionedWorkload:
 }
 
 /// The result of `ensure_newest_revision_has_template`. It says whether the workload's newest
-/// ControllerRevision already had the current pod template, or what was done about it.
+/// ControllerRevision already had the current pod template. If not, it says what the function did.
 pub(crate) enum NewestRevision {
     /// This revision is the newest, and it already has the current pod template.
     Current(Arc<ControllerRevision>),
@@ -82,9 +82,8 @@ impl<O: RevisionedWorkload> ControllerRevisionManager<O> {
         Self { context: context.clone(), expectations: Expectations::new(), kind: PhantomData }
     }
 
-    /// Checks whether the cache shows the ControllerRevisions that were last written for the
-    /// workload `key`. Returns `None` if it does. Otherwise returns the longest time to wait before
-    /// checking again.
+    /// Checks whether the cache shows the latest writes to the ControllerRevisions of the workload
+    /// `key`. Returns `None` if it does. Otherwise returns the maximum delay before the next check.
     pub(crate) fn time_to_wait_for_cache(&self, key: &Key) -> Option<Duration> {
         self.expectations.time_to_wait(
             key,
@@ -160,9 +159,9 @@ impl<O: RevisionedWorkload> ControllerRevisionManager<O> {
 
     /// Decides what to do if the name of a new revision is already taken.
     ///
-    /// If the existing revision has the same template, and belongs to this workload or can be
-    /// adopted, the cache is only stale. The pass then fails and is retried. Otherwise, the
-    /// collision count increases, so that the next revision gets another name.
+    /// The existing revision may have the same template, and may belong to this workload or be
+    /// adoptable. In that case, the cache is only stale, so the pass fails and is retried.
+    /// Otherwise, the collision count increases, so that the next revision gets another name.
     async fn resolve_revision_name_collision(
         &self,
         owner: &O,

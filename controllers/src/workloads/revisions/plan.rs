@@ -23,7 +23,8 @@ use crate::workloads::deployment::template_hash;
 /// repeat the pod template.
 const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The write that is needed so that a workload's newest revision has the current pod template.
+/// A workload's newest revision must have the current pod template. This is the write that achieves
+/// that.
 #[derive(Debug, PartialEq)]
 pub(super) enum RevisionChange {
     /// No write is needed, because this revision is the newest and has the current template.
@@ -126,8 +127,8 @@ fn template_patch(template: &PodTemplateSpec) -> Result<Value, Error> {
     Ok(json!({ "spec": { "template": template } }))
 }
 
-/// Returns whether a revision's patch restores a pod template that is equivalent to `template`. The
-/// two templates may be written differently, for example with empty values.
+/// Returns whether the pod template in a revision's patch is equivalent to `template`. The two
+/// templates may be written differently, for example with empty values.
 fn patch_restores_template(patch: &Value, template: &PodTemplateSpec) -> bool {
     let Some(stored) = decode_template_from_patch(patch) else { return false };
     let has_same_metadata = equal(&*or_default(&stored.metadata), &*or_default(&template.metadata));

@@ -32,8 +32,8 @@ fn host_name_for_pod(pod: &str) -> String {
     meta::name_with_suffix(set, ordinal, meta::LONGEST_LABEL)
 }
 
-/// Returns the ordinal in the pod name `pod`, or `None` if the StatefulSet `set` would not give
-/// this name to a pod.
+/// Returns the ordinal in the pod name `pod`. Returns `None` if `pod` is not a possible pod name
+/// for the StatefulSet `set`.
 pub(super) fn ordinal_in_pod_name(set: &str, pod: &str) -> Option<i32> {
     let (owner, ordinal) = split_off_ordinal(pod)?;
     (owner == set).then_some(ordinal)
@@ -52,8 +52,8 @@ pub(super) fn claim_name(set: &str, template: &PersistentVolumeClaim, ordinal: i
     format!("{}-{set}-{ordinal}", meta::name(&template.metadata))
 }
 
-/// Returns the names of all StatefulSets to which a claim could belong, judging only by the claim's
-/// name. For example, `data-web-db-0` could belong to `web-db` or to `db`.
+/// Returns the names of all StatefulSets that could own a claim, judging only by the claim's name.
+/// For example, `data-web-db-0` could belong to `web-db` or to `db`.
 pub(super) fn possible_set_names(claim: &str) -> impl Iterator<Item = &str> {
     let stem = split_off_ordinal(claim).map(|(stem, _)| stem).unwrap_or_default();
     stem.match_indices('-').filter_map(|(position, _)| stem.get(position.saturating_add(1)..))

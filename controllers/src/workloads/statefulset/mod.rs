@@ -100,8 +100,8 @@ impl StatefulSets {
         queue.owns::<StatefulSet>(&caches.pods);
         queue.owns::<StatefulSet>(&caches.controller_revisions);
         queue.adopts(&caches.pods, &caches.stateful_sets, would_adopt_pod);
-        // A pod that the StatefulSet does not own may have occupied the name of one of its pods. So
-        // queue the StatefulSet whenever a pod with such a name is removed.
+        // Another pod, which the StatefulSet does not own, may have taken the name of one of the
+        // StatefulSet's pods. So queue the StatefulSet whenever a pod with such a name is removed.
         let sets = caches.stateful_sets.clone();
         queue.watches(&caches.pods, move |old, new| {
             if new.is_some() {
@@ -127,13 +127,13 @@ impl StatefulSets {
         (Arc::new(controller), queue)
     }
 
-    /// Returns the key under which the failures of the pod with this `ordinal` are counted.
+    /// Returns the key for counting the failures of the pod with this `ordinal`.
     fn back_off_key(set: &StatefulSet, ordinal: i32) -> BackOffKey {
         (meta::uid(&set.metadata).to_owned(), set.metadata.generation.unwrap_or(0), ordinal)
     }
 
     /// Checks whether the caches show the controller's earlier writes for the StatefulSet `key`.
-    /// Returns `None` if they do. Otherwise returns the longest time to wait before checking again.
+    /// Returns `None` if they do. Otherwise returns the maximum delay before the next check.
     ///
     /// The array contains the revisions that the caches of StatefulSets, claims and pods have
     /// reached. `candidates` are the StatefulSet's pods as of `pod_revision`.
@@ -247,7 +247,8 @@ impl Controller for StatefulSets {
         let (status, status_changes_in) = plan_status(&view);
         let mut plan = plan_stateful_set(&view);
 
-        // Create no pods during the back-off for a workload whose new pods never start.
+        // A workload gets a back-off if its new pods never start. Create no pods during this
+        // back-off.
         let creates_pod =
             |step: &StatefulSetAction| matches!(step, StatefulSetAction::CreatePod(..));
         let desired = spec.replicas.unwrap_or(1);
@@ -323,15 +324,15 @@ impl PlanExecutor<'_> {
             }
         }
         // First correct the claims and the labels of existing pods. This must happen before any
-        // deletion: if a pod is removed by scaling down, its claim may have to get an owner
-        // reference to the pod first.
+        // deletion. Before a scale-down removes a pod, the pod's claim may need an owner reference
+        // to the pod.
         let repair_results =
             join_all(repairs.into_iter().map(|repair| self.repair_claims_or_labels_of_pod(repair)))
                 .await;
         repair_results.into_iter().collect::<Result<(), _>>()?;
 
-        // Delete the failed pods before creating pods. Otherwise, a new pod that the API server
-        // rejects would keep the failed pods from being replaced.
+        // Delete the failed pods before creating pods. The API server may reject a new pod, and
+        // that must not block the replacement of the failed pods.
         let failed_pods_result = self.pods.delete(&failed_pods).await;
         create_in_batches(pods_to_create, |(ordinal, revision)| {
             self.create_pod_with_claims(ordinal, revision)
@@ -495,8 +496,8 @@ fn would_adopt_pod(set: &StatefulSet, pod: &Pod) -> bool {
         && selector.is_some_and(|selector| meta::selects(&selector, &pod.metadata))
 }
 
-/// Returns the keys of the StatefulSets to which `claim` may belong, judging by its name. A
-/// StatefulSet names its claims `TEMPLATE-STATEFULSET-ORDINAL`.
+/// Returns the keys of the StatefulSets that may own `claim`, judging by its name. A StatefulSet
+/// names its claims `TEMPLATE-STATEFULSET-ORDINAL`.
 fn stateful_sets_for_claim(sets: &Cache<StatefulSet>, claim: &PersistentVolumeClaim) -> Vec<Key> {
     let namespace = meta::namespace(&claim.metadata);
     let name = meta::name(&claim.metadata);

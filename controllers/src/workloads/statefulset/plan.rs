@@ -11,16 +11,16 @@
 //!
 //! A rolling update deletes outdated pods from the highest ordinal down, as many at a time as
 //! `maxUnavailable` allows. Outdated pods that are not ready are deleted first, within the same
-//! limit, because in a parallel StatefulSet waiting would never make them available. An ordered
-//! StatefulSet waits for such a pod, unless none of the pod's containers has ever started.
+//! limit. In a parallel StatefulSet, waiting would never make these pods available. An ordered
+//! StatefulSet waits for such a pod, but only if one of the pod's containers has ever started.
 //!
 //! An unready pod may be waiting for another pod of the StatefulSet, as a database replica waits
-//! for its primary. So a pod that is known to be broken is replaced without waiting for such an
-//! unready pod.
+//! for its primary. So the controller does not wait for such an unready pod before it replaces a
+//! pod that is known to be broken.
 //!
-//! The update strategy may lack the field `rollingUpdate`. A deleted pod that the update has not
-//! reached is then recreated with the old template, but only while an updated pod is unavailable.
-//! Kubernetes uses the old template during the whole update.
+//! The update strategy may lack the field `rollingUpdate`. If a pod is then deleted before the
+//! update reaches it, the pod is recreated with the old template. This applies only while an
+//! updated pod is unavailable. Kubernetes uses the old template during the whole update.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -95,8 +95,8 @@ pub(super) fn plan_stateful_set(view: &ObservedState<'_>) -> StatefulSetPlan {
     let mut plan = StatefulSetPlan::default();
     // Correct the owner references of the claims first, without waiting for any pod. During a
     // scale-down, a pod can become the owner of its claims, so that they are deleted with it. If
-    // the StatefulSet was scaled up again, this must be undone before the pod is deleted for any
-    // other reason.
+    // the StatefulSet was scaled up again, the pod must stop being the owner before it is deleted
+    // for any other reason.
     for (ordinal, pod) in view.pods.range(view.desired_ordinals()) {
         plan.plan_claim_owners(view, *ordinal, pod);
     }
@@ -120,7 +120,7 @@ impl ObservedState<'_> {
         self.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
-    /// Returns the ordinals for which the StatefulSet should have a pod.
+    /// Returns the ordinals that should have a pod.
     fn desired_ordinals(&self) -> Range<i32> {
         let first = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
         first..first.saturating_add(self.spec.replicas.unwrap_or(1))
@@ -166,9 +166,9 @@ impl ObservedState<'_> {
             && higher_pods.any(|pod| !self.has_outdated_template(pod) && !self.is_available(pod))
     }
 
-    /// Returns whether an ordered StatefulSet replaces an outdated pod that has never run, instead
-    /// of waiting for the pod. An example is a pod with a mistyped image name. Such a pod has no
-    /// state to lose.
+    /// Returns whether an ordered StatefulSet replaces a stuck pod instead of waiting for it. A
+    /// stuck pod is outdated and has never run, for example because of a mistyped image name. Such
+    /// a pod has no state to lose.
     fn should_replace_stuck_pod(&self, ordinal: i32, pod: &Pod) -> bool {
         let is_candidate = self.is_ordered()
             && self.has_outdated_template(pod)
@@ -184,15 +184,15 @@ impl ObservedState<'_> {
             return true;
         }
         // The pod has the template from before the update, so it is probably just slow and not
-        // broken. Replace it only if all pods with higher ordinals are already updated, or if its
-        // status shows an error.
+        // broken. Replace it in only two cases: all pods with higher ordinals are already updated,
+        // or its status shows an error.
         let mut higher_pods = self.pods.range(ordinal + 1..self.desired_ordinals().end);
         let has_update_reached_pod = higher_pods
             .all(|(_, higher)| !self.has_outdated_template(higher) && self.is_available(higher));
         has_update_reached_pod || self.may_start_with_new_template(ordinal, pod)
     }
 
-    /// Returns whether `pod` cannot start, while a replacement with the new template might start.
+    /// Returns true if `pod` cannot start, but a replacement with the new template might start.
     fn may_start_with_new_template(&self, ordinal: i32, pod: &Pod) -> bool {
         // If an updated pod has not started either, the new template itself may be broken.
         let mut others = self.pods.range(self.desired_ordinals()).map(|(_, other)| other);
@@ -207,8 +207,8 @@ impl ObservedState<'_> {
             && !keeps_old_template
     }
 
-    /// Returns whether the update of `pod`, which is outdated and unready, must wait for another
-    /// pod of the StatefulSet.
+    /// `pod` is outdated and unready. Returns whether its update must wait for another pod of the
+    /// StatefulSet.
     ///
     /// `ahead` is the ordinal of that other pod. The other pod is missing or unavailable, and its
     /// turn in the rolling update comes before the turn of `pod`.
@@ -229,10 +229,10 @@ impl ObservedState<'_> {
             let was_never_reached = pod_revision_name(other) == self.current_revision;
             return !(needs_repair && was_never_reached);
         }
-        // The pod `other`, whose turn comes before `pod`, already has the desired template. It may
-        // be unready only because it depends on `pod`, and waiting would then never end. So do not
-        // wait if `pod` is broken by an abandoned update, or if `other` was never replaced before a
-        // rollback.
+        // The pod `other` has its turn before `pod`, and it already has the desired template. It
+        // may be unready only because it depends on `pod`, and waiting would then never end. So
+        // there are two cases without waiting: an abandoned update broke `pod`, or `other` was
+        // never replaced before a rollback.
         //
         // If `other` is newer than `pod`, it may have been replaced and may still be starting.
         let is_rollback = self.current_revision == self.update_revision;
@@ -261,8 +261,8 @@ impl ObservedState<'_> {
     }
 }
 
-/// Returns the name of the revision from which the pod was created, or an empty string if the pod
-/// lacks the label.
+/// Returns the name of the revision that was used to create the pod. Returns an empty string if the
+/// pod lacks the label.
 pub(super) fn pod_revision_name(pod: &Pod) -> &str {
     meta::label(&pod.metadata, REVISION_LABEL).unwrap_or_default()
 }
@@ -306,8 +306,8 @@ impl StatefulSetPlan {
         self.steps.push(StatefulSetAction::CreatePod(ordinal, revision.to_owned()));
     }
 
-    /// Plans to delete an existing pod if it has finished or is stuck, and otherwise to repair its
-    /// claims and labels. Returns whether the pod is available.
+    /// If an existing pod has finished or is stuck, plans to delete it. Otherwise, plans to repair
+    /// its claims and labels. Returns whether the pod is available.
     fn plan_existing_pod(
         &mut self,
         view: &ObservedState<'_>,
@@ -427,8 +427,9 @@ impl StatefulSetPlan {
                 .filter(|pod| view.has_outdated_template(pod) && pods::is_active(pod))
         };
 
-        // First delete the outdated pods that are unready. Skip a pod if it must wait for
-        // `maxUnavailable` or more pods that come before it in the list `unavailable`.
+        // First delete the outdated pods that are unready. A pod may have to wait for pods that
+        // come before it in the list `unavailable`. Skip the pod if it must wait for
+        // `maxUnavailable` or more of them.
         for (position, ordinal) in unavailable.iter().enumerate() {
             let Some(pod) = outdated_pod(ordinal) else { continue };
             let delaying_ordinals = unavailable[..position]

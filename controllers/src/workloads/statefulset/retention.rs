@@ -69,8 +69,8 @@ pub(super) fn plan_claim_owner_references(
     Some(other_owners.cloned().chain(desired_owner).collect())
 }
 
-/// Returns whether an object other than the StatefulSet or its pod controls the claim, so that the
-/// retention policy must be ignored. If the policy always retains claims, no owner causes a
+/// Returns whether an object other than the StatefulSet or its pod controls the claim. The
+/// retention policy must then be ignored. If the policy always retains claims, no owner causes a
 /// conflict.
 pub(super) fn has_conflicting_controller(
     set: &StatefulSet,

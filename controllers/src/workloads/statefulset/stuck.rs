@@ -19,8 +19,8 @@ const IMAGE_ERROR_REASONS: [&str; 4] = [
     reasons::INVALID_IMAGE_NAME,
 ];
 
-/// Returns whether the pod is in the phase `Pending`, and its status shows no container that is
-/// running or has run before.
+/// Returns whether the pod has never run. Such a pod is in the phase `Pending`, and its status
+/// shows no container that is running or has run before.
 pub(super) fn has_never_run(pod: &Pod) -> bool {
     let mut states = all_container_statuses(pod)
         .flat_map(|status| status.state.iter().chain(&status.last_state));
@@ -30,8 +30,8 @@ pub(super) fn has_never_run(pod: &Pod) -> bool {
 
 /// Returns whether the pod cannot start because of an error, such as a wrong image name.
 ///
-/// `template` is the spec that a replacement of the pod would get. An unschedulable pod counts as
-/// an error only if `template` has different scheduling requirements.
+/// `template` is the spec for the pod's replacement. An unschedulable pod counts as an error only
+/// if `template` has different scheduling requirements.
 pub(super) fn cannot_start(pod: &Pod, template: Option<&PodSpec>) -> bool {
     let would_be_scheduled_differently = || {
         let specs = pod.spec.as_ref().zip(template);

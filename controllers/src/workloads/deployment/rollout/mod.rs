@@ -127,9 +127,8 @@ fn next_size_of_new_replica_set(deployment: &Deployment, replica_sets: &OwnedRep
     current_size.saturating_add(missing.min(room))
 }
 
-/// Decides how many replicas can be removed from each old ReplicaSet, so that no more than
-/// `maxUnavailable` pods are unavailable. The result lists only the ReplicaSets whose
-/// `spec.replicas` changes.
+/// Decides how many replicas can be removed from each old ReplicaSet. At most `maxUnavailable` pods
+/// may be unavailable. The result lists only the ReplicaSets whose `spec.replicas` changes.
 fn plan_scale_down_of_old_replica_sets(
     deployment: &Deployment,
     new: &ReplicaSet,
@@ -257,8 +256,8 @@ fn plan_scale(deployment: &Deployment, replica_sets: &OwnedReplicaSets) -> Vec<R
 }
 
 /// Returns true if the ReplicaSet has exactly `desired` replicas, and all of them are available.
-/// Its annotation `desired-replicas` must also be `desired`, which shows that it was last resized
-/// for the Deployment's current number of replicas.
+/// Its annotation `desired-replicas` must also be `desired`. This shows that the ReplicaSet was
+/// last resized for the Deployment's current number of replicas.
 fn has_all_desired_pods(replica_set: &ReplicaSet, desired: i32) -> bool {
     revision::annotated_desired_replicas(replica_set) == Some(desired)
         && replica_set_size(replica_set) == desired
@@ -302,8 +301,8 @@ fn plan_proportional_scale(
         next_sizes.push(replica_set_size(replica_set).saturating_add(change));
     }
 
-    // Because of rounding, some of the pods to add or remove may not have been assigned to a
-    // ReplicaSet. Assign them to the largest ReplicaSet.
+    // Rounding may leave some of the pods to add or remove unassigned. Assign them to the largest
+    // ReplicaSet.
     if let Some(largest_size) = next_sizes.first_mut() {
         let remaining = total_change.saturating_sub(distributed);
         *largest_size = largest_size.saturating_add(remaining).max(0);

@@ -32,8 +32,8 @@ use crate::workloads::pod_control::MAX_PODS_PER_PASS;
 pub(crate) struct JobPlan {
     /// The Job's new status. It is written before any pod is changed.
     pub(crate) status: JobStatus,
-    /// The pods whose tracking finalizer is removed, because their result is already in the status
-    /// or does not count.
+    /// The pods that lose their tracking finalizer. The result of such a pod is either already in
+    /// the status or does not count.
     pub(crate) untrack: Vec<Arc<Pod>>,
     /// The pods that the Job does not need. They are deleted without being counted as failed.
     pub(crate) surplus: Vec<Arc<Pod>>,
@@ -182,8 +182,8 @@ fn set_pod_counts_in_status(plan: &mut JobPlan, observed: &[Arc<Pod>], active: &
     plan.status.ready = Some(to_i32(ready_count));
 }
 
-/// Returns the outcome of a failed Job if the pod failure policy fails the Job, or if the Job has
-/// exceeded one of its limits.
+/// Returns a failure outcome if the Job has failed. A Job fails when its pod failure policy says
+/// so, or when it has exceeded one of its limits.
 fn detect_job_failure(
     spec: &JobSpec,
     observed: &[Arc<Pod>],
@@ -237,8 +237,8 @@ fn restarts_reach_backoff_limit(spec: &JobSpec, observed: &[Arc<Pod>], limit: i3
     restarts >= i64::from(limit.max(1))
 }
 
-/// Returns the outcome of a successful Job if the Job meets its success policy, or if enough pods
-/// have succeeded.
+/// Returns a success outcome if the Job has succeeded. A Job succeeds when it meets its success
+/// policy, or when enough pods have succeeded.
 fn detect_job_success(
     spec: &JobSpec,
     results: &SuccessAndFailureCounts,
@@ -370,8 +370,8 @@ impl PodPlanner<'_> {
 
     /// Selects the active pods to delete, so that at most `desired` pods remain.
     ///
-    /// It first selects the pods whose index is out of range or is taken by another pod. Then it
-    /// selects the pods that have made the least progress.
+    /// The function first selects the pods with an invalid index: one that is out of range or taken
+    /// by another pod. Then it selects the pods that have made the least progress.
     fn select_surplus_pods(&self, active: &[Arc<Pod>], desired: usize) -> Vec<Arc<Pod>> {
         // Sort the pods so that the pods to keep come first. Prefer pods that have a node, then
         // running pods, and then ready pods.
