@@ -1,12 +1,12 @@
-//! Finds the annotations of other ingress controllers that restrict who may use a route. Such an
-//! annotation is called an access rule.
+//! Other ingress controllers have annotations that restrict who may use a route. Such an annotation
+//! is called an access rule. This module finds these annotations.
 //!
 //! Skiff applies none of these annotations. Ignoring an access rule would open a protected route to
 //! everyone, so such a route rejects all requests instead.
 //!
 //! For Traefik, HAProxy, Kong and F5's NGINX, this file lists the annotations that do not restrict
-//! access, and every other annotation counts as an access rule. For the remaining controllers, only
-//! the known access rules count.
+//! access. Every other annotation of these controllers counts as an access rule. For the remaining
+//! controllers, only the known access rules count.
 //!
 //! The routes of the service mesh are not checked.
 
@@ -59,12 +59,12 @@ const HARMLESS_IN_F5: &str = "add-header* app-root *-realm client-body-* client-
     lb-method limit-req-* max-* path-regex proxy-* redirect-to-https rewrite* server-tokens \
     *-services slow-start *-ciphers ssl-redirect upstream-* use-cluster-ip";
 
-/// The annotations that choose the ports (Traefik's "entry points") on which a route is served.
+/// The annotations that choose a route's ports. Traefik calls these ports "entry points".
 const ENTRY_POINT_ANNOTATIONS: &str =
     "router.entrypoints frontend-entry-points listen-ports listen-ports-ssl";
 /// The public ports 80 and 443, and Traefik's usual names for these ports. Any other port may be
-/// private. So Skiff assumes that an annotation restricts access if it chooses only other ports for
-/// a route.
+/// private. So if an annotation chooses only other ports for a route, Skiff treats it as an access
+/// restriction.
 const PUBLIC_ENTRY_POINTS: &str = "80 443 web websecure web-secure http https";
 
 /// The names of the annotations that are known to restrict access, by kind of access rule.

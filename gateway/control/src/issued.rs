@@ -1,6 +1,6 @@
-//! Passes TLS certificates from the ingress CA (the cluster's certificate authority for Ingress
-//! hosts) to the proxy as soon as they arrive. The routing table does not have to be rebuilt for a
-//! new certificate.
+//! Passes TLS certificates from the ingress CA to the proxy as soon as they arrive. The ingress CA
+//! is the cluster's certificate authority for Ingress hosts. The routing table does not have to be
+//! rebuilt for a new certificate.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -31,7 +31,7 @@ impl HostCertificates {
     }
 
     /// The issued certificates are split over several Secrets, called shards. If `key` identifies
-    /// such a Secret, this function removes the certificates from `object`, and stores them in the
+    /// such a Secret, this function removes the certificates from `object`. It stores them in the
     /// set that the proxy uses for TLS handshakes. `object` is `None` if the Secret was deleted.
     pub(crate) fn move_certificates_out_of_secret(
         &self,

@@ -25,7 +25,8 @@ macro_rules! kinds {
         pub(crate) enum Kind { $($kind),+ }
 
         impl Kind {
-            /// All kinds that the gateway watches, without those that only the mesh watches.
+            /// All kinds that the gateway watches. The list omits the kinds that only the mesh
+            /// watches.
             pub(crate) const ALL: &[Self] = [$(Self::$kind),+].split_at(Self::Definition as usize).0;
 
             /// Returns the kind's name, API group, preferred version and plural resource name.
@@ -113,7 +114,7 @@ impl Kind {
         versions(group, preferred).into_iter().chain(older).map(api).collect()
     }
 
-    /// Returns the namespace and the selectors with which this kind is watched.
+    /// Returns the namespace and the selectors for watching this kind.
     ///
     /// The API server lets the gateway watch pods, Secrets and ConfigMaps only with exactly this
     /// namespace and these selectors. It sends only the Secrets and ConfigMaps that [`references`]
@@ -149,8 +150,8 @@ impl ObjectKey {
         Self::new(kind, object["metadata"]["namespace"].text(), object["metadata"]["name"].text())
     }
 
-    /// Returns the key of the object that `reference` points to, or `None` if that object is not of
-    /// one of `kinds`.
+    /// Returns the key of the object that `reference` points to. Returns `None` if the object's
+    /// kind is not in `kinds`.
     ///
     /// If the reference omits the kind, the first of `kinds` is used. If it omits the namespace,
     /// the namespace of `self` is used.

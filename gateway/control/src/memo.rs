@@ -1,6 +1,6 @@
 //! Caches the proxy configuration that is computed from each Kubernetes object (memoization).
-//! Computing this configuration is called translating the object. The result is kept until the
-//! object changes, or until another object that was read during the translation changes.
+//! Computing this configuration is called translating the object. A translation may also read other
+//! objects. Its result is kept until the object or one of these other objects changes.
 //!
 //! A translation gets other objects only from a `Reader`. The reader records each requested object,
 //! even if the object does not exist. So nobody has to maintain a list of dependencies by hand.
@@ -22,9 +22,9 @@ use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
 
-/// Returns a hash that identifies an object on which a cached result depends. With an empty name or
-/// namespace, the hash identifies a whole list of objects. A hash collision is harmless, because it
-/// only makes the gateway compute a result again without need.
+/// A cached result depends on objects. This function returns a hash that identifies one such
+/// object. With an empty name or namespace, the hash identifies a whole list of objects. A hash
+/// collision is harmless, because it only causes a needless recomputation.
 fn hash_of_read(kind: Kind, namespace: &str, name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((kind, namespace, name))
 }
@@ -127,8 +127,8 @@ type TypeErasedPlan = Box<dyn Any + Send + Sync>;
 struct CachedObjectConfig {
     /// The object's creation time, in seconds since 1970.
     created: i64,
-    /// The objects and lists of objects on which the cached result depends. Each of them is
-    /// identified by a hash from `hash_of_read`.
+    /// The cached result depends on these objects and lists of objects. Each of them is identified
+    /// by a hash from `hash_of_read`.
     reads: Box<[u64]>,
     /// The configuration that was computed from the object, or `None` if the object belongs to
     /// another controller.
@@ -178,9 +178,9 @@ impl<'a> ConfigUpdate<'a> {
 }
 
 impl<T: Any + Send + Sync> PerObjectConfigCache<T> {
-    /// Calls `translate` again for each object that was edited, or that depends on a changed
-    /// object. Each of these objects is then marked as changed too, so that the results that depend
-    /// on it are also computed again.
+    /// Calls `translate` again for each object that was edited or depends on a changed object. Each
+    /// of these objects is then marked as changed too. So the results that depend on them are also
+    /// computed again.
     pub(crate) fn update(
         &mut self,
         pass: &mut ConfigUpdate<'_>,

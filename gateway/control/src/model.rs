@@ -34,11 +34,11 @@ pub(crate) struct GatewayModel {
     /// Ingresses together have another.
     pub(crate) frontends: Vec<FrontendPortGroup>,
     pub(crate) node_ports: NodePortAssignments,
-    /// Warnings about conflicts over host names. Several Gateways, or a Gateway and the Ingresses,
-    /// or the routes of several namespaces may want to use the same host name.
+    /// Warnings about conflicts over host names. A conflict can occur between several Gateways,
+    /// between a Gateway and the Ingresses, or between the routes of several namespaces.
     pub(crate) warnings: Warnings,
-    /// For each object, the Secrets and ConfigMaps that it refers to but that were not found. The
-    /// caller clears this map when it stops waiting for them to appear.
+    /// For each object, the referenced Secrets and ConfigMaps that were not found. The caller
+    /// clears this map when it stops waiting for them to appear.
     pub(crate) missing: MissingReferences,
 }
 
@@ -54,8 +54,8 @@ pub(crate) struct PortSockets {
     /// The sockets on ports that the kernel picks. The Service in front of the Gateway or the
     /// Ingresses sends its traffic to these sockets.
     pub(crate) private: Range<usize>,
-    /// The sockets that listen on the configured port number (such as 80) directly on the node, or
-    /// the reason why that port of the node is unavailable.
+    /// The sockets that listen directly on the node, on the configured port number such as 80. If
+    /// that port of the node is unavailable, this is the reason.
     pub(crate) node: Result<Range<usize>, PortUnavailable>,
 }
 
@@ -85,7 +85,7 @@ impl GatewayModel {
         self.services.update(objects, &changes.endpoints);
         let mut translated = pass.translated;
         // Always report an edit of the IngressClass to the caller, even if no Ingress exists. The
-        // class sets the type of the Service in front of the Ingresses, and that Service may still
+        // class sets the type of the Service in front of the Ingresses. That Service may still
         // exist after the last Ingress is deleted.
         translated.extend(changes.edited.get(&FrontendPortGroup::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
@@ -95,9 +95,9 @@ impl GatewayModel {
         translated
     }
 
-    /// Builds one group of ports, with their routes, for each Gateway, and one for all Ingresses
-    /// together. Then it assigns the nodes' ports to these groups. Returns the objects that may
-    /// have new warnings.
+    /// Builds the groups of ports with their routes: one group for each Gateway, and one for all
+    /// Ingresses together. Then assigns the nodes' ports to these groups. Returns the objects that
+    /// may have new warnings.
     fn assemble_gateways_and_ingresses(&mut self, objects: &WatchedObjects) -> Vec<ObjectKey> {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
@@ -203,8 +203,9 @@ impl GatewayModel {
                 placements.push(PortSockets { frontend, port, private: 0..0, node });
             }
         }
-        // Then add the sockets to which the Service in front of each Gateway, or of the Ingresses,
-        // sends its traffic. The port number 0 lets the kernel pick a free port.
+        // Then add the sockets that receive traffic from a Service. Each Gateway has such a Service
+        // in front of it, and so do the Ingresses. The port number 0 lets the kernel pick a free
+        // port.
         for PortSockets { frontend, port, private, .. } in &mut placements {
             *private = add_sockets(&format!("{frontend} port {}", port.number), addresses, 0, port);
         }
@@ -212,11 +213,11 @@ impl GatewayModel {
     }
 }
 
-/// Returns whether a port of the node is reserved. A listener must not take a reserved port, which
-/// would be possible while the port's usual owner restarts.
+/// Returns whether a port of the node is reserved. A listener must not take a reserved port.
+/// Without this check, it could do so while the port's usual owner restarts.
 ///
-/// The reserved ports are those of system services, those of Skiff's API server, VXLAN, DNS and
-/// agent, and the range for node ports.
+/// Three groups of ports are reserved. The first is the ports of system services. The second is the
+/// ports of Skiff's API server, VXLAN, DNS and agent. The third is the range for node ports.
 fn is_reserved_port(transport: &str, port: u16) -> bool {
     match port {
         80 | 443 => false,

@@ -41,8 +41,7 @@ pub(crate) struct ObjectChanges {
     /// All objects that have changed since the configuration was last updated, even if only their
     /// `status` has changed.
     pub(crate) touched: BTreeSet<ObjectKey>,
-    /// The objects that were created or deleted, or in which a field other than `status` has
-    /// changed.
+    /// The objects that were created, deleted, or changed in a field other than `status`.
     pub(crate) edited: BTreeSet<ObjectKey>,
     /// Services whose EndpointSlices have changed.
     pub(crate) endpoints: BTreeSet<ObjectKey>,

@@ -26,8 +26,8 @@ pub enum Effect {
     Closed,
     /// A part of the object has no effect.
     Ignored,
-    /// Requests get a different response than the configuration asks for, or than ingress-nginx
-    /// would send.
+    /// Requests get a different response. It is not what the configuration asks for, or not what
+    /// ingress-nginx would send.
     Differs,
     /// The message is only for information. It describes a step of the migration from
     /// ingress-nginx, or a difference that matters to few websites.
@@ -35,14 +35,14 @@ pub enum Effect {
 }
 
 impl Problem {
-    /// Describes a configuration problem because of which requests get a different response than
-    /// intended (`Effect::Differs`).
+    /// Describes a configuration problem that gives requests a different response than intended
+    /// (`Effect::Differs`).
     pub(crate) fn new(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
         let ConfigError { message, missing, .. } = cause.into();
         Self { reason, message, effect: Effect::Differs, missing }
     }
 
-    /// Describes a configuration problem because of which the gateway rejects requests.
+    /// Describes a configuration problem that makes the gateway reject requests.
     pub(crate) fn causing_rejected_requests(
         reason: &'static str,
         cause: impl Into<ConfigError>,
@@ -50,7 +50,7 @@ impl Problem {
         Self { effect: Effect::Closed, ..Self::new(reason, cause) }
     }
 
-    /// Describes a configuration problem because of which the gateway ignores a part of an object.
+    /// Describes a configuration problem that makes the gateway ignore a part of an object.
     pub(crate) fn for_ignored_part(reason: &'static str, cause: impl Into<ConfigError>) -> Self {
         Self { effect: Effect::Ignored, ..Self::new(reason, cause) }
     }

@@ -11,7 +11,7 @@ use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
 
-/// Returns the key of the object that `reference` points to. If that object is not of one of
+/// Returns the key of the object that `reference` points to. If the object's kind is not in
 /// `kinds`, the result is a problem with the reason `wrong_kind`.
 pub(crate) fn resolve_supported_reference(
     from: &ObjectKey,
@@ -31,8 +31,9 @@ pub(crate) fn resolve_supported_reference(
     })
 }
 
-/// Returns the key of the object that `reference` points to, if that object is of one of `kinds`
-/// and `from` may use it. A reference into another namespace needs a ReferenceGrant.
+/// Returns the key of the object that `reference` points to. The object's kind must be in `kinds`,
+/// and `from` must be allowed to use the object. A reference into another namespace needs a
+/// ReferenceGrant.
 pub(crate) fn resolve_permitted_reference(
     reader: &Reader<'_>,
     from: &ObjectKey,

@@ -87,15 +87,16 @@ pub async fn run_until_moved(
     let mut started = StartupSignal::default();
     if let Some(token) = &config.token {
         // During an update, the old gateway pod normally hands its ports over to this new pod. If
-        // it cannot, it frees the ports only when it stops, and it stops only after this pod is
-        // ready. So if the admin port remains in use, let this pod's startup probe succeed early.
+        // the old pod cannot do that, it frees the ports only when it stops. But it stops only
+        // after this pod is ready. So if the admin port remains in use, let this pod's startup
+        // probe succeed early.
         let when_busy = || started.let_probe_succeed(config.pod.as_deref());
         tokio::select! {
             _ = shutdown.wait_for_stop_signal() => return Ok(None),
             served = open_admin_port(&proxy, admin, token, when_busy) => served?,
         }
         // The startup probe may have been allowed to succeed while this pod waited for the admin
-        // port. Undo that, so that a probe that has not run yet waits for the first routing table
+        // port. Undo that. If the probe has not run yet, it then waits for the first routing table
         // as usual.
         started = StartupSignal::default();
     }
@@ -229,8 +230,8 @@ struct GatewayState {
     ingress_reach: Reachability,
     /// The time of the next attempt to listen on the ports that could not be opened.
     rebind_at: Option<Instant>,
-    /// Changes of Kubernetes objects that are not applied to the proxy yet, because an object
-    /// refers to a Secret or ConfigMap that has not arrived.
+    /// Changes of Kubernetes objects that are not applied to the proxy yet. They wait because an
+    /// object refers to a Secret or ConfigMap that has not arrived.
     delayed: Option<UnappliedChanges>,
     started: StartupSignal,
 }
@@ -246,8 +247,8 @@ struct UnappliedChanges {
 }
 
 impl GatewayState {
-    /// Returns the node's addresses from the pod's status, if they differ from the addresses on
-    /// which the gateway listens.
+    /// Returns the node's addresses from the pod's status, if they differ from the gateway's
+    /// listening addresses.
     fn changed_node_addresses(&self) -> Option<Vec<IpAddr>> {
         let addresses = &self.own_pod()?.addresses;
         (*addresses != self.config.addresses).then(|| addresses.clone())
@@ -353,9 +354,9 @@ impl GatewayState {
                 );
             }
         }
-        // A LoadBalancer Service can occupy a port of the node, and the port becomes free only a
-        // moment after that Service has changed. So if such a Service was the last reason for a
-        // busy port, keep reporting this reason until the next retry.
+        // A LoadBalancer Service can occupy a port of the node. The port becomes free only a moment
+        // after that Service has changed. So if such a Service was the last reason for a busy port,
+        // keep reporting this reason until the next retry.
         let earlier_reason = |port: &Port| {
             let same_port =
                 self.bound.iter().filter(|bound| !is_retry && bound.port.number == port.number);

@@ -34,8 +34,8 @@ pub(crate) async fn serve_scale_requests(client: Client, mut scale_rx: mpsc::Rec
 }
 
 /// Scales a Deployment down to zero replicas, or up from zero to one replica, as `scale` requests.
-/// A request to scale up does nothing if the Deployment already has replicas, and a request to
-/// scale down does nothing if it has none.
+/// A scale-up does nothing if the Deployment already has replicas. A scale-down does nothing if it
+/// has none.
 async fn scale_deployment(client: &Client, scale: &Scale) -> kube::Result<()> {
     // The name comes from a user's TrafficPolicy and becomes part of a URL, so replace all unsafe
     // characters.

@@ -200,9 +200,9 @@ pub(crate) fn find_service_port<'a>(
 /// Fills `list` with the ready endpoints of a port. If no endpoint is ready, it uses the endpoints
 /// that are terminating but still serving.
 ///
-/// `target` is a fallback port number for the case that no EndpointSlice has a port called
-/// `port_name`. In that case, the endpoints get the port `target`. But if `port_name` is empty,
-/// they get the first port of their slice. Without `target`, there is no fallback.
+/// `target` is a fallback port number. If no EndpointSlice has a port called `port_name`, the
+/// endpoints get the port `target`. But if `port_name` is empty, they get the first port of their
+/// slice. Without `target`, there is no fallback.
 pub(crate) fn fill_endpoint_list(
     list: &Endpoints,
     slices: &[Value],

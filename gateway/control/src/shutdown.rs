@@ -96,8 +96,8 @@ impl ShutdownWaitReason {
 pub(crate) struct Shutdown {
     signal: BoxFuture<'static, ()>,
     signalled_at: Option<Instant>,
-    /// The time at which other gateway pods had taken over this pod's traffic. Since then, the
-    /// gateway waits only for slow nodes to update their Service rules.
+    /// The time when other gateway pods took over this pod's traffic. Since then, the gateway waits
+    /// only for slow nodes to update their Service rules.
     handed_over_at: Option<Instant>,
 }
 
@@ -120,9 +120,9 @@ impl Shutdown {
     /// Waits for the signal to stop, and then until the gateway may close its ports. This method is
     /// cancel-safe.
     ///
-    /// The closure `awaited` tells what the gateway still has to wait for, and it is called only
-    /// once, after the signal. Its answer depends on the watched objects, so cancel this method and
-    /// call it again whenever they change.
+    /// The closure `awaited` tells what the gateway still has to wait for. It is called only once,
+    /// after the signal. Its answer depends on the watched objects, so cancel this method and call
+    /// it again whenever they change.
     pub(crate) async fn wait_until_ports_may_close(
         &mut self,
         awaited: impl FnOnce() -> ShutdownWaitReason,

@@ -4,9 +4,9 @@
 //! In a rollout, the old pod stops only after the new pod on its node is ready. So the new pod must
 //! not be ready before it has taken over the node's ports.
 //!
-//! An HTTP probe cannot tell that. Both pods accept connections on the same admin port, so the old
-//! pod could answer for the new one. Instead, the gateway opens a Unix socket that is named after
-//! its pod, and the probe is a command that waits for this socket.
+//! An HTTP probe cannot detect this takeover. Both pods accept connections on the same admin port,
+//! so the old pod could answer for the new one. Instead, the gateway opens a Unix socket that is
+//! named after its pod. The probe is a command that waits for this socket.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -41,7 +41,7 @@ pub fn run_startup_probe_if_asked() -> Option<ExitCode> {
     Some(ExitCode::FAILURE)
 }
 
-/// The Unix socket with which the gateway tells its startup probe that it has started. The socket
+/// The gateway uses this Unix socket to tell its startup probe that it has started. The socket
 /// closes when this value is dropped.
 #[derive(Default)]
 pub(crate) struct StartupSignal {

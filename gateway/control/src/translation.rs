@@ -51,7 +51,7 @@ pub(crate) struct FrontendPortGroup {
     /// The key of the Gateway that these ports belong to. For the ports of the Ingresses, it is the
     /// key from `ingress_key`.
     pub(crate) key: ObjectKey,
-    /// The object whose creation time counts as the age of this group of ports. If several groups
+    /// The creation time of this object counts as the age of this group of ports. If several groups
     /// want the same free port of the nodes, the oldest group gets it.
     pub(crate) oldest: ObjectKey,
     pub(crate) ports: Vec<Arc<Port>>,
@@ -60,8 +60,8 @@ pub(crate) struct FrontendPortGroup {
 }
 
 impl FrontendPortGroup {
-    /// Returns the key that identifies the group of ports that all Ingresses share. It is the key
-    /// of Skiff's IngressClass.
+    /// Returns the key of the Ingresses' shared group of ports. It is the key of Skiff's
+    /// IngressClass.
     pub(crate) fn ingress_key() -> ObjectKey {
         ObjectKey::new(Kind::IngressClass, "", CLASS)
     }
@@ -78,7 +78,7 @@ impl FrontendPortGroup {
     }
 }
 
-/// Returns the key of the Service through which clients reach a Gateway or the Ingresses.
+/// Clients reach a Gateway or the Ingresses through a Service. Returns the key of this Service.
 /// `frontend` is the key of the Gateway, or of Skiff's IngressClass.
 pub(crate) fn key_of_exposing_service(frontend: &ObjectKey) -> ObjectKey {
     match frontend.kind {

@@ -18,21 +18,20 @@ use crate::publish::PlannedWrite;
 /// The maximum number of objects that are written concurrently. The other objects wait in the
 /// queue.
 const MAX_CONCURRENT_WRITES: usize = 8;
-/// The maximum number of queued objects for which one iteration of the control loop prepares
-/// requests to the API server. With this limit, new routes do not have to wait until thousands of
-/// status updates are prepared.
+/// One iteration of the control loop prepares API requests for at most this many queued objects.
+/// With this limit, new routes do not have to wait until thousands of status updates are prepared.
 const MAX_OBJECTS_PER_BATCH: usize = 16;
 /// The number of Event names that the writer remembers, so that it sends each Event only once. If
 /// it has forgotten a name, the API server rejects the duplicate Event.
 const REMEMBERED_EVENTS: usize = 10_000;
 
 /// Writes statuses, Events, Services and EndpointSlices to the API server. It keeps a queue of the
-/// objects for which such writes may be needed.
+/// objects that may need such writes.
 pub(crate) struct ApiServerWriter {
     client: Client,
     pub(crate) queue: BTreeSet<ObjectKey>,
-    /// The objects for which a write to the API server is running, or that are waiting in a delay
-    /// such as a back-off. No new write starts for them.
+    /// The objects that are being written to the API server, or are waiting in a delay such as a
+    /// back-off. No new write starts for them.
     busy: BTreeSet<ObjectKey>,
     /// The number of consecutive failures of each object, which determines its back-off.
     failures: HashMap<ObjectKey, u32>,

@@ -56,7 +56,7 @@ pub(crate) struct UnresponsivePeerDetector {
     /// writing task, so the timer must wake the reading task.
     reader_waker: Option<Waker>,
     /// One task may read from the socket while another task writes to it. The field `timer` wakes
-    /// only the task that polled it last. This is true if that was the writing task.
+    /// only the task that polled it last. This field is true if the writing task polled it last.
     wakes_writer: bool,
 }
 

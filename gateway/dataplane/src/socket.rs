@@ -78,16 +78,15 @@ impl Socket {
         }
     }
 
-    /// Creates a socket for one of two connections between which the proxy copies data. If one
-    /// connection fails, the other must fail too.
+    /// The proxy copies data between two connections. This function creates the socket for one of
+    /// them. If one connection fails, the other must fail too.
     ///
     /// If this process dies, the kernel sends a TCP reset. So the peer does not mistake a truncated
     /// stream for a complete one.
     ///
     /// Reads and writes fail if the peer stops responding. This check is skipped if `is_local` is
-    /// true, which means that the peer is in the same pod. The reason is that older kernels send no
-    /// response while an application's receive buffer is full, so a healthy application would look
-    /// lost.
+    /// true, which means that the peer is in the same pod. Older kernels send no response while an
+    /// application's receive buffer is full. A healthy application would then look lost.
     pub(crate) fn for_proxied_connection(
         stream: TcpStream,
         reset: &TcpResetFlag,

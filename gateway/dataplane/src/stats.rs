@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The maximum number of authenticated clients whose requests one route counts separately. All
-/// further clients share the counters named `<other>`.
+/// One route counts the requests of at most this many authenticated clients separately. All further
+/// clients share the counters named `<other>`.
 const MAX_CONSUMERS: usize = 500;
 /// Limits how many authenticated clients get their own request counters, over all routes together.
 static ALL_CONSUMERS: Semaphore = Semaphore::const_new(10_000);

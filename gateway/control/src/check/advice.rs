@@ -1,5 +1,5 @@
-//! Reports known differences from ingress-nginx for which the gateway writes no Event. It also
-//! suggests alternatives to the features that the gateway lacks.
+//! Reports the known differences from ingress-nginx that cause no Event in the gateway. This module
+//! also suggests alternatives to the features that the gateway lacks.
 
 use serde_json::Value;
 
@@ -14,8 +14,8 @@ use crate::settings::{IngressDefaults, Settings, parse_flag};
 pub(super) const USE_NGINX_DEFAULTS_ADVICE: &str =
     "set ingress-nginx-defaults: \"true\" in the ConfigMap kube-system/skiff-gateway";
 
-/// Pairs of a name (of an annotation, a setting or an nginx directive) and some advice. The advice
-/// is appended to every warning that contains the name.
+/// Each pair contains a name and some advice. The name belongs to an annotation, a setting or an
+/// nginx directive. The advice is appended to every warning that contains the name.
 const ALTERNATIVES: [(&str, &str); 13] = [
     ("modsecurity", "a web application firewall has to run in front of the gateway, or in the pod"),
     ("FCGI", "run an HTTP server in the pod"),
@@ -70,9 +70,9 @@ const ANNOTATION_NOTES: [(&str, &str, &str); 12] = [
     ("auth-url", "://$", "needs a DNS record for the host of the Ingress rule"),
 ];
 
-/// Annotations that work differently from ingress-nginx, unless the Ingress gets the default
-/// settings of ingress-nginx (see the setting `ingress-nginx-defaults`). The entries have the same
-/// form as in `ANNOTATION_NOTES`.
+/// Annotations that work differently from ingress-nginx. There is no difference if the Ingress gets
+/// the defaults of ingress-nginx through the setting `ingress-nginx-defaults`. The entries have the
+/// same form as in `ANNOTATION_NOTES`.
 const NOTES_FOR_SKIFF_DEFAULTS: [(&str, &str, &str); 2] = [
     (
         "enable-cors",

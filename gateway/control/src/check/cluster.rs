@@ -1,6 +1,6 @@
 //! Simulates a cluster, to check a migration from ingress-nginx to Skiff. The cluster contains the
-//! user's objects as an API server would store them. It also contains placeholders for objects that
-//! are referred to, but that the user has not supplied.
+//! user's objects as an API server would store them. These objects may refer to others that the
+//! user has not supplied. The cluster contains placeholders for those.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,8 +47,8 @@ pub(super) struct TranslatedIngresses {
     pub(super) ingresses: Ingresses,
     pub(super) settings: Settings,
     pub(super) routes: Option<Arc<Routes>>,
-    /// A TrafficPolicy can contain the URLs of authentication servers. For each policy, this has
-    /// one error for each URL that is forbidden without a ReferenceGrant.
+    /// A TrafficPolicy can contain the URLs of authentication servers. Some URLs are forbidden
+    /// without a ReferenceGrant. For each policy, this field has one error for each such URL.
     pub(super) refusals: PerObjectConfigCache<Vec<ConfigError>>,
     missing: MissingReferences,
 }
@@ -111,8 +111,8 @@ impl<'a> SimulatedCluster<'a> {
         self.objects.entry(Settings::key()).or_default().put(&["data", setting], value);
     }
 
-    /// Returns whether an object is not among the objects that the user has supplied for the check,
-    /// but may exist in the real cluster.
+    /// Returns true if the user has not supplied an object for the check, but the object may exist
+    /// in the real cluster.
     pub(super) fn is_not_supplied_but_may_exist(&self, key: &ObjectKey) -> bool {
         !self.objects.contains_key(key) && !self.input.nonexistent.contains(&Name::from(key))
     }
@@ -275,8 +275,8 @@ pub(super) fn backend_services(
     })
 }
 
-/// Converts a manifest to the form in which the API server would store it. Also returns messages
-/// about the invalid and unknown fields of an Ingress.
+/// Converts a manifest to the form that the API server would store. Also returns messages about the
+/// invalid and unknown fields of an Ingress.
 fn convert_to_stored_form(mut object: Value, created: i64) -> ConfigResult<(Value, Vec<String>)> {
     if object.get("sops").is_some() {
         return Err("the manifest is encrypted".into());

@@ -15,11 +15,12 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::settings::Settings;
 
-/// The suffixes of the names that the settings ConfigMap of ingress-nginx has in common
-/// installations.
+/// In common installations, the name of ingress-nginx's settings ConfigMap ends with one of these
+/// suffixes.
 const SETTINGS_NAME_SUFFIXES: &str = "ingress-nginx-controller nginx-ingress-controller nginx-configuration \
     nginx-load-balancer-conf nginx-load-balancer-microk8s-conf";
-/// The suffixes of the names of the ConfigMaps that list ingress-nginx's TCP and UDP ports.
+/// ingress-nginx lists its TCP and UDP ports in ConfigMaps. Their names end with one of these
+/// suffixes.
 const STREAM_NAME_SUFFIXES: &str = "tcp-services udp-services ingress-nginx-tcp ingress-nginx-udp";
 
 /// Makes Skiff the controller of ingress-nginx's IngressClasses, and reports each of these classes.
@@ -126,9 +127,9 @@ pub(super) fn simulate_copying_nginx_settings(
     report_restricted_services(cluster, report);
 }
 
-/// Reports the Services in front of ingress-nginx that accept only certain clients, for example
-/// through `loadBalancerSourceRanges`. Skiff's gateway does not apply this restriction, so websites
-/// that rely on it would become open to everyone.
+/// A Service in front of ingress-nginx may accept only certain clients, for example through
+/// `loadBalancerSourceRanges`. This function reports such Services. Skiff's gateway does not apply
+/// this restriction, so websites that rely on it would become open to everyone.
 fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     for (key, service) in cluster.list(Kind::Service) {
         let selector = service["spec"]["selector"].to_string();
@@ -190,8 +191,8 @@ fn report_ignored_flags(cluster: &SimulatedCluster<'_>, report: &mut Report) {
     }
 }
 
-/// Returns the ConfigMaps whose name ends with one of `suffixes`, or that one of the flags in
-/// `flag_names` refers to. Reports the ConfigMaps that are absent from the input.
+/// Finds ConfigMaps in two ways: the name ends with one of `suffixes`, or one of the flags in
+/// `flag_names` refers to the ConfigMap. Reports the ConfigMaps that are absent from the input.
 fn find_nginx_config_maps(
     cluster: &SimulatedCluster<'_>,
     suffixes: &str,

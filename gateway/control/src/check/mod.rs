@@ -42,8 +42,8 @@ pub struct Input {
     /// set. If objects have no creation time, an earlier position in this list means an older
     /// object.
     pub objects: Vec<Value>,
-    /// The objects that are known not to exist. If any other object is referred to but is not in
-    /// the field `objects`, the check assumes that it exists and is valid.
+    /// The objects that are known not to exist. A reference may point to any other object that is
+    /// not in the field `objects`. The check assumes that such an object exists and is valid.
     pub nonexistent: BTreeSet<Name>,
     /// If set, only the Ingresses of this namespace get findings.
     pub namespace: Option<String>,
@@ -53,8 +53,7 @@ pub struct Input {
     /// Whether the cluster was created by an older version of Skiff. In such a cluster, the class
     /// `nginx` does not get the defaults of ingress-nginx.
     pub is_upgraded: bool,
-    /// Whether the objects come from a cluster that does not run Skiff, and will move to a new
-    /// cluster.
+    /// Whether the objects will move to a new cluster from a cluster that does not run Skiff.
     pub is_foreign: bool,
     /// Whether the API server has refused to list the IngressClasses. If so, some existing classes
     /// may be missing from the field `objects`.
@@ -76,8 +75,7 @@ pub struct Report {
     pub with_own_defaults: usize,
     /// The findings, sorted by object. For each object, the most serious finding comes first.
     pub findings: BTreeSet<Finding>,
-    /// The Services, Secrets and ConfigMaps that the checked objects refer to, but that are not in
-    /// [`Input::objects`].
+    /// The referenced Services, Secrets and ConfigMaps that are missing from [`Input::objects`].
     pub absent: BTreeSet<Name>,
 }
 
@@ -85,7 +83,7 @@ pub struct Report {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The object for which Skiff behaves differently from ingress-nginx.
+    /// The object that Skiff handles differently from ingress-nginx.
     pub object: Name,
     /// What happens to requests because Skiff behaves differently from ingress-nginx.
     pub effect: Effect,

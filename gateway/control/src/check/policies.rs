@@ -1,5 +1,5 @@
-//! Reads the few fields of TrafficPolicies that can make a route reject requests, or that replace
-//! its backend.
+//! Reads a few fields of TrafficPolicies. These fields can make a route reject requests, or they
+//! replace its backend.
 //!
 //! The full translation of policies is not used, because it would link the JWT and protobuf code
 //! into `skiffctl`.

@@ -57,9 +57,8 @@ pub(super) fn report_routing_differences_from_nginx(
         let Some(route) = routes[0].or(routes[1]).filter(|_| in_skiff != in_nginx) else {
             continue;
         };
-        // Skiff and ingress-nginx route this request differently, so find the cause. Either Skiff's
-        // default settings differ, or the cause is Skiff's rule that a host belongs to one
-        // namespace.
+        // Skiff and ingress-nginx route this request differently, so find the cause. It is either a
+        // difference in the default settings, or Skiff's rule that a host belongs to one namespace.
         let (reason, advice) = match with_nginx_defaults == in_nginx {
             true => ("OtherDefaults", USE_NGINX_DEFAULTS_ADVICE),
             false => ("HostOwned", "move the Ingresses of this host into one namespace"),
@@ -115,9 +114,9 @@ fn describe_outcome(route: Option<&Route>) -> String {
     format!("{redirect}{verb} the rule {} of {}", route.rule, source_ingress(route))
 }
 
-/// Returns the original namespace and name of the Ingress that a route comes from. The simulation
-/// of ingress-nginx moves all Ingresses into one namespace and renames them to `NAMESPACE/NAME`,
-/// and this function undoes that.
+/// Returns the original namespace and name of a route's Ingress. The simulation of ingress-nginx
+/// moves all Ingresses into one namespace and renames them to `NAMESPACE/NAME`. This function
+/// undoes these changes.
 fn source_ingress(route: &Route) -> Name {
     let namespace = &*route.source.namespace;
     let name = &*route.source.name;

@@ -94,7 +94,7 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
     })
 }
 
-/// Returns the key of the Gateway to which a ListenerSet refers as its parent.
+/// Returns the key of a ListenerSet's parent Gateway.
 pub(crate) fn parent_gateway_of(key: &ObjectKey, listener_set: &Value) -> Option<ObjectKey> {
     key.resolve_reference(&listener_set["spec"]["parentRef"], &[Kind::Gateway])
 }

@@ -1,8 +1,8 @@
 //! Combines the listeners of a Gateway and their routes into ports of the routing table.
 //!
-//! An invalid listener or rule stays in the table and rejects its requests. If it were left out,
-//! its requests would go to a less specific listener or rule, which might lack the access rules or
-//! belong to another namespace.
+//! An invalid listener or rule stays in the table and rejects its requests. Otherwise, its requests
+//! would go to a less specific listener or rule. That listener or rule might lack the access rules
+//! or belong to another namespace.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -91,8 +91,8 @@ pub(super) fn build_ports(
     [open_ports, closed_ports]
 }
 
-/// Guesses whether a listener with an unknown protocol should be treated as HTTP, TLS, TCP or UDP.
-/// The guess comes from another listener on the same port, or else from the port number.
+/// Guesses whether to treat a listener with an unknown protocol as HTTP, TLS, TCP or UDP. The guess
+/// comes from another listener on the same port, or else from the port number.
 ///
 /// Such a listener is invalid, but it still needs a protocol in order to reject the requests for
 /// its hosts.
@@ -179,7 +179,8 @@ fn find_namespaces_by_host<'a>(
     namespaces_by_host
 }
 
-/// Returns the listener's host name if the pattern `host` covers that name, and otherwise `host`.
+/// If the pattern `host` covers the listener's host name, returns that name. Otherwise returns
+/// `host`.
 fn more_specific_host<'a>(host: &'a str, listener: &'a Listener) -> &'a str {
     if pattern_covers_host(host, &listener.hostname) { &listener.hostname } else { host }
 }

@@ -50,7 +50,7 @@ pub(super) enum ProtocolFamily {
     Udp,
 }
 
-/// The namespaces from which routes or ListenerSets may attach.
+/// The namespaces whose routes or ListenerSets may attach.
 pub(super) enum AllowedNamespaces {
     None,
     Same,
@@ -74,9 +74,8 @@ pub(super) fn add_listeners(
     let mut conflict_free_indexes = Vec::new();
     for spec in specs.list() {
         let mut new = Listener::new(scope, gateway, owner, spec);
-        // Check for conflicts with the listeners of the Gateway and the ListenerSets that were
-        // added earlier. Such a listener keeps its host name reserved, even if it has a conflict
-        // itself.
+        // Check for conflicts with the listeners that the Gateway and other ListenerSets have added
+        // earlier. Such a listener keeps its host name reserved, even if it has a conflict itself.
         let mut earlier = listeners[..earlier_count]
             .iter()
             .filter(|other| other.conflict.is_none() || other.family == new.family);
@@ -257,7 +256,7 @@ impl Listener {
     }
 }
 
-/// Builds TLS settings that use the certificates which the ingress CA issues.
+/// Builds TLS settings that use certificates from the ingress CA.
 fn tls_from_ingress_ca(
     reader: &Reader<'_>,
     hosts: &[&str],

@@ -1,7 +1,6 @@
 //! Translates the Gateways and routes of the Gateway API into ports of the routing table.
 //!
-//! Each object is first translated separately. Then the routes are combined with the listeners to
-//! which they are attached.
+//! Each object is first translated separately. Then each route is combined with its listeners.
 
 pub(super) mod gateway;
 pub(super) mod listener;
@@ -58,8 +57,8 @@ impl GatewayApi {
         });
     }
 
-    /// Combines the routes with the Gateways to which they are attached. Returns the group of ports
-    /// of each Gateway that has a valid listener.
+    /// Combines each Gateway with its attached routes. Returns one group of ports for each Gateway
+    /// that has a valid listener.
     pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<FrontendPortGroup> {
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
@@ -111,8 +110,8 @@ impl GatewayApi {
     /// Returns whether `gateway` forbids `namespace` to use the host name `pattern`, even if the
     /// Gateway has no route for that host.
     ///
-    /// This is the case if every listener for that host belongs to another namespace, and allows
-    /// routes only from its own namespace.
+    /// The Gateway forbids this if every listener for that host belongs to another namespace and
+    /// allows only routes from its own namespace.
     pub(super) fn forbids_host_to_namespace(
         &self,
         gateway: &ObjectKey,

@@ -23,7 +23,7 @@ pub(crate) struct ParentAttachment {
     pub(crate) refused: Option<Problem>,
     pub(crate) rules: Arc<RouteRules>,
     pub(super) gateway: ObjectKey,
-    /// The listeners to which the route is attached. Each entry has the listener's index in the
+    /// The route is attached to these listeners. Each entry has the listener's index in the
     /// Gateway, and the route's host names that match the listener.
     pub(super) listeners: Vec<(usize, Vec<String>)>,
 }
@@ -32,8 +32,8 @@ pub(crate) struct ParentAttachment {
 /// on the Gateway's client certificate.
 #[derive(Default)]
 pub(crate) struct RouteRules {
-    /// The error for the route's first reference, such as a `backendRef`, that cannot be resolved.
-    /// It is reported in the condition `ResolvedRefs`.
+    /// The error for the route's first unresolvable reference, such as a `backendRef`. It is
+    /// reported in the condition `ResolvedRefs`.
     pub(crate) unresolved: Option<Problem>,
     /// The error for the first invalid entry in the route's `spec.rules`. An invalid rule is left
     /// out of the routing table, or rejects its requests.
@@ -117,7 +117,7 @@ pub(super) fn plan_attachments(
     parents
 }
 
-/// Finds the listeners to which one entry of a route's `parentRefs` attaches the route. `owner` is
+/// Finds the listeners that one entry of a route's `parentRefs` selects for the route. `owner` is
 /// the Gateway or ListenerSet that the entry refers to.
 ///
 /// Each pair in the result contains a listener's index, and the route's host names that match this

@@ -47,17 +47,18 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
     session-cookie-conditional-samesite-none=false affinity-canary-behavior=sticky \
     enable-modsecurity=false enable-owasp-core-rules=false enable-global-auth limit-rate=0";
 
-/// Annotations that restrict access to an Ingress. If such an annotation is turned on but Skiff has
-/// not applied it, the Ingress rejects all requests, so that it is not left unprotected.
+/// Annotations that restrict access to an Ingress. Such an annotation may be turned on although
+/// Skiff has not applied it. The Ingress then rejects all requests, so that it is not left
+/// unprotected.
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
     blacklist basic-auth-secret auth-type auth-url";
 
-/// Annotations that restrict who may use an Ingress, but that have no effect if their value is
-/// empty. Skiff warns about such an empty value.
+/// Annotations that restrict who may use an Ingress. They have no effect if their value is empty,
+/// and Skiff warns about such a value.
 const OFF_IF_EMPTY: &str =
     "whitelist-source-range denylist-source-range auth-type auth-url auth-tls-secret";
 
-/// The annotations of one Ingress, with the warnings that reading them has produced.
+/// The annotations of one Ingress, and the warnings from reading them.
 pub(super) struct Annotations<'a> {
     pub(super) scope: TranslationContext<'a>,
     /// The annotations that Skiff has not handled yet, as a map from the full name to the value.
@@ -121,7 +122,8 @@ impl<'a> Annotations<'a> {
         self.defaults.is_set_by_global_auth(name)
     }
 
-    /// Returns an upper bound for the bytes of annotation values that are copied into each route.
+    /// Annotation values are copied into each route. Returns an upper bound for their size in
+    /// bytes.
     pub(super) fn copied_bytes_per_route(&self) -> usize {
         self.unread.values().map(|value| value.len().min(MAX_VALUE_BYTES)).sum()
     }
@@ -136,9 +138,9 @@ impl<'a> Annotations<'a> {
     /// Returns the annotation's value, and marks the annotation as handled, so that it causes no
     /// warning.
     ///
-    /// The default is returned instead if the annotation is missing or empty, or if an earlier call
-    /// has already returned it. The same happens if the cluster-wide `global-auth-*` settings
-    /// override the annotation.
+    /// The method returns the default instead in these cases: the annotation is missing or empty,
+    /// an earlier call has already returned it, or the cluster-wide `global-auth-*` settings
+    /// override it.
     pub(super) fn text(&mut self, name: &str) -> Option<&'a str> {
         let Some(text) = self.peek(name).filter(|_| !self.is_set_by_global_auth(name)) else {
             return self.defaults.default_value(name, self.dialect);
@@ -238,8 +240,9 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    /// Returns an error for each annotation that restricts access but that Skiff has not applied.
-    /// These annotations are removed from `unread`, so that they get no second warning.
+    /// Returns an error for each access annotation that Skiff has not applied. An access annotation
+    /// is one that restricts access. These annotations are removed from `unread`, so that they get
+    /// no second warning.
     ///
     /// An annotation of another ingress controller is not an error if Skiff enforces the same kind
     /// of restriction, according to `enforced_rules`.
@@ -311,8 +314,8 @@ impl Variables {
     }
 
     /// The proxy computes some nginx variables only for routes that have an nginx configuration
-    /// snippet. If an annotation uses such a variable, this adds an empty snippet to `route`, so
-    /// that the variable gets a value.
+    /// snippet. If an annotation uses such a variable, this method adds an empty snippet to
+    /// `route`. The variable then gets a value.
     pub(super) fn add_empty_nginx_snippet_if_needed(&self, route: &mut Route) {
         if self.needs_snippet.get() {
             let mut policy = Policy { name: "variables".to_owned(), ..Policy::default() };
@@ -330,8 +333,8 @@ fn lookup_annotation<'a>(annotations: &BTreeMap<&'a str, &'a str>, name: &str) -
     get(NGINX_PREFIX).or_else(|| get(OLD_PREFIX)).filter(|text| !text.is_empty())
 }
 
-/// Returns whether the annotation `name` consists of a prefix of ingress-nginx and one of `names`,
-/// which are separated by spaces.
+/// Returns whether the annotation `name` is one of `names` with a prefix of ingress-nginx. The
+/// entries of `names` are separated by spaces.
 fn is_listed_annotation(name: &str, names: &str) -> bool {
     let short_name = name.strip_prefix(NGINX_PREFIX).or(name.strip_prefix(OLD_PREFIX));
     short_name.is_some_and(|short_name| names.split(' ').any(|listed| listed == short_name))

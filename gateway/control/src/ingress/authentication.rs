@@ -1,6 +1,6 @@
-//! Translates the Ingress annotations for password authentication, and the annotation `satisfy`,
-//! which says whether a client must pass all access checks or only one. It also exempts the paths
-//! that need no authentication.
+//! Translates the Ingress annotations for password authentication, and the annotation `satisfy`.
+//! That annotation says whether a client must pass all access checks or only one. This module also
+//! exempts the paths that need no authentication.
 //!
 //! Authentication is stored in its own `Policy`, separately from rate limits and size limits. So a
 //! path can be exempt from authentication and still keep these limits.
@@ -22,8 +22,8 @@ use crate::translation::TranslationContext;
 /// The authentication settings of an Ingress. They can differ between its paths, for example
 /// because some paths need no authentication.
 pub(super) struct Authentication {
-    /// The authentication policy with which the route of every path starts. A path that needs
-    /// different settings replaces it with its own policy.
+    /// The initial authentication policy of every path's route. A path that needs different
+    /// settings replaces it with its own policy.
     shared_policy: Arc<Policy>,
     access: Access,
     server: Option<AuthServer>,
@@ -74,7 +74,7 @@ impl Authentication {
         Ok(Some(Self { shared_policy: shared, access, server, exempt_paths: open_paths }))
     }
 
-    /// Returns whether the annotation `auth-url` has the variable `$host` as its host. Such a URL
+    /// Returns whether the host in the annotation `auth-url` is the variable `$host`. Such a URL
     /// works only for Ingress rules that have a host name without a wildcard.
     pub(super) fn needs_exact_host(&self) -> bool {
         self.server.as_ref().and_then(AuthServer::split_at_host_variable).is_some()
@@ -131,9 +131,9 @@ impl Authentication {
     }
 }
 
-/// Builds nginx directives that remove the headers `names` from the client's request, however the
-/// client spells the names. The directives run before a TrafficPolicy adds its own headers.
-/// `Authorization` is not removed.
+/// Builds nginx directives that remove the headers `names` from the client's request, in any
+/// spelling. The directives run before a TrafficPolicy adds its own headers. `Authorization` is not
+/// removed.
 fn header_clearing_snippet(names: &[HeaderName]) -> Option<Arc<Snippet>> {
     let line =
         |name: &HeaderName| Directive::new(&["more_clear_input_headers", &format!("{name}:")]);

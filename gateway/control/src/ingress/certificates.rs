@@ -4,8 +4,9 @@
 //! Otherwise, it gets the Secret of the first entry whose certificate is valid for the host. If
 //! several Ingresses have a certificate for the host, the oldest Ingress wins.
 //!
-//! An Ingress that does not use the defaults of ingress-nginx gets two more cases. Its certificate
-//! is served even if it is not valid for the listed host, and even if the host has no rule.
+//! There are two more cases for an Ingress that does not use the defaults of ingress-nginx. Its
+//! certificate is served even if it is not valid for the listed host. It is also served if the host
+//! has no rule.
 //!
 //! Each host belongs to one namespace. Other namespaces cannot replace that namespace's certificate
 //! for the host.
@@ -28,7 +29,7 @@ use crate::references::certificate_in_secret;
 use crate::settings::{IngressDefaults, Settings};
 use crate::translation::TranslationContext;
 
-/// A certificate, together with the Secret from which it was loaded.
+/// A certificate, together with the Secret that it came from.
 pub(super) struct LoadedCertificate {
     secret: ObjectKey,
     certificate: Certificate,
@@ -47,9 +48,9 @@ pub(super) struct IngressTls {
     /// The certificate that the setting `default-ssl-certificate` refers to.
     default: PerObjectConfigCache<ConfigResult<Arc<LoadedCertificate>>>,
     served: Vec<(String, Arc<LoadedCertificate>)>,
-    /// The hosts that have no certificate of their own, and for which a wildcard or catch-all
-    /// certificate would be used although it is not valid for them. They get the default
-    /// certificate, or a certificate from the ingress CA, instead.
+    /// The hosts that would inherit a wildcard or catch-all certificate that is not valid for them.
+    /// They have no certificate of their own. Instead, they get the default certificate or a
+    /// certificate from the ingress CA.
     uncovered_hosts: Vec<String>,
     /// The fallback for hosts without a configured certificate. During a TLS handshake, this value
     /// selects the certificate that the ingress CA has issued for the requested host.
@@ -235,8 +236,8 @@ fn choose_certificates<'a>(
     let mut chosen = CertificatesByHost::new();
     for (name, key, offered, has_routes) in offers {
         let owner = site_of(name).map(Site::owner_ingress);
-        // Each host belongs to one namespace. If a wildcard certificate from a different namespace
-        // already covers the host, only the namespace that the host belongs to may override it.
+        // Each host belongs to one namespace. A wildcard certificate from a different namespace may
+        // already cover the host. Then only the host's own namespace may override that certificate.
         let wider =
             (owner.is_none() || is_guest(name, key)).then_some(name).and_then(covering_wildcard);
         let wider = wider.and_then(|wider| chosen.get(wider.as_str()).copied());
@@ -259,8 +260,8 @@ fn choose_certificates<'a>(
 }
 
 /// Each host belongs to one namespace. If the chosen certificate of a host comes from a different
-/// namespace, this replaces it with the default certificate. It does so only if the default
-/// certificate is valid for the host.
+/// namespace, this function replaces it with the default certificate. The default certificate must
+/// be valid for the host, or nothing changes.
 fn restore_default_certificate<'a>(
     default: &'a Arc<LoadedCertificate>,
     sites: &IngressesByHost<'a>,

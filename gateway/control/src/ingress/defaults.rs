@@ -4,7 +4,7 @@
 
 use crate::settings::{IngressDefaults, Settings};
 
-/// The annotations whose default is the gateway's setting of the same name.
+/// These annotations take their default from the gateway's setting of the same name.
 const DEFAULTED_BY_SETTING: &str = "ssl-redirect force-ssl-redirect denylist-source-range load-balance \
     custom-http-errors disable-proxy-intercept-errors proxy-connect-timeout proxy-read-timeout \
     proxy-send-timeout proxy-next-upstream proxy-next-upstream-tries proxy-next-upstream-timeout \

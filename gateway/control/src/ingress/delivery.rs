@@ -24,8 +24,8 @@ pub(super) fn read_delivery_annotations(annotations: &mut Annotations<'_>, route
         seconds.map(|seconds| Duration::from_secs(seconds.get().into()))
     });
     route.timeouts.connect = connect;
-    // Unless the Ingress uses the defaults of ingress-nginx, the longer of the read and send
-    // time-outs applies to both directions.
+    // The longer of the read and send time-outs applies to both directions, unless the Ingress uses
+    // the defaults of ingress-nginx.
     route.timeouts.idle = read.or(Some(DEFAULT_TIMEOUT)).max(send.filter(|_| !is_nginx));
 
     let mut delivery = Delivery::default();
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
     use crate::kind::Kind;
     use crate::memo::Reader;
-    use crate::settings::Dialect::{Nginx, Skiff};
+    use crate::settings::IngressDefaults::{Nginx, Skiff};
     use crate::tests::key;
     use crate::translation::TranslationContext;
 

@@ -2,8 +2,8 @@
 //! snippets, headers, HSTS, error pages and mirroring.
 //!
 //! If ingress-nginx turns an annotation or setting into an nginx directive, Skiff creates the same
-//! directive. Each value stays inside its own directive, so a user cannot add further directives
-//! through a value that contains `;`.
+//! directive. Each value stays inside its own directive. So a user cannot add further directives
+//! through a `;` in a value.
 
 use std::sync::Arc;
 
@@ -213,9 +213,9 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// Reads the ConfigMap that `key` identifies, whose entries are header names with their values.
-    /// Converts each entry into an nginx directive (a configuration statement) that sets this
-    /// header.
+    /// Reads the ConfigMap `key`. Each entry is a header name with its value, and is converted into
+    /// an nginx directive that sets this header. A directive is a statement in nginx's
+    /// configuration.
     fn read_headers_from_config_map(
         &self,
         key: &ObjectKey,
@@ -287,9 +287,9 @@ impl EditsBuilder<'_, '_> {
         }
     }
 
-    /// Reports the lines of nginx configuration that Skiff could not compile. It creates at most
-    /// two warnings: one for the lines that cause requests to be rejected, and one for the ignored
-    /// lines. The lines are combined because there may be hundreds of them.
+    /// Reports the lines of nginx configuration that Skiff could not compile. There may be hundreds
+    /// of them, so they are combined into at most two warnings. One warning lists the lines that
+    /// cause requests to be rejected, and the other lists the ignored lines.
     fn report_unsupported_nginx_directives(&mut self, origin: &str) {
         let notes = std::mem::take(&mut self.compiler.notes);
         let [closing, ignored] = [true, false].map(|closes| {

@@ -151,8 +151,8 @@ fn read_ca_certificate(annotations: &Annotations<'_>) -> ConfigResult<Option<Vec
 
 /// Reads the extra headers that the gateway sends to the authentication service.
 ///
-/// If they cannot be read, this returns an error, and the Ingress rejects all requests. Without
-/// these headers, the service might admit a client that it should reject.
+/// If the headers cannot be read, this function returns an error, and the Ingress rejects all
+/// requests. Without these headers, the service might admit a client that it should reject.
 fn read_subrequest_headers(
     annotations: &mut Annotations<'_>,
 ) -> ConfigResult<Vec<(HeaderName, Text)>> {
@@ -221,8 +221,8 @@ fn read_auth_cache(annotations: &mut Annotations<'_>) -> Option<AuthCache> {
 }
 
 /// Parses a value of `auth-cache-duration`, such as `200 202 10m, 401 30s`. Returns each status
-/// with the time for which it is cached, where the status `None` means any status. Returns `None`
-/// if the text is invalid.
+/// with its time in the cache. The status `None` means any status. Returns `None` if the text is
+/// invalid.
 fn parse_cache_lifetimes(text: &str) -> Option<Vec<(Option<StatusCode>, Duration)>> {
     let mut lifetimes = Vec::new();
     for item in comma_separated_items(text) {

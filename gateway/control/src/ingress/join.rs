@@ -4,8 +4,8 @@
 //! namespace is preferred. If this does not decide the conflict, the older Ingress wins.
 //!
 //! Some settings of an Ingress apply to a whole host. They normally affect only the Ingresses in
-//! the same namespace. But the access restrictions and TLS settings of the namespace that the host
-//! belongs to affect all namespaces.
+//! the same namespace. The exceptions are the access restrictions and TLS settings of the host's
+//! own namespace, which affect all namespaces.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -80,9 +80,8 @@ pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflict
 /// Builds the listener for `ssl-passthrough` on a host, or returns `None` if the host has no
 /// passthrough.
 ///
-/// Passthrough affects the whole host. So only the oldest Ingress in the namespace that the host
-/// belongs to can turn it on. It stays off if another Ingress in that namespace restricts access on
-/// the host.
+/// Passthrough affects the whole host. So only the oldest Ingress in the host's own namespace can
+/// turn it on. It stays off if another Ingress in that namespace restricts access on the host.
 pub(super) fn passthrough_listener(
     host: &str,
     site: &Site<'_>,
@@ -151,7 +150,7 @@ pub(super) fn passthrough_listener(
 /// `ssl-passthrough` is turned off for the host, because it would bypass the restriction.
 ///
 /// Paths for ACME challenges do not count. At each certificate renewal, cert-manager creates a
-/// temporary Ingress with a list of allowed IP addresses, and that Ingress must not turn the
+/// temporary Ingress with a list of allowed IP addresses. That Ingress must not turn the
 /// passthrough off.
 fn has_access_rule(IngressOnHost { plan, host, .. }: &IngressOnHost<'_>) -> bool {
     let is_protected = |path: &IngressPath| {
@@ -167,8 +166,8 @@ fn is_access_rule(policy: &Arc<Policy>) -> bool {
     Route { policies: vec![policy.clone()], ..Route::default() }.is_guarded()
 }
 
-/// Chooses which paths are served on a host. Leaves out duplicate paths, and the default backends
-/// of namespaces that do not own the host.
+/// Chooses which paths are served on a host. Leaves out duplicate paths. Also leaves out a default
+/// backend if its namespace does not own the host.
 fn choose_served_paths<'a>(
     host: &str,
     site: &Site<'a>,
@@ -305,9 +304,9 @@ fn apply_host_wide_settings(host: &str, site: &Site<'_>, served: &mut [ServedPat
         }
     }
     for ServedPath { member, route, path, .. } in served {
-        // A route also gets the host-wide settings of the namespace that the host belongs to. The
-        // empty host (for rules without a host) belongs to no namespace, so there only the route's
-        // own namespace counts.
+        // A route also gets the host-wide settings of the namespace that owns the host. Rules
+        // without a host use the empty host, which belongs to no namespace. On that host, only the
+        // route's own namespace counts.
         let owner = if host.is_empty() { member.key } else { site.owner_ingress() };
         let relevant_namespaces = [&owner.namespace, &member.key.namespace];
         for (&(namespace, policy_key), &policy) in &policies {

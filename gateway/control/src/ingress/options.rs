@@ -26,8 +26,8 @@ pub(super) struct IngressOptions {
     pub(super) enforced_rules: EnforcedAccessRules,
     pub(super) authentication: Option<Authentication>,
     /// The policies that apply to whole hosts, and so also to the other Ingresses on these hosts.
-    /// Each policy is paired with a string, which is equal for policies that have the same effect,
-    /// so that duplicates can be skipped.
+    /// Each policy is paired with a string that is used to skip duplicates. Policies with the same
+    /// effect have the same string.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) uses_regex: bool,
     /// Whether HTTP requests are redirected to HTTPS. `None` means that only the hosts with TLS are
@@ -71,8 +71,8 @@ impl IngressOptions {
             (Some(cors), IngressDefaults::Nginx) => cors_lines = cors::to_nginx_directives(&cors),
             (cors, _) => options.route.filters.extend(cors.map(Box::new).map(Filter::Cors)),
         }
-        // Read the nginx snippets, and the other annotations that modify requests and responses,
-        // first. The remaining annotations can use variables that the snippets declare.
+        // First read the nginx snippets and the other annotations that modify requests and
+        // responses. The remaining annotations can use variables that the snippets declare.
         let planned = edits::plan_request_and_response_edits(annotations, &cors_lines);
         options.authentication = access::read_access_annotations(annotations, &mut options.route);
         if let Some(policy) = mutual_tls::client_certificate_policy(annotations) {
@@ -99,9 +99,9 @@ impl IngressOptions {
         options
     }
 
-    /// Adds the changes to requests and responses in `planned`, such as headers and nginx snippets,
-    /// to the route as policies. If the Ingress has an access restriction that Skiff cannot
-    /// enforce, this also makes the route reject all requests.
+    /// `planned` contains changes to requests and responses, such as headers and nginx snippets.
+    /// This method adds them to the route as policies. If Skiff cannot enforce an access
+    /// restriction of the Ingress, it also makes the route reject all requests.
     fn add_request_and_response_edits(
         &mut self,
         annotations: &mut Annotations<'_>,

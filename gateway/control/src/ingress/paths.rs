@@ -42,8 +42,8 @@ pub(super) enum IngressPathKind {
     /// namespaces share the host, its requests are rejected, so that they do not reach another
     /// namespace.
     Broken,
-    /// A path that is not written in the Ingress, but for which nginx would send a response itself,
-    /// such as a 404. If an Ingress lists the same path, that path takes precedence.
+    /// A path that is not written in the Ingress. nginx would respond to it itself, for example
+    /// with a 404. If an Ingress lists the same path, that path takes precedence.
     Implied,
 }
 

@@ -39,8 +39,8 @@ pub(super) struct IngressesByHost<'a> {
 #[derive(Clone, Default)]
 pub(super) struct Site<'a> {
     /// The Ingresses on this host. There is at least one. The owner's Ingresses come first, and
-    /// older ones come before newer ones. Canaries and Ingresses without a rule for the host come
-    /// last.
+    /// older ones come before newer ones. An Ingress comes last if it is a canary or has no rule
+    /// for the host.
     pub(super) members: Vec<IngressOnHost<'a>>,
 }
 
@@ -63,8 +63,8 @@ impl<'a> IngressesByHost<'a> {
         Some(&self.all[*self.positions.get(host.trim_start_matches('*'))?].1)
     }
 
-    /// Returns the Ingresses that use the wildcard host which covers `host`, such as
-    /// `*.example.com` for `www.example.com`.
+    /// Finds the wildcard host that covers `host`, such as `*.example.com` for `www.example.com`.
+    /// Returns the Ingresses of that wildcard host.
     pub(super) fn ingresses_of_covering_wildcard(&self, host: &str) -> Option<&Site<'a>> {
         self.get(&host[host.find('.')?..])
     }
@@ -206,8 +206,8 @@ fn add_host_alias<'a>(
         return Ok(());
     }
     // Another Ingress may have a rule for the host name that `server-alias` requests. As in
-    // ingress-nginx, that rule wins. But it loses if it is in another namespace, and that namespace
-    // began to use the name later.
+    // ingress-nginx, that rule wins. The exception is a rule in another namespace that began to use
+    // the name later.
     let rank = |member: &IngressOnHost<'_>| {
         (holders.rank_namespace(alias, &member.key.namespace), member.age_rank)
     };

@@ -39,7 +39,8 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 pub(super) struct IngressPlan {
     pub(super) dialect: IngressDefaults,
     pub(super) hosts: Vec<HostPlan>,
-    /// The certificates that this Ingress provides for hosts on which it has no routes.
+    /// An Ingress may provide certificates for hosts where it has no routes. This field contains
+    /// these certificates.
     pub(super) spare_certificates: Vec<(String, Arc<LoadedCertificate>)>,
     /// The policies of this Ingress that apply to whole hosts, and so also to other Ingresses on
     /// these hosts.
@@ -63,7 +64,7 @@ pub(super) struct IngressPlan {
 pub(super) struct HostPlan {
     pub(super) name: String,
     /// Whether this host appears in the Ingress's `spec.rules`. There are two other ways to get a
-    /// host: `from-to-www-redirect` adds the host with or without `www.`, and a default backend
+    /// host. `from-to-www-redirect` adds the host with or without `www.`, and a default backend
     /// adds the empty host.
     pub(super) has_rule: bool,
     pub(super) aliases: Vec<String>,
@@ -292,8 +293,8 @@ impl IngressPlanBuilder<'_> {
         let is_nginx = self.plan.dialect == IngressDefaults::Nginx;
         // If `rewrite-target` equals the path, ingress-nginx does not rewrite the request at all.
         let is_unchanged = self.raw_annotation("rewrite-target") == Some(text);
-        // The annotation `rewrite-target` normally turns the path into a regular expression. In
-        // ingress-nginx, that does not happen if the target equals the path and `use-regex` is off.
+        // The annotation `rewrite-target` normally turns the path into a regular expression.
+        // ingress-nginx skips this conversion if the target equals the path and `use-regex` is off.
         let skips_regex = is_nginx
             && is_unchanged
             && self.raw_annotation("use-regex").and_then(parse_flag) != Some(true);
@@ -419,9 +420,9 @@ impl IngressPlanBuilder<'_> {
         let unenforced =
             backend.and_then(|backend| self.find_unenforced_annotation_on_service(backend));
         if unenforced.is_some() {
-            // This route will reject all requests through a filter, but remove its backend as well.
-            // If the Ingress is a canary, its backend is later added to the main Ingress's route
-            // without that filter, and would then be unprotected.
+            // This route will reject all requests through a filter. Remove its backend anyway,
+            // because the Ingress may be a canary. A canary's backend is later added to the main
+            // Ingress's route without that filter, and would then be unprotected.
             route.backends.clear();
         }
         let authentication = self.options.authentication.as_ref();
@@ -482,7 +483,7 @@ impl IngressPlanBuilder<'_> {
         Backend { weight: 1, upstream: Ok(upstream), filters: Vec::new() }
     }
 
-    /// Adds a route without a backend, for which the gateway itself sends the response.
+    /// Adds a route without a backend. The gateway itself responds to its requests.
     fn add_direct_response(
         &mut self,
         host: &mut HostPlan,

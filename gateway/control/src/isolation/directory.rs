@@ -23,8 +23,8 @@ use crate::objects::WatchedObjects;
 #[derive(Default)]
 pub(super) struct AddressDirectory {
     services: BTreeMap<ObjectKey, ServiceAddresses>,
-    /// The addresses that belong to nodes. The map's key identifies the object from which the
-    /// addresses were read, which is a Node or one of the gateway's pods.
+    /// The addresses that belong to nodes. The map's key identifies the source of the addresses,
+    /// which is a Node or one of the gateway's pods.
     nodes: BTreeMap<ObjectKey, NodeAddresses>,
 }
 
@@ -38,8 +38,8 @@ pub(super) struct ServiceAddresses {
     /// The Service's cluster IPs, load balancer addresses and external IPs, each with every port.
     virtual_ips: Vec<SocketAddr>,
     node_ports: Vec<u16>,
-    /// The addresses and ports of the Service's endpoints that are certainly pods of the Service's
-    /// own namespace.
+    /// The addresses and ports of some of the Service's endpoints: those that are certainly pods of
+    /// the Service's own namespace.
     pods: Vec<SocketAddr>,
     /// The manually managed endpoints, which may point anywhere.
     manual_endpoints: Vec<SocketAddr>,
@@ -51,8 +51,8 @@ pub(super) struct NodeAddresses {
     pod_ranges: Vec<IpNet>,
     /// The host ports on the node, each with the namespace of the pod that uses the port.
     host_ports: Vec<(u16, String)>,
-    /// For each namespace, the addresses of its pods that appear only as hand-written endpoints of
-    /// a Service, not through a selector. These pods may run on any node.
+    /// The addresses of the pods that no selector selects, for each namespace. These pods appear
+    /// only as hand-written endpoints of a Service. They may run on any node.
     unselected_pods: BTreeMap<String, HashSet<IpAddr>>,
 }
 
@@ -123,9 +123,9 @@ impl AddressDirectory {
         Ok(())
     }
 
-    /// Finds the namespaces whose pods or Services are reachable at the address `to`, and fails
-    /// unless `permissions` allow a connection to each of them. Returns the Services that have this
-    /// address as a virtual IP or a node port.
+    /// Finds the namespaces whose pods or Services are reachable at the address `to`. Fails unless
+    /// `permissions` allow a connection to each of these namespaces. Returns the Services that have
+    /// this address as a virtual IP or a node port.
     fn check_address_owners(
         &self,
         permissions: &BackendPermissions,
@@ -164,8 +164,8 @@ impl AddressDirectory {
             }
         }
         // Anybody can write any address into an endpoint by hand, so such an endpoint does not show
-        // which namespace the pod is in. But if the pod is already known to be in the namespace of
-        // the endpoint's Service, also accept a ReferenceGrant for that Service.
+        // the pod's namespace. But the pod may already be known to be in the namespace of the
+        // endpoint's Service. In that case, also accept a ReferenceGrant for that Service.
         for (key, _) in
             self.services.iter().filter(|(_, service)| service.manual_endpoints.contains(&to))
         {
@@ -173,9 +173,9 @@ impl AddressDirectory {
                 owners.push(key.clone());
             }
         }
-        // Reject the address of a pod whose namespace is unknown. Do this before considering the
-        // Services that have the address as a virtual IP, because anybody can list a pod's address
-        // in the `externalIPs` of a Service.
+        // Reject the address of a pod whose namespace is unknown. Do this before looking for
+        // Services with this address as a virtual IP. The order matters because anybody can list a
+        // pod's address in the `externalIPs` of a Service.
         if is_pod && owners.is_empty() {
             return Err(invalid!(
                 "{ip} is the address of a pod whose namespace is unknown; create a Service that \

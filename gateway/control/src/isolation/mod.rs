@@ -1,9 +1,9 @@
-//! The backend address check, which keeps a route from reaching the pods of other namespaces
-//! through a host name or an IP address.
+//! The backend address check. It keeps a route from reaching the pods of other namespaces through a
+//! host name or an IP address.
 //!
-//! NetworkPolicies cannot do this, because they cannot tell for which route the gateway connects.
-//! So the gateway itself checks every backend whose address a user chooses. Such backends are
-//! ExternalName Services, URLs, and hand-written EndpointSlices.
+//! NetworkPolicies cannot do this, because they cannot tell which route a connection of the gateway
+//! belongs to. So the gateway itself checks every backend whose address a user chooses. Such
+//! backends are ExternalName Services, URLs, and hand-written EndpointSlices.
 //!
 //! The proxy runs the check (a `Fence`) before each connection. First, the module `directory` finds
 //! the namespace that the address belongs to. If that is another namespace, the route needs a
@@ -35,8 +35,8 @@ use crate::objects::{ObjectChanges, WatchedObjects};
 #[derive(Default)]
 pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 
-/// The namespaces and ReferenceGrants that decide which Services a route, an Ingress or a policy
-/// may connect to.
+/// The permissions of a route, an Ingress or a policy. These namespaces and ReferenceGrants decide
+/// which Services the object may connect to.
 struct BackendPermissions {
     /// The objects whose permissions apply. The first is the route, Ingress or policy that has the
     /// backend. The others are the Services through which the connection passes. Only the kind and
@@ -68,8 +68,8 @@ impl NamespaceIsolation {
         self.0.read().has_manual_endpoints(service)
     }
 
-    /// Returns a check that keeps the endpoints of `service` from leading to pods of other
-    /// namespaces without a ReferenceGrant. It uses the permissions of the route or Ingress in
+    /// Returns a check for the endpoints of `service`. Without a ReferenceGrant, they must not lead
+    /// to pods of other namespaces. The check uses the permissions of the route or Ingress in
     /// `reader.subject`.
     pub(crate) fn cross_namespace_check_for_service(
         &self,
@@ -79,12 +79,12 @@ impl NamespaceIsolation {
         self.build_cross_namespace_check(BackendPermissions::new(reader, Some(service)))
     }
 
-    /// Adds a check to `upstream` that keeps it from connecting to pods of other namespaces without
-    /// a ReferenceGrant. If the upstream's address comes from an ExternalName Service, `via` is
-    /// that Service.
+    /// Adds an address check to `upstream`. Without a ReferenceGrant, the upstream must not connect
+    /// to pods of other namespaces. If the upstream's address comes from an ExternalName Service,
+    /// `via` is that Service.
     ///
-    /// Fails if the host name already shows that a ReferenceGrant is missing, so that the object's
-    /// status or Events can report the problem.
+    /// Fails if the host name already shows that a ReferenceGrant is missing. The object's status
+    /// or Events can then report the problem.
     pub(crate) fn add_address_check(
         &self,
         reader: &Reader<'_>,
@@ -115,8 +115,8 @@ impl NamespaceIsolation {
         let directory = self.0.clone();
         let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
-            // Find out whether the address belongs to this machine, because node ports are also
-            // reachable at local addresses that the Node object does not list.
+            // Find out whether the address belongs to this machine. Node ports are also reachable
+            // at local addresses that the Node object does not list.
             //
             // The test binds a UDP socket to the address, and connects the socket to itself. That
             // works only for a local address. Binding alone would prove nothing, because the sysctl
@@ -158,8 +158,8 @@ impl BackendPermissions {
         })
     }
 
-    /// Returns the end of an error message that says which ReferenceGrant the user must create. The
-    /// caller starts the message with the backend address to which the connection is forbidden.
+    /// Returns the end of an error message, which says which ReferenceGrant the user must create.
+    /// The caller starts the message with the forbidden backend address.
     fn missing_grant_message(&self, to: &ObjectKey) -> String {
         let from = &self.from[0];
         let target =

@@ -1,5 +1,5 @@
-//! Tracks the addresses that lead to pods, which are the pod ranges of the nodes and the cluster
-//! IPs of Services. This module does no I/O.
+//! Tracks the addresses that lead to pods. These are the nodes' pod ranges and the Services'
+//! cluster IPs. This module does no I/O.
 //!
 //! The gateway picks the endpoint of a cluster IP at random. It ignores the Service's session
 //! affinity and traffic policy.

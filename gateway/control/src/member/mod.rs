@@ -2,8 +2,8 @@
 //! in the mesh.
 //!
 //! For this, the gateway needs a mesh certificate and a list of all pods. It keeps them only while
-//! the mesh runs. It learns that the mesh runs from an annotation on its own namespace, which the
-//! mesh's controller sets before any pod joins the mesh.
+//! the mesh runs. An annotation on the gateway's own namespace says that the mesh runs. The mesh's
+//! controller sets this annotation before any pod joins the mesh.
 //!
 //! Only a pod with the gateway's ServiceAccount gets that certificate. So no other pod can pretend
 //! to be the gateway.
@@ -35,7 +35,7 @@ use crate::objects::WatchedObjects;
 /// Tracks whether the gateway is a member of the mesh, and joins or leaves the mesh.
 pub(crate) struct Membership {
     client: Client,
-    /// Whether the gateway's namespace has the annotation that says that the mesh runs.
+    /// Whether an annotation on the gateway's namespace says that the mesh runs.
     is_announced: bool,
     /// The connector that opens connections to backends through the service mesh, and its
     /// background tasks. It is `None` while the gateway is not in the mesh.

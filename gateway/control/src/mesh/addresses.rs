@@ -34,8 +34,8 @@ struct ExternalAddress {
     router: Arc<PortRouter>,
     /// The client addresses that a load balancer accepts. `None` means all clients.
     sources: Option<Vec<IpNet>>,
-    /// Whether the address comes from `externalIPs` of a Service in a namespace that `skiff user`
-    /// has created for a user.
+    /// Whether the address comes from the `externalIPs` of a Service in a user's namespace.
+    /// `skiff user` creates such namespaces.
     ///
     /// Such an address is ignored if another Service has the same address. It is also ignored if it
     /// is a node's address. That node then handles the traffic itself, because only it knows which
@@ -149,8 +149,8 @@ impl ServiceAddressIndex {
     }
 
     /// Returns the node ports and external addresses whose connections must be redirected to the
-    /// mesh proxy. That is necessary if the Service's port has mesh routes, or if one of its
-    /// endpoints is a pod in the mesh.
+    /// mesh proxy. This is necessary in two cases: the Service's port has mesh routes, or one of
+    /// its endpoints is a pod in the mesh.
     pub(super) fn external_addresses_to_capture(&self, directory: &Directory) -> Vec<SocketAddr> {
         let is_member = |endpoint: &Endpoint| match endpoint.address {
             Address::Ip(address) => directory.get(address.ip()).is_some_and(|pod| pod.is_member),
@@ -169,8 +169,8 @@ impl ServiceAddressIndex {
         let served = candidates.filter(|(address, router)| {
             router.endpoints_for(AddressKind::new(address.ip(), true)).is_some()
         });
-        // Sort the addresses, so that the caller can compare this list with the result of the last
-        // call to detect changes.
+        // Sort the addresses. The caller can then detect changes by comparing this list with the
+        // result of the last call.
         BTreeSet::from_iter(served.map(|(address, _)| address)).into_iter().collect()
     }
 

@@ -14,15 +14,15 @@ use crate::kind::ObjectKey;
 /// A label selector. It selects the pods that have all of these labels.
 pub(crate) type Selector = BTreeMap<String, String>;
 
-/// The routes that one object defines for one port of a Service, and the clients to which these
-/// routes apply.
+/// The routes that one object defines for one port of a Service. The struct also says which clients
+/// use these routes.
 pub(crate) struct RouteAttachment {
     pub(crate) service: ObjectKey,
     pub(crate) port: u16,
     /// The precedence of these routes, where a lower number wins. If several objects have routes
     /// for the same client and port, only the routes with the lowest number are used.
     pub(crate) rank: u8,
-    /// The namespaces of the clients to which the routes apply. An empty list means all namespaces.
+    /// The routes apply to the clients in these namespaces. An empty list means all namespaces.
     pub(crate) namespaces: Vec<String>,
     /// The labels that a client must have.
     pub(crate) labels: Selector,

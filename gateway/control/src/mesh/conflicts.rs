@@ -12,8 +12,8 @@ use super::route::ParentService;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::PerObjectConfigCache;
 
-/// The routes that are not used for one of their parent Services, because routes of another kind
-/// take precedence on all their ports.
+/// The routes that have lost a conflict. Such a route is not used for one of its parent Services,
+/// because routes of another kind take precedence on all its ports.
 ///
 /// The key is the unused route, with the Service's index in its `parentRefs`. The value is the
 /// route that takes precedence.

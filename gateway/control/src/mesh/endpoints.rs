@@ -205,9 +205,9 @@ fn external_host_endpoints(address: Address) -> Arc<Endpoints> {
     endpoints
 }
 
-/// Keeps only the endpoints whose topology hints in `field` contain `location`. It does so only if
-/// every ready endpoint has hints, and at least one ready endpoint would remain. Returns whether
-/// the hints were applied.
+/// Keeps only the endpoints whose topology hints in `field` contain `location`. There are two
+/// conditions: every ready endpoint must have hints, and at least one ready endpoint must remain.
+/// Returns whether the hints were applied.
 fn apply_topology_hints(slices: &mut [Value], field: &str, location: &str) -> bool {
     let is_near = |endpoint: &Value| {
         endpoint["hints"][field].list().iter().any(|hint| hint["name"] == location)

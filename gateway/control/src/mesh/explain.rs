@@ -29,12 +29,12 @@ pub struct Explainer {
 }
 
 /// The result of [`Explainer::route`]. It describes the routing rules that may apply when a client
-/// pod calls a Service, and the servers to which they lead.
+/// pod calls a Service. It also lists the servers behind these rules.
 #[derive(Debug, Default)]
 pub struct Routing {
     /// A description of each routing rule.
     pub rules: Vec<String>,
-    /// The addresses of the servers to which the rules lead.
+    /// The addresses of the servers behind the rules.
     pub endpoints: BTreeSet<SocketAddr>,
 }
 
@@ -211,8 +211,8 @@ fn describe_faults_retries_and_mirrors(route: &Route) -> String {
     [faults, limit, retries].into_iter().flatten().chain(mirrors).collect()
 }
 
-/// Describes the response that a filter sends instead of forwarding the request, if there is such a
-/// filter.
+/// A filter may send a response instead of forwarding the request. If there is such a filter, this
+/// function describes its response.
 fn describe_direct_response(filters: &[Filter]) -> Option<String> {
     filters.iter().find_map(|filter| match filter {
         Filter::Refuse(status, why) => Some(format!("refused with {} ({why})", status.as_u16())),

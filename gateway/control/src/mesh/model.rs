@@ -47,8 +47,8 @@ pub(super) struct MeshModel {
     /// The current routing table. Each change replaces the `Arc`, so callers can detect changes by
     /// comparing pointers.
     pub(super) table: Arc<Table>,
-    /// For each object, the Secrets and ConfigMaps that it refers to but that were not found. The
-    /// caller clears this map when it stops waiting for them to appear.
+    /// For each object, the referenced Secrets and ConfigMaps that were not found. The caller
+    /// clears this map when it stops waiting for them to appear.
     pub(super) missing: MissingReferences,
 }
 

@@ -31,8 +31,8 @@ type DestinationCacheKey = (AddressKind, Vec<usize>);
 
 impl PortRouter {
     /// Creates the router for one port of a Service, with the routes in `attachments`. If the
-    /// `previous` router has the same port and the same routes, it is returned instead, so that its
-    /// cache is kept.
+    /// `previous` router has the same port and routes, returns that router instead. This keeps its
+    /// cache.
     pub(super) fn new(
         service: &ObjectKey,
         port: &Arc<ServicePort>,

@@ -41,8 +41,8 @@ pub(super) const ALWAYS_WATCHED_KINDS: &[Kind] = &[
     Kind::TrafficPolicy,
     Kind::Definition,
 ];
-/// The maximum number of watch events that are combined into one new routing table when they arrive
-/// together.
+/// Watch events that arrive together are combined into one new routing table. This is the maximum
+/// number of events for one table.
 const MAX_EVENTS_PER_TABLE: usize = 128;
 
 /// The configuration of the mesh's control plane on one node.
@@ -109,7 +109,7 @@ struct MeshState {
     model: MeshModel,
     writer: ApiServerWriter,
     is_leader: bool,
-    /// The time until which a new routing table is delayed, because a ConfigMap is missing.
+    /// If a ConfigMap is missing, a new routing table is delayed until this time.
     delayed_until: Option<Instant>,
     pod: Option<String>,
     directory: Directory,

@@ -82,8 +82,8 @@ fn must_report_missing_target_route(
         && !conditions::has(conditions::of(observed), "Accepted", "False")
 }
 
-/// Returns a warning if a TrafficPolicy targets a route of the mesh, and is either invalid or can
-/// be bypassed by clients.
+/// Returns a warning about a TrafficPolicy that targets a route of the mesh. The warning is given
+/// if the policy is invalid, or if clients can bypass it.
 ///
 /// The warning becomes an Event instead of a status condition, because the policy's status may be
 /// written by the gateway and not by the mesh.

@@ -74,8 +74,8 @@ impl Table {
         policies
     }
 
-    /// Returns the ports of a pod that a policy may select by name or by number, so that their
-    /// access rules can differ from those of the whole pod. All other ports of the pod share the
+    /// Returns the ports of a pod that a policy may select by name or by number. The access rules
+    /// of these ports can differ from those of the whole pod. All other ports of the pod share the
     /// same rules.
     pub fn guarded_ports(&self, pod: &Workload) -> BTreeSet<u16> {
         let named = pod.ports.iter().map(|(_, number)| *number);
@@ -85,8 +85,7 @@ impl Table {
             .collect()
     }
 
-    /// Returns whether `ip` is the address in a node's pod range that the node uses as its end of
-    /// the tunnel.
+    /// Returns whether `ip` is a node's end of the tunnel. That address is in the node's pod range.
     pub fn is_tunnel_end(&self, ip: IpAddr) -> bool {
         self.addresses.tunnel_ends.contains(&ip)
     }

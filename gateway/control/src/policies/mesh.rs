@@ -42,22 +42,22 @@ pub(crate) struct MeshPolicyPlan {
     server_halves: Vec<Arc<InboundPolicyForPods>>,
 }
 
-/// The TrafficPolicy settings that the mesh enforces at the pods that receive calls, by namespace.
-/// In each list, policies with a more specific target come first. Among equally specific policies,
-/// the oldest comes first.
+/// The TrafficPolicy settings for incoming calls, by namespace. The mesh enforces them at the pods
+/// that receive the calls. In each list, policies with a more specific target come first. Among
+/// equally specific policies, the oldest comes first.
 #[derive(Clone, Default)]
 pub(crate) struct InboundPoliciesByNamespace(
     Arc<HashMap<Arc<str>, Vec<Arc<InboundPolicyForPods>>>>,
 );
 
-/// The settings of one TrafficPolicy that apply to incoming calls, and the pods at which the mesh
-/// enforces these settings.
+/// One TrafficPolicy's settings for incoming calls, and the pods where the mesh enforces these
+/// settings.
 struct InboundPolicyForPods {
     pods: TargetPods,
     policy: Arc<Policy>,
 }
 
-/// The pods and the port to which a policy applies. The default value selects all ports of all pods
+/// The target pods and the target port of a policy. The default value selects all ports of all pods
 /// in the namespace.
 #[derive(Default)]
 struct TargetPods {
@@ -85,7 +85,7 @@ impl ResolvedTarget {
 
 impl MeshPolicyPlan {
     /// Whether the TrafficPolicy has settings for incoming calls, and a target that selects the
-    /// pods which receive these calls.
+    /// receiving pods.
     pub(crate) fn has_inbound_policies(&self) -> bool {
         !self.server_halves.is_empty()
     }
@@ -94,9 +94,9 @@ impl MeshPolicyPlan {
 /// Translates a TrafficPolicy for the mesh, and finds the pods that the policy targets. Returns
 /// `None` if no target is a Service or a namespace.
 ///
-/// `spec` is split into the fields that apply to outgoing calls, such as retries, and the fields
-/// that apply to incoming calls, such as access checks. `translate` is called separately for each
-/// part.
+/// `spec` is split into two parts. One has the fields for outgoing calls, such as retries. The
+/// other has the fields for incoming calls, such as access checks. `translate` is called separately
+/// for each part.
 pub(super) fn plan_policy_for_mesh(
     reader: &Reader<'_>,
     last_selections: &LastKnownServiceSelectors,
@@ -200,8 +200,8 @@ impl Policies {
         policies
     }
 
-    /// Returns the settings for outgoing calls, such as retries and time-outs, of each
-    /// TrafficPolicy that applies to a port of `target`. Policies that specify the port come before
+    /// Finds the TrafficPolicies that apply to a port of `target`. Returns their settings for
+    /// outgoing calls, such as retries and time-outs. Policies that specify the port come before
     /// policies for all ports.
     pub(crate) fn outbound_policies_for(
         &self,
@@ -244,8 +244,8 @@ impl InboundPoliciesByNamespace {
             self.0.get(namespace).into_iter().flatten().map(Arc::as_ref)
         {
             let applies = pods.selector.iter().all(has_label) && pods.port.iter().all(is_this_port);
-            // Add a policy only once, so that it does not count a request twice if two of its
-            // targets match.
+            // Add a policy only once, even if two of its targets match. Otherwise, it would count a
+            // request twice.
             if applies && !policies.iter().any(|other| Arc::ptr_eq(other, policy)) {
                 policies.push(policy.clone());
             }

@@ -42,9 +42,9 @@ pub(crate) struct TrafficPolicyPlan {
     pub(crate) policy: Arc<Policy>,
     /// Whether the policy admits only some clients, for example by address or by password.
     ///
-    /// A policy can target a single rule or listener by name. If that name does not exist, a policy
-    /// that admits only some clients applies to the whole route or Gateway. Otherwise, renaming the
-    /// rule or listener would leave it unprotected.
+    /// A policy can target a single rule or listener by name, and that name may not exist. If such
+    /// a policy admits only some clients, it then applies to the whole route or Gateway. Otherwise,
+    /// renaming the rule or listener would leave it unprotected.
     pub(crate) is_access_rule: bool,
     /// Whether the TrafficPolicy has an `allow` or `deny` list of client addresses. This is stored
     /// separately, because the translated `policy` may lack these lists if the TrafficPolicy is

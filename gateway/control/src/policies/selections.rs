@@ -9,8 +9,8 @@
 //! - Each mesh process keeps them in memory, so that they are available at once.
 //! - The leader stores them in the policy's status, where a newly started process finds them.
 //!
-//! In the status, the selectors are the message of a condition. A new status field would not work,
-//! because the API server would drop that field if the cluster has the CRD of an earlier release.
+//! The status stores the selectors in the message of a condition. A new status field would not
+//! work. If the cluster has the CRD of an earlier release, the API server would drop that field.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -23,7 +23,7 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 
-/// The pod selector of a Service, and the pod ports to which the Service forwards.
+/// The pod selector of a Service, and the Service's target ports on the pods.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceSelectorAndPorts {
     pub(super) selector: Map<String, Value>,
@@ -50,8 +50,8 @@ struct ServiceSelectorsOfPolicy {
 
 impl LastKnownServiceSelectors {
     /// Updates the remembered selectors and ports of Services after TrafficPolicies or Services
-    /// have changed. If they have changed for a policy, that policy is added to `changes.edited`,
-    /// so that it is translated again.
+    /// have changed. If a policy's selectors or ports have changed, the policy is added to
+    /// `changes.edited`. It is then translated again.
     pub(crate) fn update(&mut self, objects: &WatchedObjects, changes: &mut ObjectChanges) {
         let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
         let mut policies: BTreeSet<ObjectKey> = touched_policies.cloned().collect();

@@ -1,5 +1,5 @@
-//! Remembers which Gateway, or whether the group of all Ingresses, currently serves each port and
-//! host name. Without this memory, an older object could take away a port or host name that is
+//! Remembers who currently serves each port and host name: a Gateway, or the group of all
+//! Ingresses. Without this memory, an older object could take away a port or host name that is
 //! already in use.
 //!
 //! In this module, a *frontend* is one Gateway or the group of all Ingresses. An *election* is one
@@ -37,12 +37,12 @@ const RESERVATION_MARKER: &str = "reserved";
 
 #[derive(Default)]
 struct ElectionResult {
-    /// One hash for each assigned port or host name, computed together with the Gateway or the
-    /// Ingresses that got it. All host names are assigned again after every change. Storing the
-    /// names instead of hashes would make copying the slowest part of that work.
+    /// One hash for each assigned port or host name. The hash also covers the holder, which is a
+    /// Gateway or the Ingresses. All host names are assigned again after every change. With names
+    /// instead of hashes, copying would be the slowest part of that work.
     granted: HashSet<u64, RandomState>,
-    /// For each Gateway and for the Ingresses, the assigned ports and host names that the leader
-    /// pod writes into an annotation of its EndpointSlices.
+    /// The recorded ports and host names of each Gateway and of the Ingresses. The leader pod
+    /// writes these assignments into an annotation of its EndpointSlices.
     recorded: HashMap<ObjectKey, BTreeSet<String>>,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct PortAndHostAssignments {
     last: ElectionResult,
     next: ElectionResult,
     hasher: RandomState,
-    /// If only one Gateway, or only the Ingresses, used ports 80 and 443 when the ports were last
-    /// assigned, this is its key. All host names then belonged to it.
+    /// The key of the only user of ports 80 and 443 in the last assignment, if there was just one.
+    /// That user is a Gateway or the Ingresses. All host names then belonged to it.
     only_frontend: Option<ObjectKey>,
 }
 
@@ -62,15 +62,16 @@ pub(crate) struct PortAndHostAssignments {
 #[derive(Default, PartialEq)]
 struct RecordedPortsAndHosts {
     held: BTreeSet<String>,
-    /// The ports on which gateway pods of an older Skiff version listen for this Gateway or for the
-    /// Ingresses. Such pods do not share ports, and do not list their assignments in an annotation.
+    /// The ports that gateway pods of an older Skiff version have opened for this Gateway or for
+    /// the Ingresses. Such pods do not share ports, and do not list their assignments in an
+    /// annotation.
     legacy_ports: BTreeSet<String>,
 }
 
 impl PortAndHostAssignments {
-    /// Reads from EndpointSlices which ports and host names are assigned to each of `frontends`,
-    /// which are the Gateways and the group of all Ingresses. Only those are read that are new, or
-    /// whose Service is in `changed`. Returns the keys of those whose assignments have changed.
+    /// Reads the assigned ports and host names of `frontends` from EndpointSlices. The frontends
+    /// are the Gateways and the group of all Ingresses. A frontend is read only if it is new or its
+    /// Service is in `changed`. Returns the keys of the frontends whose assignments have changed.
     pub(crate) fn read_records(
         &mut self,
         objects: &WatchedObjects,

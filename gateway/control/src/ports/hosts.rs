@@ -23,8 +23,9 @@ use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
 /// For each host pattern, the Ingresses, routes and listeners that want to serve it. The patterns
-/// have the form of [`host_patterns`]. Each list has one item for each combination of a namespace
-/// with a Gateway or with the group of all Ingresses. The item that gets the pattern comes first.
+/// have the form of [`host_patterns`]. Each list has one item for each pair of a namespace and a
+/// frontend. A frontend is a Gateway or the group of all Ingresses. The item that gets the pattern
+/// comes first.
 pub(super) struct HostClaims<'a>(BTreeMap<&'a str, Vec<CandidateForHostname<'a>>>);
 
 struct CandidateForHostname<'a> {
@@ -110,8 +111,8 @@ impl<'a> HostClaims<'a> {
         hosts
     }
 
-    /// For each host pattern, decides which Gateway, or whether the Ingresses, receive its requests
-    /// on one shared port. `members` lists the users of that port, and the result refers to them by
+    /// Decides who receives the requests for each host pattern on one shared port: a Gateway, or
+    /// the Ingresses. `members` lists the users of that port, and the result refers to them by
     /// index.
     pub(super) fn plan_dispatch_by_host_pattern(
         &self,
@@ -133,8 +134,9 @@ impl<'a> HostClaims<'a> {
         self.0.iter().map(|(&pattern, claims)| (pattern, share(pattern, &claims[0]))).collect()
     }
 
-    /// `frontend` is a Gateway or the group of all Ingresses. If it has a route for a host name
-    /// that is assigned to someone else, this returns the object that serves that name instead.
+    /// `frontend` is a Gateway or the group of all Ingresses. It may have a route for a host name
+    /// that is assigned to someone else. In that case, this method returns the object that serves
+    /// the name.
     pub(super) fn competing_holder(&self, frontend: &ObjectKey) -> Option<&ObjectKey> {
         let has_waiting_route = |claims: &&Vec<CandidateForHostname<'a>>| {
             routes_waiting_for_hostname(claims).any(|claim| claim.frontend == frontend)
@@ -143,11 +145,11 @@ impl<'a> HostClaims<'a> {
         Some(&claims[0].object)
     }
 
-    /// Adds warnings about host names that two Gateways, or a Gateway and the Ingresses, both want.
-    /// Both the winning and the losing object get a warning.
+    /// Adds a warning if two Gateways want the same host name, or if a Gateway and the Ingresses
+    /// do. Both the winning and the losing object get a warning.
     ///
-    /// This also covers a host name that matches someone else's wildcard, if that wildcard belongs
-    /// to a different namespace.
+    /// A host name also causes a warning if it matches someone else's wildcard from a different
+    /// namespace.
     pub(super) fn warn_about_conflicts(&self, warnings: &mut Warnings) {
         let mut notify = |affected: &[&CandidateForHostname<'_>], message: String| {
             for claim in affected {
@@ -225,15 +227,15 @@ impl<'a> HostClaims<'a> {
         }
     }
 
-    /// Decides who receives the requests for the host pattern `pattern` on a shared port, and
-    /// returns its index in `members`. Each member is a Gateway or the group of all Ingresses. With
-    /// `is_deep`, the decision is for host names in which the wildcard stands for more than one DNS
+    /// Decides which member receives the requests for the host pattern `pattern` on a shared port.
+    /// Returns its index in `members`. Each member is a Gateway or the group of all Ingresses. With
+    /// `is_deep`, the decision is for host names where the wildcard stands for more than one DNS
     /// label.
     ///
-    /// The member to which the pattern is assigned may have no listener for it on this port.
-    /// Another member may then serve the pattern. That substitute must be in the same namespace as
-    /// the assigned member, or all its routes for the pattern must be in the namespace of the
-    /// winning object.
+    /// The pattern's assigned member may have no listener for the pattern on this port. Another
+    /// member may then serve the pattern, in two cases. Either the substitute is in the same
+    /// namespace as the assigned member. Or all its routes for the pattern are in the namespace of
+    /// the winning object.
     fn find_index_serving_host_pattern(
         &self,
         members: &[PortRequest<'_>],

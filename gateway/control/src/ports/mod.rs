@@ -80,8 +80,8 @@ struct PortRequest<'a> {
     /// Ingresses.
     is_closed: bool,
     /// Whether the requester's Service has the type ClusterIP. Such a Gateway or Ingress is meant
-    /// for clients inside the cluster, so it does not share a port of the nodes that is assigned to
-    /// another requester.
+    /// for clients inside the cluster. So it does not share a port of the nodes with the port's
+    /// assigned requester.
     is_internal: bool,
     /// Whether the requester is the group of all Ingresses, and their Service also forwards traffic
     /// to the Gateways that share the port.
@@ -89,9 +89,9 @@ struct PortRequest<'a> {
 }
 
 impl NodePortAssignments {
-    /// Returns the outcome of a request to listen on `port` of the nodes: either the port to open,
-    /// or the reason for the refusal. `frontend` identifies the requester, which is a Gateway or
-    /// the group of all Ingresses.
+    /// Returns the outcome of a request to listen on `port` of the nodes. The outcome is either the
+    /// port to open or the reason for the refusal. `frontend` identifies the requester, which is a
+    /// Gateway or the group of all Ingresses.
     pub(crate) fn assigned_port(
         &self,
         frontend: &ObjectKey,
@@ -102,9 +102,9 @@ impl NodePortAssignments {
     }
 
     /// With the setting `share-ingress-address`, the Service of the Ingresses also serves Gateways.
-    /// This function then returns the nodes' port with the number of `port`, which can combine the
-    /// routes of the Ingresses and of Gateways. Returns `None` if the setting is off, or if the
-    /// Ingresses did not get that port.
+    /// This function then returns the nodes' port that has the same number as `port`. That port can
+    /// combine the routes of the Ingresses and of Gateways. Returns `None` if the setting is off,
+    /// or if the Ingresses did not get that port.
     pub(crate) fn shared_port_for_ingress_service(
         &self,
         objects: &WatchedObjects,
@@ -160,9 +160,9 @@ impl NodePortAssignments {
         self.holders.finish_election(only_frontend);
     }
 
-    /// Decides whether the port `name` goes to one of the requesting Gateways or to the Ingresses.
-    /// On ports 80 and 443, several of them can serve different host names, and their `requests`
-    /// are returned. The result is empty if the port cannot be shared.
+    /// Decides who gets the port `name`: one of the requesting Gateways, or the Ingresses. On ports
+    /// 80 and 443, several requesters can serve different host names. The function then returns
+    /// their `requests`. The result is empty if the port cannot be shared.
     fn elect_port_holder<'a>(
         &mut self,
         name: &str,

@@ -42,16 +42,16 @@ const MAX_NODE_ADDRESSES: usize = 12;
 pub(crate) struct BoundPort {
     pub(crate) frontend: ObjectKey,
     pub(crate) port: Arc<Port>,
-    /// The addresses to which the Service of the Gateway or of the Ingresses forwards its traffic.
-    /// Their port numbers are free ports that the kernel chose when the sockets were bound.
+    /// The Service of the Gateway or of the Ingresses forwards its traffic to these addresses. The
+    /// kernel chose free port numbers for them when the sockets were bound.
     pub(crate) private: Vec<SocketAddr>,
-    /// The reason why this gateway pod does not listen on the requested port number, such as 80, at
-    /// the addresses of its node.
+    /// The reason why this gateway pod does not listen on the requested port, such as 80, at its
+    /// node's addresses.
     pub(crate) unavailable: Option<String>,
 }
 
-/// The addresses at which clients can reach a Gateway or the Ingresses, and the problems that
-/// prevent clients from reaching them.
+/// The addresses where clients can reach a Gateway or the Ingresses. The struct also lists the
+/// problems that keep clients from reaching them.
 #[derive(Default, PartialEq)]
 pub(crate) struct Reachability {
     pub(super) balancer: Vec<String>,
@@ -171,9 +171,9 @@ impl Reachability {
     }
 }
 
-/// Says who uses a port that the gateway cannot open at the node's `addresses`. It looks for a
-/// LoadBalancer Service, because the agent reserves the ports of such Services with sockets that
-/// the `ss` command does not show.
+/// Says who uses a port that the gateway cannot open at the node's `addresses`. The function looks
+/// for a LoadBalancer Service. The agent reserves the ports of such Services with sockets, but the
+/// `ss` command does not show these sockets.
 pub(crate) fn explain_port_in_use(
     objects: &WatchedObjects,
     addresses: &[IpAddr],
@@ -195,8 +195,9 @@ pub(crate) fn explain_port_in_use(
 }
 
 impl WritePlanner<'_> {
-    /// Returns the API requests that create, update or delete the Service and the EndpointSlices of
-    /// a Gateway or of the Ingresses. Only objects that the gateway manages are deleted.
+    /// Plans the writes to the Service and the EndpointSlices of a Gateway or of the Ingresses.
+    /// Returns API requests that create, update or delete these objects. Only objects that the
+    /// gateway manages are deleted.
     pub(super) fn plan_service_and_slices(&self, frontend: &ObjectKey) -> Vec<PlannedWrite> {
         let key = key_of_exposing_service(frontend);
         let service = self.objects.get(&key).map(|service| service.value());
@@ -264,8 +265,8 @@ impl WritePlanner<'_> {
         slices
     }
 
-    /// Plans to delete the Service's EndpointSlices whose annotation lists the ports and host names
-    /// assigned to a Gateway or to the Ingresses.
+    /// An annotation on some of the Service's EndpointSlices lists the ports and host names of a
+    /// Gateway or of the Ingresses. This method plans to delete these slices.
     ///
     /// Use this if the leader can no longer update that list. This happens, for example, if a user
     /// has changed the Service's labels or has orphaned the Service. An outdated list would take

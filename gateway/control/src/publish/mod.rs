@@ -103,9 +103,9 @@ pub(super) struct WritePlanner<'a> {
 }
 
 impl WritePlanner<'_> {
-    /// Returns the API requests that bring the status and the Events of the object `key` up to
-    /// date. For a Gateway, and for the key that stands for all Ingresses, the requests also update
-    /// the Service and its EndpointSlices.
+    /// Returns the API requests that update the status and the Events of the object `key`. The key
+    /// may identify a Gateway, or stand for all Ingresses. The requests then also update the
+    /// Service and its EndpointSlices.
     pub(super) fn plan_api_writes_for_object(&self, key: &ObjectKey) -> Vec<PlannedWrite> {
         let is_frontend = key.kind == Kind::Gateway || *key == FrontendPortGroup::ingress_key();
         let mut writes = if is_frontend { self.plan_service_and_slices(key) } else { Vec::new() };

@@ -15,9 +15,9 @@ const DEFAULT_TRUSTED_PROXIES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 impl Settings {
-    /// Returns the settings that tell the gateway which proxies in front of it to trust, and how
-    /// they pass on the client's address. Also returns a warning if a header name is invalid, or if
-    /// the list of trusted proxies is missing or unused.
+    /// Returns the settings for proxies in front of the gateway. They say which proxies to trust,
+    /// and how these proxies pass on the client's address. Also returns a warning if a header name
+    /// is invalid, or if the list of trusted proxies is missing or unused.
     pub(crate) fn front_proxy_settings(&self) -> (Edge, Option<String>) {
         let is_on = |name| self.flag(name) == Some(true);
         let mut edge = Edge::default();

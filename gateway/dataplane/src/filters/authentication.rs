@@ -65,8 +65,8 @@ async fn check_basic_auth(
     Ok(())
 }
 
-/// Implements nginx's `satisfy any`, with which one successful check is enough. The client's
-/// address is checked first, then the password, and then the external authentication service.
+/// Implements nginx's `satisfy any`, where one successful check is enough. The client's address is
+/// checked first, then the password, and then the external authentication service.
 async fn satisfy_any_method(
     state: &FilterState,
     policy: &Policy,

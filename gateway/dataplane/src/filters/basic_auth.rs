@@ -20,8 +20,8 @@ use crate::table::BasicAuth;
 const MAX_CREDENTIAL_BYTES: usize = 1024;
 
 /// A cache of successful password checks, so that the slow password hash is not computed for every
-/// request. Each key is a digest of a stored htpasswd hash and the user name and password that
-/// matched it.
+/// request. Each key is a digest of three values: a stored htpasswd hash, and the matching user
+/// name and password.
 #[derive(Default)]
 pub(super) struct VerifiedPasswords(ResultCache<()>);
 

@@ -3,7 +3,7 @@
 //!
 //! The TLS handshake only requests a certificate, and proves that the client has the private key.
 //! The certificate is verified for each request, against the certificate authorities of that
-//! request's route. A client therefore gains nothing by sending another server name (SNI), and a
+//! request's route. A client therefore gains nothing by sending another server name (SNI). A
 //! revocation also affects connections that are already open.
 
 use std::sync::Arc;

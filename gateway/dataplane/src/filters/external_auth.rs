@@ -20,15 +20,15 @@ use crate::upstream;
 const SUBREQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The header that counts how many nested subrequests have led to a request. It detects loops,
-/// which are possible because the authentication service may be behind this gateway. A client that
-/// sends this header can only cause its own request to be rejected.
+/// which are possible because the authentication service may be behind this gateway. If a client
+/// sends this header, it can only get its own request rejected.
 const DEPTH_HEADER: HeaderName = HeaderName::from_static("x-skiff-auth-depth");
 const MAX_DEPTH: u16 = 3;
 
 pub(super) type AuthResponseCache = ResultCache<Arc<Response<Bytes>>>;
 
 /// Authenticates a request with the external authentication service. The service is not called if
-/// its response is in the cache, or is known from an earlier check of the same request.
+/// its response is already known, from the cache or from an earlier check of the same request.
 ///
 /// `policy_digest` is a hash of the policy's settings, or 0 if there is no such hash. The response
 /// from an earlier check is reused only if the hash has not changed.
@@ -203,7 +203,7 @@ fn build_subrequest(
     Ok(head)
 }
 
-/// Builds the response for a client whose request the authentication service did not accept.
+/// Builds the response for the client after the authentication service did not accept its request.
 fn refusal_from_auth_response(
     auth: &ExternalAuth,
     options: &SubrequestOptions,

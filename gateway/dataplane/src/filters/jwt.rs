@@ -24,7 +24,7 @@ const REFRESH_PERIOD: Duration = Duration::from_secs(300);
 /// unknown keys can cause.
 const MIN_REFRESH_PERIOD: Duration = Duration::from_secs(5);
 
-/// The downloaded JWT key sets, by the id of the source from which they were downloaded.
+/// The downloaded JWT key sets, by the id of their source.
 #[derive(Default)]
 pub(super) struct DownloadedJwtKeySets(Mutex<HashMap<u128, Arc<KeySet>>>);
 
@@ -89,8 +89,8 @@ impl JwtSettings {
     }
 
     fn check_standard_claims(&self, claims: &Value, now: f64) -> Result<(), RequestRefusal> {
-        // The token's fields `exp` and `nbf` say when it expires and when it becomes valid. They
-        // may be missing, but if such a field is not a number, the token is rejected.
+        // The token's fields `exp` and `nbf` say when it expires and when it becomes valid. These
+        // fields may be missing. But if such a field is not a number, the token is rejected.
         let fails = |claim, test: &dyn Fn(f64) -> bool| {
             claims.get(claim).is_some_and(|time: &Value| time.as_f64().is_none_or(test))
         };
@@ -111,9 +111,9 @@ impl JwtSettings {
 }
 
 impl ClaimRequirement {
-    /// A policy can require that a field of the JWT (a claim) has one of several values. Returns
-    /// `true` if the token's `claims` meet this requirement, or if the requirement does not apply
-    /// to the HTTP `method`.
+    /// A claim is a field of a JWT. A policy can require that a claim has one of several values.
+    /// Returns `true` if the token's `claims` meet this requirement, or if the requirement does not
+    /// apply to the HTTP `method`.
     fn is_met(&self, claims: &Value, method: &str) -> bool {
         // A requirement for GET also covers HEAD, because backends serve HEAD with their GET
         // handler. Case is ignored, because some backends ignore the case of the method.

@@ -16,7 +16,7 @@ use crate::request::Request;
 use crate::table::{Filter, Route, Upstream};
 use crate::upstream;
 
-/// The header that marks a copy which is sent to a mirror URL. That URL may lead back to this
+/// This header marks the copies that are sent to a mirror URL. That URL may lead back to this
 /// gateway, so a request with this header is not sent to a mirror URL again.
 const MIRRORED_HEADER: &str = "x-skiff-mirrored";
 
@@ -80,9 +80,9 @@ fn add_shadow_suffix(head: &mut Parts) {
     }
 }
 
-/// Returns a callback that takes the request body, and sends a copy of the request to the mirror
-/// server `upstream` in the background. The callback sends nothing if too many mirrored requests
-/// are already running.
+/// Returns a callback that takes the request body. The callback sends a copy of the request to the
+/// mirror server `upstream` in the background. It sends nothing if too many mirrored requests are
+/// already running.
 fn callback_that_sends_to_mirror(
     request: &Request,
     upstream: Upstream,

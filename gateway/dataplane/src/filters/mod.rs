@@ -45,9 +45,9 @@ use crate::request::Request;
 use crate::table::traffic::{Attribute, CircuitBreaker, Guards, Traffic};
 use crate::table::{Filter, Match, Policy, RateLimit, Upstream, Variable};
 
-/// What the proxy remembers between requests in order to enforce TrafficPolicies and route filters,
-/// such as rate-limit counters, cached responses and JWT keys. This state is kept when the routing
-/// table changes.
+/// The state that the proxy keeps between requests to enforce TrafficPolicies and route filters.
+/// Examples are rate-limit counters, cached responses and JWT keys. This state is kept when the
+/// routing table changes.
 #[derive(Default)]
 pub(crate) struct FilterState {
     pub(crate) peers: Peers,
@@ -300,9 +300,8 @@ impl<'a> Policies<'a> {
         })
     }
 
-    /// Returns whether these policies apply to calls that pods make through the mesh, and not to
-    /// requests through the gateway. Caching, retries and circuit breakers work differently for
-    /// such calls.
+    /// Returns true if these policies apply to calls of pods through the mesh, and not to requests
+    /// through the gateway. Caching, retries and circuit breakers work differently for such calls.
     pub(crate) fn serve_mesh_pods(self) -> bool {
         self.traffic_settings().any(|traffic| traffic.delivery.serves_pods)
     }

@@ -45,9 +45,9 @@ pub(crate) struct Verdict {
 pub(crate) struct Counters(Mutex<HashMap<u128, RateLimitCounter>>);
 
 struct RateLimitCounter {
-    /// The time at which this rate-limit counter is back at zero. For a limit without `burst`, this
-    /// is the end of the current counting period. A limit with `burst` uses a token bucket, and
-    /// this is the time at which the bucket is full again.
+    /// The time when this rate-limit counter is back at zero. For a limit without `burst`, this is
+    /// the end of the current counting period. A limit with `burst` uses a token bucket, and this
+    /// is the time when the bucket is full again.
     expires: Instant,
     used: u32,
 }
@@ -135,9 +135,9 @@ impl Counters {
     }
 }
 
-/// Removes expired counters, and then the least used ones if there are still too many. It leaves
-/// half of the map free, so that this clean-up is rare and its average cost per request is
-/// constant.
+/// Removes the expired counters. If there are still too many counters, also removes the least used
+/// ones. Half of the map stays free, so that this clean-up is rare and its average cost per request
+/// is constant.
 fn evict_counters(counters: &mut HashMap<u128, RateLimitCounter>, now: Instant) {
     counters.retain(|_, counter| counter.expires > now);
     let mut max_evicted_count = 1_u64;

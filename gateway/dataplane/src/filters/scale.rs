@@ -23,9 +23,9 @@ use crate::message::RequestRefusal;
 use crate::table::traffic::ScaleToZeroSettings;
 use crate::table::{Port, Serves, Table, Upstream};
 
-/// While HTTP requests wait for a Deployment that was scaled to zero, the gateway asks for a
-/// scale-up again at this interval. An earlier scale-up may have failed, or a concurrent scale-down
-/// may have undone it.
+/// The interval between repeated scale-up requests. The gateway repeats them while HTTP requests
+/// wait for a Deployment that was scaled to zero. An earlier scale-up may have failed, or a
+/// concurrent scale-down may have undone it.
 const WAKE_PERIOD: Duration = Duration::from_secs(1);
 const MAX_WAITING_REQUESTS: usize = 4096;
 
@@ -111,9 +111,9 @@ impl IdleTimers {
         }
     }
 
-    /// Counts an HTTP request as activity of the Deployment, so that the Deployment is not scaled
-    /// to zero while the request is open. If the Deployment has no ready endpoint, this scales it
-    /// up and waits for one.
+    /// Counts an HTTP request as activity of the Deployment. The Deployment is then not scaled to
+    /// zero while the request is open. If the Deployment has no ready endpoint, this function
+    /// scales it up and waits for an endpoint.
     pub(crate) async fn wake_deployment(
         &self,
         state: &FilterState,
@@ -229,9 +229,9 @@ impl DeploymentActivity {
         if usage.open_requests > 0 { Duration::ZERO } else { usage.last_request.elapsed() }
     }
 
-    /// Returns whether the gateway should now ask to scale this Deployment up from zero, which it
-    /// does at most once per `WAKE_PERIOD`. If the result is `true`, the current time is recorded
-    /// as the time of the last scale-up.
+    /// Returns whether the gateway should now ask to scale this Deployment up from zero. The
+    /// gateway asks at most once per `WAKE_PERIOD`. If the result is `true`, the current time is
+    /// recorded as the time of the last scale-up.
     fn start_scale_up_if_due(&self) -> bool {
         let mut usage = self.usage.lock();
         let due = usage.last_scale_up.is_none_or(|time| time.elapsed() >= WAKE_PERIOD);

@@ -14,8 +14,8 @@ pub(super) struct ConcurrencySlots(Arc<Mutex<HashMap<String, u32>>>);
 pub(super) struct ConcurrencySlot(ConcurrencySlots, String);
 
 impl ConcurrencySlots {
-    /// Counts one more running request for `key`, and returns a guard that undoes this when it is
-    /// dropped. Returns `None` if `limit` requests are already running for this key.
+    /// Counts one more running request for `key`, and returns a guard. Dropping the guard lowers
+    /// the count again. Returns `None` if `limit` requests are already running for this key.
     pub(super) fn try_acquire(&self, key: String, limit: u32) -> Option<ConcurrencySlot> {
         let mut counts = self.0.lock();
         let count = counts.get(&key).copied().unwrap_or(0);

@@ -253,8 +253,8 @@ impl HeaderEditor<'_> {
     /// Matches `text` against the pattern `search`, and returns `None` if it does not match. If the
     /// pattern is a plain prefix, the result is the rest of `text` after that prefix.
     ///
-    /// In two cases, the result is the empty string: if the pattern is a regular expression, and if
-    /// `is_name` is true. `is_name` means that the whole text must match.
+    /// The result is the empty string if the pattern is a regular expression. It is also empty if
+    /// `is_name` is true, which means that the whole text must match.
     fn strip_matching_pattern<'t>(
         &mut self,
         search: &SearchPattern,

@@ -50,8 +50,8 @@ impl Policies<'_> {
 
 impl FixedResponse {
     /// Builds the response that a policy's `fixedResponse` defines, without calling a backend.
-    /// Policies that rewrite the headers or bodies of requests and responses still apply, as if a
-    /// backend had sent this response.
+    /// Other policies may rewrite the headers or bodies of requests and responses. They still
+    /// apply, as if a backend had sent this response.
     pub(crate) async fn build_response(
         &self,
         policies: Policies<'_>,

@@ -15,14 +15,14 @@ use crate::request::Request;
 
 const GATEWAY_SPIFFE_ID: &str = "spiffe://cluster.local/ns/kube-system/sa/skiff-gateway";
 
-/// Returns the request's headers for an authentication service. Forwarding headers that the client
-/// could have forged are replaced by the real values of its connection.
+/// Returns the request's headers for an authentication service. The client could have forged the
+/// forwarding headers, so they are replaced by the real values of its connection.
 pub(super) fn trusted_headers(request: &Request) -> Cow<'_, HeaderMap> {
     let mut headers = Cow::Borrowed(&request.head.headers);
     let Some(origin) = &request.origin else { return headers };
     // Keep the forwarding headers if Skiff's gateway sent this request over a pooled proxy-to-proxy
     // connection. On its other connections, the gateway may only be copying a client's bytes for a
-    // TCP route, so the client could have forged the headers.
+    // TCP route. The client could then have forged the headers.
     if origin.is_trunk.load(Relaxed) && request.peer.identity.as_deref() == Some(GATEWAY_SPIFFE_ID)
     {
         return headers;

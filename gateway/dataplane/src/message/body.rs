@@ -41,7 +41,7 @@ pub(crate) enum BodyError {
 #[derive(Default)]
 pub(crate) struct BodyLimits {
     pub(crate) max_bytes: Option<u64>,
-    /// The longest time to wait for the next piece of the body to arrive.
+    /// The timeout for the next piece of the body to arrive.
     pub(crate) idle: Option<Duration>,
     pub(crate) deadline: Option<Instant>,
     pub(crate) progress: Option<Arc<UploadProgress>>,

@@ -24,8 +24,9 @@ const SMALL_BYTES: usize = 64 << 10;
 /// A body that pauses for this long is treated as a live stream. Buffering then stops, because the
 /// receiver is waiting for the data.
 const STREAM_PAUSE: Duration = Duration::from_secs(1);
-/// The longest time for which a slow body is buffered. A body that is still incomplete then is
-/// probably a live stream whose receiver is waiting for the data, so buffering stops.
+/// The time limit for buffering a slow body. If the body is still incomplete after this time,
+/// buffering stops. Such a body is probably a live stream, and its receiver is waiting for the
+/// data.
 const STREAM_DURATION: Duration = Duration::from_secs(3);
 
 /// A copy of the frames that have been read from a body so far.
@@ -82,9 +83,9 @@ impl BodyPrefix {
         }
     }
 
-    /// Returns whether no more of the body should be buffered. The limit is normally
-    /// `MAX_BUFFER_BYTES`. It drops to `SMALL_BYTES` when half of the memory for all bodies is in
-    /// use, because a request can also be forwarded without buffering.
+    /// Returns whether buffering of the body should stop. The limit is normally `MAX_BUFFER_BYTES`.
+    /// It drops to `SMALL_BYTES` when half of the memory for all bodies is in use. This is possible
+    /// because a request can also be forwarded without buffering.
     pub(crate) fn is_full(&self) -> bool {
         let is_memory_low = TOTAL_BYTES.load(Relaxed) > MAX_TOTAL_BYTES / 2;
         let limit = if is_memory_low { SMALL_BYTES } else { MAX_BUFFER_BYTES };

@@ -60,9 +60,9 @@ pub(crate) fn remove_header_and_underscore_variants(headers: &mut HeaderMap, nam
     });
 }
 
-/// Prepares the headers of a client's request for forwarding. Removes the hop-by-hop headers,
-/// except for `TE: trailers` and for upgrades to protocols that do not carry HTTP. Joins all
-/// cookies into one header, and rejects a request with several `Authorization` headers.
+/// Prepares the headers of a client's request for forwarding. Removes the hop-by-hop headers, but
+/// keeps `TE: trailers`. It also keeps an upgrade if the new protocol does not carry HTTP. Joins
+/// all cookies into one header, and rejects a request with several `Authorization` headers.
 pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap) -> Result<(), MalformedMessage> {
     let has_repeated_names = headers.len() > headers.keys_len();
     if !has_repeated_names && !headers.keys().any(|name| is_hop_by_hop(name.as_str())) {

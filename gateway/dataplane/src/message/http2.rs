@@ -20,9 +20,8 @@ use tokio::time::timeout;
 use super::body::{Body, BodyError, PolledFrame};
 use super::buffer::BodyPrefix;
 
-/// The first bytes of a body, up to this size, are queued right after the headers, without waiting
-/// for HTTP/2 flow control. So the task that sends a small body does not have to sleep and be woken
-/// again.
+/// Up to this many bytes of a body are queued right after the headers, without waiting for HTTP/2
+/// flow control. So the task that sends a small body does not have to sleep and be woken again.
 const EAGER_BYTES: usize = 16 << 10;
 /// A stream counts as stuck if flow control lets it send nothing for this long. Such a stream may
 /// have used up the window of the whole connection.
@@ -30,8 +29,8 @@ const STUCK_AFTER: Duration = Duration::from_millis(50);
 /// A frame below this size counts as small. The `h2` crate limits the number of small frames in its
 /// queue.
 const SMALL_FRAME_BYTES: usize = 256;
-/// If a body of unknown length sends this many small frames in a row, a separate task starts to
-/// join its frames into larger frames.
+/// A separate task can join small frames into larger frames. It starts when a body of unknown
+/// length sends this many small frames in a row.
 const JOIN_AFTER_FRAMES: u32 = 32;
 
 /// The result of reading a body: the next frame, an error, or `None` at the end of the body.
@@ -42,9 +41,10 @@ pub(crate) struct BodySender<B> {
     /// If present, receives a copy of each frame that is read from the body. The copy is dropped
     /// when it grows too large.
     pub(crate) copy: Option<BodyPrefix>,
-    /// Lets the owner of the connection count the streams that HTTP/2 flow control has blocked for
-    /// too long. While this stream is blocked, the sender upgrades this `Weak`, which raises the
-    /// strong count by one. By default, the field refers to nothing, and nothing is counted.
+    /// Lets the owner of the connection count the stalled streams, which HTTP/2 flow control has
+    /// blocked for too long. While this stream is blocked, the sender upgrades this `Weak`. That
+    /// raises the strong count by one. By default, the field refers to nothing, and nothing is
+    /// counted.
     pub(crate) stalls: Weak<()>,
     /// Whether sending has ended, because the body is complete or the stream is closed.
     pub(crate) is_over: bool,

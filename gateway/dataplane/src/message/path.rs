@@ -1,5 +1,5 @@
-//! Normalizes the path of a request, and lists the other ways in which a backend may interpret that
-//! path. Each such interpretation is called a *reading*.
+//! Normalizes the path of a request, and lists how else a backend may interpret that path. Each
+//! such interpretation is called a *reading*.
 
 use std::borrow::Cow;
 
@@ -33,8 +33,8 @@ pub(crate) fn is_unambiguous(path: &str) -> bool {
     !path.as_bytes().windows(2).any(is_ambiguous)
 }
 
-/// Lists the ways in which servers may interpret a path: the path itself, and the result of every
-/// combination of the decoding steps that servers use.
+/// Lists how servers may interpret a path. Servers use various decoding steps. The list contains
+/// the path itself, and the result of every combination of these steps.
 ///
 /// Returns `None` if a step fails, for example because `..` leaves the root, or if there are more
 /// than `MAX_READINGS` results.

@@ -1,5 +1,5 @@
-//! Supports request targets with bytes that `http::Uri` does not accept, such as the quotes in
-//! `?query=up{job="api"}`.
+//! Supports request targets that `http::Uri` rejects because of certain bytes, such as the quotes
+//! in `?query=up{job="api"}`.
 //!
 //! Before hyper parses a request line, `mask_request_line` replaces each such byte by a Unicode
 //! private-use character. After parsing, `restore_hidden_bytes_in_uri` turns these characters into percent

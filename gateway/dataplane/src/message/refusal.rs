@@ -1,5 +1,5 @@
-//! Errors and redirects, which are the responses that the gateway creates itself instead of
-//! forwarding them from a backend.
+//! Errors and redirects. The gateway creates these responses itself, instead of forwarding them
+//! from a backend.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use crate::message;
 use crate::message::body::{Body, BodyError};
 
-/// The status 499, with which nginx logs that the client closed the connection before the response
+/// The status 499. nginx logs this status if the client closed the connection before the response
 /// was sent.
 pub(crate) const CLIENT_CLOSED: StatusCode = match StatusCode::from_u16(499) {
     Ok(status) => status,

@@ -25,7 +25,7 @@ use super::buffer::BodyPrefix;
 /// The maximum total size of all temporary files.
 const MAX_TOTAL_BYTES: u64 = if cfg!(test) { 16 << 20 } else { 4 << 30 };
 /// Uploads must leave this percentage of the disk free, or `RESERVE_BYTES` if that is less. The
-/// reserve is a little larger than the default threshold at which pods are evicted.
+/// reserve is a little larger than the default threshold for evicting pods.
 const RESERVE_PERCENT: u64 = 12;
 const RESERVE_BYTES: u64 = 6 << 30;
 const READ_BYTES: u64 = 256 << 10;
@@ -43,7 +43,7 @@ struct FileBackedBody {
 
 impl Body {
     /// Writes the body to a temporary file, so that its length becomes known. If the body does not
-    /// fit, the result is a stream of unknown length that starts with the part in the file.
+    /// fit, the result is a stream of unknown length. That stream starts with the part in the file.
     pub(crate) async fn buffer_in_file(mut self, backend: &str) -> Result<Self, BodyError> {
         let mut spilled = FileBackedBody {
             file: None,
@@ -143,8 +143,8 @@ impl HttpBody for FileBackedBody {
 impl Drop for FileBackedBody {
     fn drop(&mut self) {
         TOTAL_BYTES.fetch_sub(self.length, Relaxed);
-        // Close the file on a blocking thread, because closing frees the file's blocks, which takes
-        // a long time on a slow disk.
+        // Close the file on a blocking thread. Closing frees the file's blocks, which takes a long
+        // time on a slow disk.
         if let Some(file) = self.file.take()
             && let Ok(runtime) = Handle::try_current()
         {

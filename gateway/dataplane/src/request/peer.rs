@@ -14,7 +14,7 @@ pub struct Peer {
     /// The source address of the connection, or the client's address from the PROXY protocol
     /// header.
     pub address: IpAddr,
-    /// The address to which the client originally connected, before a TCP proxy forwarded the
+    /// The address that the client originally connected to, before a TCP proxy forwarded the
     /// connection or netfilter redirected it.
     pub destination: Option<SocketAddr>,
     /// Whether this proxy terminates TLS on the connection.

@@ -7,23 +7,23 @@
 use std::any::Any;
 use std::sync::Arc;
 
-/// A hash of some authentication settings, and what authenticating the request with these settings
-/// produced, such as the claims of a token or the response of an authentication service.
+/// A hash of some authentication settings, and the result of authenticating the request with these
+/// settings. Examples of a result are the claims of a token and the response of an authentication
+/// service.
 type AuthResult = (u128, Arc<dyn Any + Send + Sync>);
 
 #[derive(Clone, Default)]
 pub(crate) struct AuthResults {
     /// An open request is authenticated again after each configuration change. These are the
-    /// results of its previous authentication, or `None` while it is authenticated for the first
-    /// time.
+    /// results of its previous authentication. The field is `None` during the first authentication.
     earlier: Option<Vec<AuthResult>>,
     current: Vec<AuthResult>,
 }
 
 impl AuthResults {
     /// Prepares for authenticating the same request again after a configuration change. The
-    /// returned value remembers only the authentication results that were used this time, so that
-    /// they can be reused.
+    /// returned value keeps only the results that this authentication used, so that they can be
+    /// reused.
     pub(crate) fn carry_over_for_reauthentication(&self) -> Self {
         Self { earlier: Some(self.current.clone()), current: Vec::new() }
     }

@@ -54,11 +54,11 @@ impl Request {
         (1..self.captures.len()).contains(&number)
     }
 
-    /// Lists all ways in which a backend may interpret the normalized path. The first entry is the
+    /// Lists every way that a backend may interpret the normalized path. The first entry is the
     /// normalized path itself.
     pub(crate) fn possible_backend_paths(&self) -> Vec<String> {
-        // The default value is never used. Routing has already rejected every request for whose
-        // path the list of interpretations cannot be computed.
+        // The default value is never used. If the interpretations of a path cannot be computed,
+        // routing has already rejected the request.
         path::paths_a_backend_may_see(self.target.path()).unwrap_or_default()
     }
 

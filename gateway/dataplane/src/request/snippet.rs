@@ -141,8 +141,8 @@ impl NginxSnippetState {
     /// Runs the route's nginx directives for the request's path.
     ///
     /// A backend may interpret an unusual path as a different path. So the directives are also
-    /// tried on each such path, and the request is rejected if they would block one of them. For
-    /// example, `/metrics;x` must not reach a backend if the directives block `/metrics`.
+    /// tried on each such path. If they would block one of these paths, the request is rejected.
+    /// For example, `/metrics;x` must not reach a backend if the directives block `/metrics`.
     fn run_snippets_and_reject_ambiguous_path(
         &mut self,
         request: &Request,
@@ -409,8 +409,8 @@ fn snippets_of_route<'a>(found: &Found<'a>) -> impl Iterator<Item = &'a Arc<Snip
     found.route.edits_from_policies().flat_map(|edits| &edits.snippets)
 }
 
-/// Returns whether the request is an ACME challenge on a route that has its own list of allowed
-/// addresses, such as the route of cert-manager's solver.
+/// Returns whether the request is an ACME challenge on a route with its own list of allowed
+/// addresses. An example is the route of cert-manager's solver.
 ///
 /// nginx directives at `server` level can restrict the client addresses for a whole host. For such
 /// a challenge, the route's own list replaces that restriction. Otherwise a host that allows only

@@ -1,6 +1,6 @@
 //! Evaluates the variables in templates and nginx snippets for one request.
 //!
-//! `Request` provides the values for templates. `SnippetVariables` adds the state of the snippets
+//! `Request` provides the values for templates. `NginxVariables` adds the state of the snippets
 //! and the variables that only nginx has. Some variables exist in both syntaxes, but have another
 //! meaning in nginx:
 //!
@@ -78,9 +78,9 @@ impl Request {
     /// Replaces the variables in a URL template with their values. `read` supplies the values of
     /// the standard template variables, such as the host or a header.
     ///
-    /// Values that contain free text, such as headers, are percent-encoded, so that they cannot add
-    /// path segments or query parameters. A variable from the user's nginx directives may contain
-    /// any part of a URL, so separators such as `/` and `?` are not encoded in it.
+    /// Values with free text, such as headers, are percent-encoded. They then cannot add path
+    /// segments or query parameters. A variable from the user's nginx directives may contain any
+    /// part of a URL. So separators such as `/` and `?` are not encoded in such a variable.
     pub(crate) fn render_url_with(&self, template: &Template, read: VariableReader) -> String {
         template.render_with_preceding_text(&mut |before, name| {
             let value = self.evaluate_variable(name, read, self.snippet_variables(), None);
@@ -308,8 +308,8 @@ impl NginxVariables {
         request.evaluate_variable(name, Request::variable_value, Some(self), response)
     }
 
-    /// Returns the value of a variable that nginx and Skiff's templates both know. `name` is the
-    /// name as the user wrote it.
+    /// Returns the value of a variable that exists both in nginx and in Skiff's templates. `name`
+    /// is the name as the user wrote it.
     ///
     /// Headers, query parameters and cookies follow nginx's rules only if `name` starts with
     /// `http_`, `arg_` or `cookie_`. With another name, such as `$best_http_host` or

@@ -42,9 +42,9 @@ pub(super) struct RequestResponseState {
     status: StatusCode,
     pub(super) reason: Option<String>,
     pub(super) sent_bytes: u64,
-    /// A copy of the request and its route, with which the access rules can be checked again after
-    /// a configuration change. It is kept for protocol upgrades, and for every request that enters
-    /// a pod through the mesh.
+    /// A copy of the request and its route. It is needed to check the access rules again after a
+    /// configuration change. The copy is kept for protocol upgrades, and for every request that
+    /// enters a pod through the mesh.
     pub(super) admitted: Option<Box<AdmittedRequest>>,
     pub(super) in_flight: Option<Arc<InFlightTraffic>>,
     started: Instant,
@@ -53,7 +53,7 @@ pub(super) struct RequestResponseState {
     active_request: ActiveRequest,
 }
 
-/// The body of a response to a client. It owns the `Exchange`, so that the request is recorded only
+/// The body of a response to a client. It owns the `RequestResponseState`, so that the request is recorded only
 /// after the body has been sent.
 pub(super) struct ReplyBody {
     body: Body,
@@ -167,9 +167,9 @@ impl RequestResponseState {
         let request = &mut self.request;
         let edge = connection.mesh_proxy_session().is_none().then(|| connection.shared.edge.read());
         if let Some(port) = connection.proxied_port {
-            // A load balancer in front of the gateway has reported the port to which the client
-            // connected. If that port is 443, assume that the load balancer has terminated TLS, as
-            // ingress-nginx does.
+            // A load balancer in front of the gateway has reported which port the client connected
+            // to. If that port is 443, assume that the load balancer has terminated TLS.
+            // ingress-nginx assumes the same.
             request.port = port;
             request.tls |= port == 443;
         }
@@ -266,10 +266,11 @@ impl RequestResponseState {
         response
     }
 
-    /// Returns trailers with a gRPC status, which end a gRPC stream in the mesh after its server
-    /// was lost or timed out. Returns `None` for other requests and other errors.
+    /// In the mesh, a gRPC stream's server may be lost or time out. Returns trailers with a gRPC
+    /// status, which end such a stream. Returns `None` for other requests and other errors.
     ///
-    /// A stream reset would mean the status `INTERNAL`, after which gRPC clients do not reconnect.
+    /// A stream reset would mean the status `INTERNAL`, and gRPC clients do not reconnect after
+    /// that status.
     fn grpc_error_trailers(&mut self, error: BodyError) -> Option<http::HeaderMap> {
         let Request { origin, head, .. } = &self.request;
         let is_grpc = head.version == Version::HTTP_2 && message::is_grpc(&head.headers);

@@ -30,8 +30,9 @@ pub(super) struct MatchedRoute {
     pub(super) gateway_policies: Vec<Arc<Policy>>,
 }
 
-/// Sends a request to its chosen backend. On the way, it applies templates, the response cache,
-/// gRPC conversion, scale to zero and the circuit breaker, if the policies configure them.
+/// Sends a request to its chosen backend. On the way, it applies the features that the policies
+/// configure: templates, the response cache, gRPC conversion, scale to zero and the circuit
+/// breaker.
 struct BackendForwarder<'a> {
     shared: &'a StateSharedByWorkers,
     route: &'a Route,
@@ -107,8 +108,8 @@ pub(super) async fn forward_request(
     Ok(response)
 }
 
-/// Returns whether a policy needs more than just forwarding the request to the backend. It does if
-/// it configures templates, a cache, gRPC conversion, scale to zero or a circuit breaker.
+/// Returns whether a policy needs more than just forwarding the request to the backend. This is
+/// true for a policy with templates, a cache, gRPC conversion, scale to zero or a circuit breaker.
 fn needs_more_than_forwarding(traffic: &Traffic) -> bool {
     !(traffic.request.is_empty() && traffic.response.is_empty())
         || traffic.cache.is_some()
@@ -271,8 +272,8 @@ fn limit_request_body(
         return (body, None);
     }
     let is_http2 = request.head.version == http::Version::HTTP_2;
-    // No idle timeout applies to a gRPC stream, which may be silent for any time, or to a request
-    // in the mesh proxy.
+    // No idle timeout applies to a gRPC stream, because it may be silent for any length of time. A
+    // request in the mesh proxy has no idle timeout either.
     let may_stay_idle =
         request.origin.is_some() || (is_http2 && message::is_grpc(&request.head.headers));
     let idle = (!may_stay_idle).then_some(shared.options.client_timeout);

@@ -82,8 +82,8 @@ impl Edge {
         self.trusted.iter().any(|range| range.contains(&address))
     }
 
-    /// If the request comes from a trusted proxy, takes the client's address and the requested
-    /// scheme, host and port from the proxy's headers.
+    /// If the request comes from a trusted proxy, reads the proxy's headers. They provide the
+    /// client's address, and the requested scheme, host and port.
     pub(super) fn identify_client(&self, request: &mut Request) {
         if !self.is_trusted_proxy(request.client) {
             return;
@@ -114,9 +114,9 @@ impl Edge {
         request.forwarded_host = host.and_then(|host| host.parse().ok());
     }
 
-    /// Returns the client's address and the requested origin from either `Forwarded` or the
-    /// `X-Forwarded-*` headers, never from both. A proxy sets only one of these kinds, and passes
-    /// the other kind on from its client unchecked.
+    /// Returns the client's address and the requested origin. They come from either `Forwarded` or
+    /// the `X-Forwarded-*` headers, never from both. A proxy sets only one of these kinds. It
+    /// passes the other kind on from its client without checking it.
     fn read_forwarded_headers<'a>(
         &self,
         headers: &'a HeaderMap,
@@ -194,9 +194,9 @@ impl Edge {
         }
     }
 
-    /// Removes the headers that a client must not forge, which `RESERVED_HEADERS` lists. This
-    /// includes their spellings with underscores. The forwarded address and host that the client
-    /// sent are kept in `X-Original-Forwarded-*` headers.
+    /// Removes the headers in `RESERVED_HEADERS`, which a client must not forge. This includes
+    /// their spellings with underscores. The forwarded address and host that the client sent are
+    /// kept in `X-Original-Forwarded-*` headers.
     fn remove_untrusted_headers(&self, headers: &mut HeaderMap) {
         let originals = [
             ("x-original-forwarded-for", self.address_header.clone().unwrap_or(FOR)),

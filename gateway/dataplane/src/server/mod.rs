@@ -54,8 +54,7 @@ pub struct Options {
     /// The time that a client has for the TLS handshake, and for sending the head of its first
     /// request. The default is 10 s.
     pub first_request_timeout: Duration,
-    /// The time after which a client that neither sends nor reads is disconnected. The default is
-    /// 75 s.
+    /// A client is disconnected if it neither sends nor reads for this long. The default is 75 s.
     pub client_timeout: Duration,
     /// Whether the host names and URLs of backends may resolve to a loopback address. The default
     /// is `false`.
@@ -63,7 +62,7 @@ pub struct Options {
     /// Proxies with the same secret share their listening sockets on fixed ports, so that a new
     /// proxy can take over from an old one. By default there is no secret.
     pub handover_secret: Option<String>,
-    /// The channel on which the proxy sends requests to scale Deployments.
+    /// The proxy sends requests to scale Deployments through this channel.
     pub scale_tx: Option<mpsc::Sender<Scale>>,
 }
 

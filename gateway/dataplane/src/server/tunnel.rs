@@ -78,9 +78,9 @@ pub(super) async fn wait_for_routing_table_change(
 /// Returns whether a long-lived connection, such as a WebSocket or a TCP stream, may stay open
 /// after its route has changed from `old` to `new`.
 ///
-/// Moving traffic to other backends does not close the connection. It must close if the route now
-/// belongs to another namespace, or if a backend became invalid. It must also close if the
-/// permissions that decide which addresses a backend may reach have changed.
+/// Moving traffic to other backends does not close the connection. The connection must close if the
+/// route now belongs to another namespace, or if a backend became invalid. It must also close if a
+/// backend's permissions to reach addresses have changed.
 pub(super) fn connection_survives_route_change(
     old: (&Source, &[Backend]),
     new: (&Source, &[Backend]),

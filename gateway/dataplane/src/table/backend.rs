@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{ClientTls, Endpoints, Filter};
 
-/// One of the destinations among which a route splits its requests by weight.
+/// One of a route's destinations. The route splits its requests among them by weight.
 #[derive(Clone)]
 pub struct Backend {
     /// This backend's share of the requests, relative to the weights of the route's other backends.
@@ -17,8 +17,7 @@ pub struct Backend {
     pub filters: Vec<Filter>,
 }
 
-/// A destination to which requests are forwarded: a port of a Service, or a host outside the
-/// cluster.
+/// A destination for forwarded requests: a port of a Service, or a host outside the cluster.
 #[derive(Clone, Default)]
 pub struct Upstream {
     /// The name that is shown in logs and route explanations, such as `default/shop:80`.

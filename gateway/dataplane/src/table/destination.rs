@@ -1,5 +1,5 @@
-//! The configuration with which the mesh proxy handles connections to one original destination,
-//! which is the address and port that the client dialled.
+//! The mesh proxy's configuration for connections to one original destination. The original
+//! destination is the address and port that the client dialled.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,9 +46,9 @@ impl Destination {
         self.routes.is_some() || Guards(&self.policies).judges_requests()
     }
 
-    /// Returns the group of servers to which the default route forwards all traffic. Returns `None`
-    /// if requests could be handled even without these servers, for example by another route or by
-    /// a policy with a fixed response.
+    /// If the default route forwards all traffic to one group of servers, returns that group.
+    /// Returns `None` if requests could be handled even without these servers, for example by
+    /// another route or by a policy with a fixed response.
     pub(crate) fn required_upstream(&self) -> Option<&Upstream> {
         let mut settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         let works_without_endpoints = self.routes.is_some()

@@ -1,5 +1,5 @@
-//! Diallers create the sockets for connections to backends. They decide from which network
-//! namespace, and with which identity, the proxy connects.
+//! Diallers create the sockets for connections to backends. They choose the network namespace and
+//! the identity for the proxy's connections.
 
 use std::hash::{Hash, Hasher};
 use std::io;
@@ -18,7 +18,7 @@ pub trait Dial: Send + Sync {
     /// Creates a socket that is not connected yet.
     fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket>;
 
-    /// Returns the address to which the socket really connects in order to reach the backend at
+    /// Returns the address that the socket really connects to in order to reach the backend at
     /// `to`. By default this is `to` itself. The mesh overrides this method, to translate `to` into
     /// the address of a pod.
     fn redirect(&self, to: SocketAddr) -> SocketAddr {
@@ -37,8 +37,8 @@ pub trait Dial: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Returns the TLS settings with which the proxy proves the client's identity to the backend,
-    /// or `None` for an unencrypted connection.
+    /// Returns the TLS settings that prove the client's identity to the backend, or `None` for an
+    /// unencrypted connection.
     ///
     /// If the route has its own TLS settings, a second TLS connection is opened inside this one. A
     /// pooled connection is reused only while this method returns the same settings.

@@ -25,8 +25,8 @@ pub struct Endpoints {
     /// route, whose only purpose is to store the policies in this field.
     pub(super) stream_policies: Vec<Arc<Policy>>,
     pub(crate) retry_debts: PerClient<RetryBudgetUsage>,
-    /// For each client, the hash that identifies the endpoint that the client last used. Only the
-    /// load-balancing method `Balance::Client` needs this.
+    /// For each client, the hash that identifies its last used endpoint. Only the load-balancing
+    /// method `Balance::Client` needs this.
     pub(crate) sessions: PerClient<Option<u64>>,
     pub(crate) loads: PoolLimitersByClient,
 }
@@ -69,8 +69,8 @@ pub(crate) struct RetryBudgetUsage {
     /// The used part of the retry budget, in hundredths of a retry. Each retry adds 100. If the
     /// budget allows retries for 20% of the requests, for example, each later request subtracts 20.
     pub(crate) hundredths: u32,
-    /// If a retry budget sets no percentage, a client also gets a few extra retries, which become
-    /// available again over time. This is the time at which all extra retries are available again.
+    /// If a retry budget sets no percentage, a client also gets a few extra retries. They become
+    /// available again over time. This is the time when all extra retries are available again.
     pub(crate) allowance_refilled_at: Option<Instant>,
 }
 
@@ -105,15 +105,15 @@ impl Endpoints {
         self.replace_snapshot(false, Vec::new(), unready);
     }
 
-    /// Sets the check that decides to which IP addresses the proxy may connect for these endpoints.
-    /// Call this right after creating the `Endpoints`. If a check is already set, the call has no
-    /// effect.
+    /// Sets the address check for these endpoints. The check decides which IP addresses the proxy
+    /// may connect to. Call this right after creating the `Endpoints`. If a check is already set,
+    /// the call has no effect.
     pub fn restrict(&self, fence: Fence) {
         let _ = self.address_check.set(fence);
     }
 
-    /// Returns the check that decides to which IP addresses the proxy may connect for these
-    /// endpoints, if there is one. Each new connection must pass this check.
+    /// Returns the address check for these endpoints, if there is one. The check decides which IP
+    /// addresses the proxy may connect to. Each new connection must pass it.
     pub fn fence(&self) -> Option<&Fence> {
         self.address_check.get()
     }
@@ -154,8 +154,8 @@ impl Endpoints {
         self.wait_for(|members| !members.list.is_empty()).await;
     }
 
-    /// Searches the endpoints that are not ready for the one whose identifying hash is `token`.
-    /// Such endpoints are recorded only while no endpoint is ready or serving.
+    /// Searches the unready endpoints for the endpoint with the identifying hash `token`. Unready
+    /// endpoints are recorded only while no endpoint is ready or serving.
     pub(crate) fn find_unready_endpoint_by_hash(&self, token: u64) -> Option<Endpoint> {
         self.members
             .borrow()
@@ -214,7 +214,7 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// Returns a hash that identifies the endpoint, and that is the same on all gateways. Clients
+    /// Returns a hash that identifies the endpoint. The hash is the same on all gateways. Clients
     /// store this token in their session cookies.
     pub(crate) fn identity_hash(&self) -> u64 {
         BuildHasherDefault::<DefaultHasher>::new().hash_one((&self.address, &self.pod))

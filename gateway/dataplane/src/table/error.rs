@@ -20,8 +20,7 @@ pub struct ConfigError {
     /// If the mistake is a reference to an object that does not exist, this is the missing object.
     /// It is not set for references in a TrafficPolicy.
     pub missing: Option<Box<Source>>,
-    /// Whether the cause of this error is that a TrafficPolicy needs a Secret that is not
-    /// available.
+    /// Whether the error occurred because a TrafficPolicy needs a Secret that is not available.
     pub needs_secret: bool,
 }
 

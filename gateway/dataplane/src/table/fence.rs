@@ -21,8 +21,8 @@ pub struct Fence {
 
 impl Fence {
     /// Wraps the function `check`, which decides whether a route may connect to an address.
-    /// `rights` is a text that describes which addresses the function permits. Two functions that
-    /// permit different addresses must have different texts.
+    /// `rights` is a text that describes the permitted addresses. If two functions permit different
+    /// addresses, they must have different texts.
     pub fn new(
         rights: &str,
         check: impl Fn(SocketAddr) -> Result<(), String> + Send + Sync + 'static,
@@ -30,8 +30,8 @@ impl Fence {
         Self { id: crate::message::truncated_sha256(rights.as_bytes()), check: Arc::new(check) }
     }
 
-    /// Returns a hash of the text that was passed to [`Self::new`] to describe the permitted
-    /// addresses. So two values with the same id permit the same addresses.
+    /// Returns a hash of the text that describes the permitted addresses, as passed to
+    /// [`Self::new`]. So two values with the same id permit the same addresses.
     pub fn id(&self) -> u128 {
         self.id
     }

@@ -107,7 +107,7 @@ pub struct ExternalAuth {
     /// The headers that are copied from the authentication service's response into the client's
     /// request, before that request is forwarded to the backend.
     pub response_headers: Vec<HeaderName>,
-    /// The sign-in URL, to which the client is redirected if the service responds with 401. The
+    /// The sign-in URL. The client is redirected there if the service responds with 401. The
     /// original URL is added as the query parameter `rd`, unless the sign-in URL already has that
     /// parameter.
     pub signin: Option<Template>,

@@ -35,8 +35,8 @@ pub struct Routes {
     /// in one buffer.
     key_bytes: Vec<u8>,
     /// The lengths of all path prefixes that the routes use, in sorted order. Each length is paired
-    /// with the way in which the prefix is matched. A lookup tries only those prefixes of the
-    /// request's path that have one of these lengths.
+    /// with the prefix's kind of match. A lookup tries only those prefixes of the request's path
+    /// that have one of these lengths.
     prefixes: Vec<(usize, PathKind)>,
     /// For each host pattern, the namespaces that own it, oldest first.
     owners: HashMap<Box<str>, Vec<Arc<str>>, RandomState>,
@@ -73,8 +73,8 @@ struct IndexEntry {
     hash: u64,
     route: Arc<Route>,
     position: u32,
-    /// The offset in the buffer `Routes::key_bytes` at which the host of this `IndexEntry` begins.
-    /// Its path follows directly after the host.
+    /// The offset of this `IndexEntry`'s host in the buffer `Routes::key_bytes`. The entry's path
+    /// follows directly after the host.
     start: u32,
     host_bytes: u16,
     path_bytes: u32,
@@ -82,8 +82,8 @@ struct IndexEntry {
     /// Whether the match has conditions besides host and path prefix: a regular expression, a
     /// method, headers, query parameters or cookies.
     is_conditional: bool,
-    /// Whether the route is only a fallback. Such a route of a wildcard host gets a request only if
-    /// a more specific host, which the same namespace owns, has no matching route. See
+    /// Whether the route is only a fallback. A fallback route belongs to a wildcard host. It gets a
+    /// request only if a more specific host of the same namespace has no matching route. See
     /// [`Routes::with_reserves`].
     is_reserve: bool,
 }
@@ -98,9 +98,9 @@ enum PathKind {
     Any,
 }
 
-/// The key for a path in the route index: the way in which the path is compared, such as exactly or
-/// as a prefix, and the path's bytes. The bytes are empty for `PathKind::Regex` and
-/// `PathKind::Any`.
+/// The key for a path in the route index. The first part says how the path is compared, such as
+/// exactly or as a prefix. The second part is the path's bytes, which are empty for
+/// `PathKind::Regex` and `PathKind::Any`.
 type PathKey<'a> = (PathKind, &'a [u8]);
 
 /// The parameters for looking up a request among the routes of one host pattern.
@@ -112,8 +112,8 @@ struct RouteSearch<'a> {
     is_deep: bool,
     /// The namespaces whose routes may match. An empty list allows all namespaces.
     namespaces: &'a [Arc<str>],
-    /// Whether fallback routes may match too. This is `true` if the lookup has already tried a more
-    /// specific host that belongs to a namespace, and has found no matching route there.
+    /// Whether fallback routes may match too. This is `true` if the lookup has already found no
+    /// matching route on a more specific host that belongs to a namespace.
     takes_reserves: bool,
     path: &'a str,
     decoded: &'a [u8],
@@ -265,8 +265,8 @@ impl Routes {
             .or_else(|| probe(PathKind::Any, 0))
     }
 
-    /// Returns the oldest of the namespaces to which the host pattern `search.host` belongs, as a
-    /// slice of one element. The slice is empty if the pattern belongs to no namespace.
+    /// Returns the oldest namespace that owns the host pattern `search.host`, as a slice of one
+    /// element. The slice is empty if the pattern belongs to no namespace.
     fn oldest_namespace_owning_host(&self, search: RouteSearch<'_>) -> &[Arc<str>] {
         // In an Ingress, a wildcard matches only one DNS label. So the namespace that owns
         // `*.shop.test` does not own `a.b.shop.test`.
@@ -276,12 +276,12 @@ impl Routes {
         self.owners.get(search.host).and_then(|namespaces| namespaces.get(..1)).unwrap_or(&[])
     }
 
-    /// Decides which route really gets a request for which the lookup chose a regular expression,
-    /// because that expression is the longest matching path.
+    /// The lookup chose a regular expression, because that expression is the longest matching path.
+    /// This method decides which route really gets the request.
     ///
-    /// If the expression would capture the paths of a namespace that has owned the host for longer,
-    /// returns the route of that namespace. If matching exceeds the backtracking limits, returns a
-    /// route that rejects the request. Otherwise returns the route of `entry`.
+    /// Another namespace may have owned the host for longer. If the expression would capture that
+    /// namespace's paths, returns that namespace's route. If matching exceeds the backtracking
+    /// limits, returns a route that rejects the request. Otherwise returns the route of `entry`.
     fn choose_route_after_regex_match<'a>(
         &'a self,
         entry: &'a IndexEntry,
@@ -424,9 +424,10 @@ fn path_kind_and_text(matched: &Match) -> (PathKind, &str) {
     }
 }
 
-/// Returns a sort key for choosing among several `Match`es that a request satisfies. The `Match`
-/// with the greatest key wins. As the Gateway API specifies, the key consists of the path's length,
-/// whether a method is required, the number of headers, and the number of query parameters.
+/// A request may satisfy several `Match`es. This function returns the sort key for choosing among
+/// them, and the greatest key wins. As the Gateway API specifies, the key has four parts: the
+/// path's length, whether a method is required, the number of headers, and the number of query
+/// parameters.
 fn match_precedence(matched: &Match) -> (usize, bool, usize, usize) {
     let length = match &matched.path {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => path.trim_end_matches('/').len().max(1),

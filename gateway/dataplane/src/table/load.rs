@@ -28,8 +28,8 @@ pub(crate) struct ClientPoolLimiter {
     requests: Arc<Semaphore>,
 }
 
-/// Counts as one of the requests or connections that a client may have open to a backend at the
-/// same time. Dropping this value frees that place.
+/// A client may have a limited number of open requests or connections to a backend. This value
+/// counts as one of them. Dropping it frees that place.
 pub(crate) struct PoolPermit {
     load: Arc<ClientPoolLimiter>,
     _connection: Option<OwnedSemaphorePermit>,

@@ -50,7 +50,7 @@ pub use tls::*;
 #[doc(inline)]
 pub use crate::invalid;
 
-/// The routing table of one gateway process. It lists all sockets on which the process listens.
+/// The routing table of one gateway process. It lists all listening sockets of the process.
 #[derive(Clone, Default)]
 pub struct Table {
     /// The sockets, one for each combination of address and transport protocol.

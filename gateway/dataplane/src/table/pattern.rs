@@ -28,7 +28,7 @@ const METACHARACTERS: &str = r"\.+*?()|[{^$";
 #[derive(Clone, Debug)]
 pub struct Pattern {
     pub(crate) regex: RegexEngine,
-    /// The literal text with which every matching path starts.
+    /// Every matching path starts with this literal text.
     pub(super) required_prefix: Box<str>,
     /// The length of the expression as the user wrote it. If several paths match a request, the
     /// longest one takes precedence.
@@ -73,8 +73,8 @@ impl Pattern {
         Ok(Self::new(expression, compile_linear("", expression, ""))?)
     }
 
-    /// Creates a pattern that matches everything which starts with `text`. The prefix may end
-    /// inside a path segment, so `/admin` matches `/admin.php`.
+    /// Creates a pattern that matches every text that starts with `text`. The prefix may end inside
+    /// a path segment, so `/admin` matches `/admin.php`.
     pub fn prefix(text: &str) -> Self {
         let regex = RegexEngine::Prefix { text: text.into(), ignores_case: false };
         Self {
@@ -136,9 +136,10 @@ impl Pattern {
         Ok(self.is_match(path) || (path.len() != decoded.len() && self.try_match(decoded)?))
     }
 
-    /// Returns whether the expression excludes `path` by look-around, such as `(?!admin)`. This is
-    /// assumed if an expression with look-around does not match the decoded path, or if matching
-    /// exceeds the backtracking limits. An expression that contains `%` never excludes a path.
+    /// Returns whether the expression excludes `path` by look-around, such as `(?!admin)`. The
+    /// method assumes an exclusion in two cases: an expression with look-around does not match the
+    /// decoded path, or matching exceeds the backtracking limits. An expression that contains `%`
+    /// never excludes a path.
     pub(crate) fn excludes_path(&self, path: &str) -> bool {
         self.uses_backtracking()
             && !self.matches_escaped_path()
@@ -253,8 +254,8 @@ impl fmt::Display for RegexEngine {
 }
 
 /// Decodes the percent escapes in a path, so that `/caf%C3%A9` matches `/café`. Slashes and control
-/// characters stay escaped, because a decoded slash would add a segment, and a control character
-/// could stop `.*` from matching.
+/// characters stay escaped. A decoded slash would add a segment, and a control character could stop
+/// `.*` from matching.
 pub(super) fn decode_for_matching(path: &str) -> Cow<'_, [u8]> {
     if !path.contains('%') {
         return Cow::Borrowed(path.as_bytes());

@@ -52,8 +52,8 @@ impl Policy {
         Arc::get_mut(self.traffic.get_or_insert_default()).expect("the policy is not shared yet")
     }
 
-    /// Wraps `policies` in one policy for a route. The wrapped policies apply only to requests that
-    /// the route sends to the backend whose `Upstream::name` is `name`. Their access rules have no
+    /// Wraps `policies` in one policy for a route. The wrapped policies apply only to the route's
+    /// requests for one backend, whose `Upstream::name` is `name`. Their access rules have no
     /// effect.
     ///
     /// If settings conflict, the route's own policies win. The wrapped policies come second, and
@@ -88,7 +88,7 @@ impl Policy {
 pub struct RateLimit {
     /// The number of requests that are allowed in each period.
     pub requests: u32,
-    /// The length of the period in which requests are counted.
+    /// The length of one counting period.
     pub per: Duration,
     /// The size of a token bucket, which refills at a steady rate. If this is `None`, requests are
     /// counted in fixed time windows instead.
@@ -163,8 +163,8 @@ pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
     text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse())
 }
 
-/// Rejects a password hash if its algorithm is unknown, or if it is so slow to compute that users
-/// of other routes would have to wait.
+/// Rejects a password hash if its algorithm is unknown. Also rejects a hash that is so slow to
+/// compute that users of other routes would have to wait.
 fn check_password_hash(user: &str, hash: &str) -> ConfigResult<()> {
     let rounds = |field: &str| field.strip_prefix("rounds=")?.parse::<u32>().ok();
     match hash.split('$').collect::<Vec<_>>()[..] {

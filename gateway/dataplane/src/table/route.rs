@@ -1,4 +1,4 @@
-//! HTTP routes, and the conditions by which they match requests.
+//! HTTP routes, and their conditions for matching requests.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,9 +33,9 @@ pub struct Route {
     pub matches: Vec<Match>,
     /// Whether the wildcard in the route's host matches exactly one DNS label, as in an Ingress.
     pub single_label_wildcard: bool,
-    /// The route's filters, in the order in which they are applied.
+    /// The route's filters. They are applied in this order.
     pub filters: Vec<Filter>,
-    /// The backends, of which one is chosen by weight for each request. If there are none, requests
+    /// The backends. For each request, one of them is chosen by weight. If there are none, requests
     /// get status 500.
     pub backends: Vec<Backend>,
     /// Conditions that select a backend regardless of the weights, each with an index into
@@ -57,7 +57,8 @@ pub struct Route {
     pub counters: Counters,
 }
 
-/// A set of conditions that a request must all satisfy. The default value matches every request.
+/// A set of conditions. A request must satisfy all of them. The default value matches every
+/// request.
 #[derive(Clone, Debug, Default)]
 pub struct Match {
     /// The condition on the request's normalized path.
@@ -140,7 +141,7 @@ impl PathMatch {
             if !matches!(pattern.regex, RegexEngine::Prefix { ignores_case: false, .. }))
     }
 
-    /// Returns the literal text with which every matching path starts.
+    /// Returns the literal text that every matching path starts with.
     pub(crate) fn required_prefix(&self) -> &str {
         match self {
             Self::Any => "",
@@ -160,7 +161,7 @@ pub struct Timeouts {
     pub backend_request: Option<Duration>,
     /// The timeout for connecting to the backend. The default is 5 seconds.
     pub connect: Option<Duration>,
-    /// The longest time for which the backend may neither read nor write any data.
+    /// The idle timeout. It expires if the backend neither reads nor writes any data for this long.
     pub idle: Option<Duration>,
 }
 

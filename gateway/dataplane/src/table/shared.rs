@@ -16,9 +16,9 @@ use std::sync::Arc;
 
 use super::{Listener, Port, Protocol, Routes, Serves, host_patterns, most_specific_for_host};
 
-/// Selects who receives the requests for one host pattern, if several Gateways, or Gateways and
-/// Ingresses, listen on the same port. Each field is an index into the list of ports that is passed
-/// to `Port::shared`.
+/// Several Gateways, or Gateways and Ingresses, may listen on the same port. This struct selects
+/// who receives the requests for one host pattern. Each field is an index into the list of ports
+/// that is passed to `Port::shared`.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Share {
@@ -26,22 +26,23 @@ pub struct Share {
     /// this port serves names with one more label, such as `a.shop.test`. With `None`, such
     /// requests are rejected.
     pub near: Option<usize>,
-    /// The index of the port that serves names in which a wildcard stands for several labels, such
-    /// as `a.b.shop.test` for `*.shop.test`. With `None`, such requests are rejected.
+    /// The index of the port that serves deeper names, where a wildcard stands for several labels.
+    /// An example is `a.b.shop.test` for `*.shop.test`. With `None`, such requests are rejected.
     pub deep: Option<usize>,
 }
 
 impl Share {
     /// Selects the ports that serve one host pattern, by their indexes. `near` serves the exact
-    /// name, or names in which the wildcard stands for one label. `deep` serves names in which it
-    /// stands for several labels.
+    /// name, or names where the wildcard stands for one label. `deep` serves names where it stands
+    /// for several labels.
     pub fn new(near: Option<usize>, deep: Option<usize>) -> Self {
         Self { near, deep }
     }
 }
 
-/// An index for a port that several Gateways, or Gateways and Ingresses, share. It maps each host
-/// pattern to the listeners of the Gateway, or of the Ingresses, that serve this host.
+/// An index for a shared port. Several Gateways, or Gateways and Ingresses, may share a port. The
+/// index maps each host pattern to the listeners that serve it, which belong to one Gateway or to
+/// the Ingresses.
 pub(super) struct FrontendIndex {
     hosts: HashMap<Box<str>, Share, foldhash::fast::RandomState>,
     /// The listeners of all Gateways and Ingresses that share the port are stored in one list. Each
@@ -103,9 +104,9 @@ impl Port {
         first.frontend_index.as_deref()
     }
 
-    /// Returns the listeners that may serve `host`. Usually these are all listeners of the port. If
-    /// the port is shared, they are only those of the Gateway, or of the Ingresses, that serve
-    /// `host`. The result is `None` if nobody on a shared port serves `host`.
+    /// Returns the listeners that may serve `host`. Usually these are all listeners of the port. On
+    /// a shared port, one Gateway or the Ingresses serve `host`, and only their listeners are
+    /// returned. The result is `None` if nobody on a shared port serves `host`.
     pub(super) fn listeners_for_host(&self, host: &str) -> Option<&[Listener]> {
         let all_listeners = self.listeners();
         let Some(index) = self.shared_port_host_index() else { return Some(all_listeners) };

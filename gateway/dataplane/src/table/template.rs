@@ -29,8 +29,8 @@ pub(crate) enum TemplateVariable {
     /// A variable that behaves as in nginx. It has a value only on routes that have a snippet
     /// (nginx configuration in an annotation).
     ///
-    /// The first field is the variable's name, under which nginx's `set` directive can assign a
-    /// value. The second field is the built-in variable of the same name, if there is one.
+    /// The first field is the variable's name. nginx's `set` directive can assign a value to this
+    /// name. The second field is the built-in variable of the same name, if there is one.
     OfSnippet(String, Option<Variable>),
     /// `$client_identity`: the SPIFFE id of a client in the mesh.
     Identity,
@@ -84,9 +84,8 @@ impl Template {
         Ok(Self::parse_with_variables(text, &|_| false)?)
     }
 
-    /// Like [`Self::parse`], but also accepts each variable name for which `is_known` returns
-    /// `true`. These additional variables come from nginx configuration in an Ingress's
-    /// annotations.
+    /// Like [`Self::parse`], but also accepts a variable name if `is_known` returns `true` for it.
+    /// These additional variables come from nginx configuration in an Ingress's annotations.
     pub(super) fn parse_with_variables(
         text: &str,
         is_known: &dyn Fn(&str) -> bool,
@@ -143,8 +142,8 @@ impl Template {
         })
     }
 
-    /// Like [`Self::render`], but `value` also gets the text that has been rendered so far, for
-    /// values that depend on it.
+    /// Like [`Self::render`], but `value` also gets the text that has been rendered so far. Some
+    /// values depend on that text.
     pub(crate) fn render_with_preceding_text(
         &self,
         value: &mut dyn FnMut(&str, &TemplateVariable) -> String,

@@ -34,11 +34,11 @@ pub(crate) struct AccessLog {
     dropped: AtomicU64,
 }
 
-/// The data of a finished request, from which its line in the access log is made.
+/// The data of a finished request, for its line in the access log.
 pub(crate) struct AccessLogEntry<'a> {
     pub(crate) request: &'a Request,
     pub(crate) method: &'a http::Method,
-    /// The address to which the client connected, if it is not the gateway's own address.
+    /// The address that the client connected to, if it is not the gateway's own address.
     pub(crate) destination: Option<SocketAddr>,
     pub(crate) source: Option<&'a Source>,
     pub(crate) endpoint: Option<&'a Endpoint>,
@@ -67,8 +67,8 @@ struct LogRecord {
     route_kind: Option<&'static str>,
     /// The endpoint's address. It is set only if the endpoint is not a pod.
     address: Option<Address>,
-    /// The lengths of this record's text values in `AccessLogBatch::values`, in the order in which
-    /// `AccessLog::record` lists the values.
+    /// The lengths of this record's text values in `AccessLogBatch::values`. They have the same
+    /// order as the values in `AccessLog::record`.
     lengths: [u16; 10],
 }
 

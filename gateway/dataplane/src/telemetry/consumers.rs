@@ -28,8 +28,8 @@ pub struct ConsumerStats {
     pub route: RouteStats,
 }
 
-/// The settings of the policy that decides under which public name an authenticated client appears
-/// in the metrics. The value is `None` if no policy decides this.
+/// A policy can decide an authenticated client's public name in the metrics. These are the settings
+/// of that policy, or `None` if no policy decides the name.
 #[derive(Default)]
 pub(crate) struct ClientMetricNamePolicy(Option<Arc<Traffic>>);
 
@@ -42,9 +42,8 @@ impl ClientMetricNamePolicy {
         Self(policy.and_then(|policy| policy.traffic.clone()))
     }
 
-    /// Returns the name under which the request's client is counted in the metrics. Returns `None`
-    /// if the client is not authenticated, so that anonymous clients cannot create new metric
-    /// series.
+    /// Returns the name of the request's client in the metrics. Returns `None` if the client is not
+    /// authenticated, so that anonymous clients cannot create new metric series.
     pub(crate) fn consumer_of_request(&self, request: &Request) -> Option<AuthenticatedClient> {
         let user = request.user.as_ref()?;
         let (name, is_public) = match self.0.as_deref() {

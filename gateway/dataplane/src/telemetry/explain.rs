@@ -32,8 +32,7 @@ pub struct Explanation {
     /// The steps of the request. Each is a pair of a stage, such as `Route` or `Endpoint`, and a
     /// description.
     pub steps: Vec<(String, String)>,
-    /// A description of what finally happens to the request, such as the status with which it is
-    /// rejected.
+    /// A description of what finally happens to the request, such as the status of its rejection.
     pub outcome: String,
 }
 

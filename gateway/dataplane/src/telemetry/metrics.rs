@@ -96,9 +96,9 @@ impl Metrics {
         self.routes.lock().entry(source.clone()).or_default().clone()
     }
 
-    /// Removes the counters of deleted routes, but only if the number of routes that have counters
-    /// has more than doubled since the last cleanup. This limits memory use without scanning the
-    /// routing table after every change.
+    /// Removes the counters of deleted routes. This happens only if the number of routes with
+    /// counters has more than doubled since the last cleanup. It limits memory use without scanning
+    /// the routing table after every change.
     pub(crate) fn prune_route_counters_if_grown(&self, table: &Table) {
         if self.routes.lock().len() > 2 * self.routes_after_pruning.load(Relaxed) + 100 {
             self.prune_deleted_routes(table);

@@ -1,4 +1,4 @@
-//! Defines the `Observer` trait, with which the mesh measures the traffic that passes through its
+//! Defines the `Observer` trait. The mesh uses it to measure the traffic that passes through its
 //! proxy.
 
 use std::any::Any;
@@ -32,12 +32,12 @@ pub trait Observer: Send + Sync {
     fn stream(&self, flow: Flow<'_>, refusal: Option<&str>) -> Arc<Totals>;
 }
 
-/// Any data that an implementation of the [`Observer`] trait wants to remember about a request. It
-/// returns the data when the request begins, and gets the data back when the request ends.
+/// Any data that an implementation of the [`Observer`] trait wants to remember about a request. The
+/// observer returns the data when the request begins, and gets the data back when the request ends.
 pub type Memo = Box<dyn Any + Send + Sync>;
 
 /// Describes where a request or connection went: which client sent it, which routing rule handled
-/// it, and to which server address it was forwarded.
+/// it, and which server address received it.
 #[derive(Clone, Copy)]
 pub struct Flow<'a> {
     /// The client that sent the request or opened the connection.

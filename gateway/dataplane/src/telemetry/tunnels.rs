@@ -12,9 +12,9 @@ use skiff_metrics::Family;
 use super::metrics::route_labels;
 use crate::table::Source;
 
-/// The number of routes with byte counters at which a cleanup starts. Before one more route is
-/// added, the cleanup removes the counters of all routes that are not relaying any connection at
-/// that moment.
+/// A cleanup starts when this many routes have byte counters. It runs before one more route is
+/// added. It removes the counters of all routes that are not relaying any connection at that
+/// moment.
 const MAX_ROUTES: usize = 4096;
 
 #[derive(Default)]

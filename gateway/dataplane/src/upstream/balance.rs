@@ -21,8 +21,8 @@ use crate::table::{
     Endpoints, Route, Template,
 };
 
-/// The settings with which an endpoint is picked for a request: the client's session, the
-/// algorithm, and the ejection of failing endpoints.
+/// The settings for picking a request's endpoint: the client's session, the algorithm, and the
+/// ejection of failing endpoints.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct EndpointPicker<'a> {
     pub(crate) session: Option<u64>,
@@ -68,8 +68,8 @@ pub(crate) fn select_backend<'a>(route: &'a Route, head: &Parts) -> Option<&'a B
 }
 
 /// Returns the route's first (main) backend if the request must go there instead of to `chosen`.
-/// This happens if `chosen` is another backend, such as a canary, that has no endpoints, and if
-/// `route.falls_back` is set.
+/// This happens if `route.falls_back` is set, and `chosen` is another backend without endpoints,
+/// such as a canary.
 pub(crate) fn fallback_backend<'a>(route: &'a Route, chosen: &Backend) -> Option<&'a Backend> {
     let is_empty =
         || chosen.upstream.as_ref().map_or(true, |upstream| upstream.endpoints.get().is_empty());
@@ -305,8 +305,8 @@ pub(crate) fn session_token(route: &Route, headers: &HeaderMap) -> Option<u64> {
     u64::from_str_radix(text?, 16).ok()
 }
 
-/// Starts session affinity, by adding a cookie or a header to the response. Its value is a hash
-/// that identifies the endpoint, so that the client's later requests can go to the same endpoint.
+/// Starts session affinity by adding a cookie or a header to the response. The value is a hash that
+/// identifies the endpoint. The client's later requests can then go to the same endpoint.
 pub(crate) fn start_session(
     affinity: &Affinity,
     endpoint: &Endpoint,

@@ -113,8 +113,9 @@ pub(super) async fn connect_to_endpoint(
     };
     let opened = tokio::time::timeout(limit.unwrap_or(CONNECT_TIMEOUT), opening).await;
     opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|err: &io::Error| {
-        // Mark the endpoint as down, unless the error is a TLS error or the route is not allowed to
-        // connect to this address. The endpoint may still work for other routes in these two cases.
+        // Mark the endpoint as down, with two exceptions: the error is a TLS error, or the route is
+        // not allowed to connect to this address. In these cases, the endpoint may still work for
+        // other routes.
         if !matches!(err.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied) {
             mark_down(dialler, address);
         }

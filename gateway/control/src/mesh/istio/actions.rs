@@ -21,8 +21,8 @@ const GRPC_STATUSES: &str = "OK CANCELLED UNKNOWN INVALID_ARGUMENT DEADLINE_EXCE
     UNIMPLEMENTED INTERNAL UNAVAILABLE DATA_LOSS UNAUTHENTICATED";
 
 /// Builds the filters for one HTTP rule of a VirtualService: header changes, CORS, redirects and
-/// rewrites. `matched` is the entry of the rule's `match` list for which the filters are built. The
-/// filters that copy requests to a second server (`mirror`) are not included.
+/// rewrites. The filters are built for `matched`, which is one entry of the rule's `match` list.
+/// The result omits the `mirror` filters, which copy requests to a second server.
 pub(super) fn plan_rule_filters(rule: &Value, matched: &Value) -> ConfigResult<Vec<Filter>> {
     let mut filters = plan_header_filters(&rule["headers"])?;
     filters.extend(rule.get("corsPolicy").map(cors_filter));
@@ -80,9 +80,9 @@ pub(super) fn mirror_destinations(rule: &Value) -> impl Iterator<Item = (&Value,
     single.into_iter().chain(listed).map(|(to, percent)| (to, percent.unwrap_or(100.)))
 }
 
-/// Returns a `Policy` for those actions of a VirtualService's HTTP rule that have no variant in
-/// `Filter`, such as fault injection and direct responses. Returns `None` if the rule needs no
-/// policy.
+/// Some actions of a VirtualService's HTTP rule have no variant in `Filter`, such as fault
+/// injection and direct responses. This function returns a `Policy` for these actions, or `None` if
+/// the rule needs no policy.
 pub(super) fn plan_fault_and_direct_response_policy(
     name: String,
     rule: &Value,

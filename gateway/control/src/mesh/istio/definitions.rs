@@ -19,8 +19,8 @@ use crate::kind::Kind;
 /// creates has this label too.
 pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
 
-/// The text at the end of each CRD's description, by which Skiff recognises its own CRDs. The label
-/// is not enough, because a real Istio that replaces a CRD keeps the CRD's labels.
+/// The text at the end of each CRD's description. Skiff recognises its own CRDs by this text. The
+/// label is not enough, because a real Istio that replaces a CRD keeps the CRD's labels.
 const DESCRIPTION_SUFFIX: &str =
     "Skiff obeys the fields listed here, and names others in an Event.";
 

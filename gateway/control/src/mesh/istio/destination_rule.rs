@@ -59,8 +59,9 @@ pub(super) fn plan_destination_rule(
 impl<'a> ServiceDestinationRules<'a> {
     /// Finds the DestinationRules with the most specific host for `service`.
     ///
-    /// It uses the first of these namespaces that has a matching DestinationRule: the namespace of
-    /// `reader.subject`, the Service's namespace, and `istio-system`.
+    /// The function searches three namespaces in order: the namespace of `reader.subject`, the
+    /// Service's namespace, and `istio-system`. It uses the first namespace that has a matching
+    /// DestinationRule.
     pub(super) fn find_for_service(
         all: &'a PerObjectConfigCache<ConfigWithWarnings<DestinationRule>>,
         reader: &Reader<'_>,
@@ -89,8 +90,9 @@ impl<'a> ServiceDestinationRules<'a> {
         found.or(subset.is_empty().then(Selector::new))
     }
 
-    /// Builds the policy for one port of the Service and one subset (a named group of its pods),
-    /// from the `trafficPolicy` of the DestinationRules. Returns `None` if no settings apply.
+    /// Builds the policy for one port and one subset of the Service, from the `trafficPolicy` of
+    /// the DestinationRules. A subset is a named group of the Service's pods. Returns `None` if no
+    /// settings apply.
     ///
     /// An entry in `portLevelSettings` replaces the general settings completely. A subset's own
     /// `trafficPolicy` replaces only the fields that it contains, such as `loadBalancer`.

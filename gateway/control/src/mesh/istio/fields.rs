@@ -36,8 +36,8 @@ impl WarningCollector {
     }
 
     /// Adds a warning for each unknown field in the part of the object at `path`, such as
-    /// `spec.http[0]`. Returns whether there are any such fields. It skips the fields that an
-    /// earlier call with a different `path` has already reported.
+    /// `spec.http[0]`. Returns whether there are any such fields. A field is skipped if an earlier
+    /// call with a different `path` has already reported it.
     pub(super) fn report_unknown_fields(&mut self, path: &str, consequence: &str) -> bool {
         let found = Vec::from_iter(self.unknown.iter_mut().filter_map(|(field, part)| {
             let belongs_to_path =
@@ -139,8 +139,8 @@ impl HostPattern {
     }
 }
 
-/// Returns the namespaces whose client pods are affected by the Istio object `key`, when they call
-/// a Service in `namespace`. `None` means all namespaces.
+/// The Istio object `key` affects some client pods when they call a Service in `namespace`. Returns
+/// the namespaces of these clients. `None` means all namespaces.
 ///
 /// If the object is in the Service's namespace or in `istio-system`, its `exportTo` decides.
 /// Otherwise, it can affect only the clients in its own namespace.

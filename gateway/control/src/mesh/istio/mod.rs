@@ -195,7 +195,7 @@ impl TranslatedIstioObjects {
 }
 
 impl IstioAccessRules {
-    /// Iterates over the ports for which a PeerAuthentication sets a separate mutual TLS mode.
+    /// Iterates over the ports that have their own mutual TLS mode in a PeerAuthentication.
     pub(crate) fn ports_with_separate_mutual_tls_mode(&self) -> impl Iterator<Item = u16> {
         self.modes.iter().flat_map(|mode| mode.ports.keys().copied())
     }
@@ -231,9 +231,9 @@ impl<T: Send + Sync + 'static> PerObjectConfigCache<ConfigWithWarnings<T>> {
     /// Returns the warnings about an Istio object. It adds one more warning if an older object in
     /// the same namespace takes precedence.
     ///
-    /// To find that out, it calls `overridden_field(object, older_object)` for each older object.
-    /// That function returns the name of the field that is ignored, or `None` if the two objects do
-    /// not conflict.
+    /// To find such an object, the function calls `overridden_field(object, older_object)` for each
+    /// older object. That callback returns the name of the ignored field, or `None` if the two
+    /// objects do not conflict.
     fn warnings_including_override_by_older_object(
         &self,
         key: &ObjectKey,

@@ -1,6 +1,6 @@
 //! Finds the pods that an AuthorizationPolicy or a RequestAuthentication protects.
 //!
-//! If the mesh cannot enforce a policy, all pods that the policy may be meant for refuse every
+//! If the mesh cannot enforce a policy, all possible target pods of the policy refuse every
 //! request.
 
 use std::sync::Arc;
@@ -40,8 +40,8 @@ impl AccessPolicyForSelectedPods {
     /// Combines `policy` with the pods that the Istio object's `spec` selects.
     ///
     /// If the object cannot be enforced, these pods reject all connections and requests instead.
-    /// That is the case if `policy` is `None`, or if `spec` has an unknown field that the caller
-    /// has not already handled with a warning.
+    /// This happens in two cases: `policy` is `None`, or `spec` has an unknown field that the
+    /// caller has not handled with a warning.
     pub(super) fn new(
         reader: &Reader<'_>,
         spec: &Value,
@@ -99,7 +99,7 @@ fn selects_istio_gateway(labels: &Value) -> bool {
         || names.iter().any(|name| labels[name].is_string())
 }
 
-/// Returns the label selectors of the pods to which an Istio policy applies. They come from
+/// Returns the label selectors for the target pods of an Istio policy. They come from
 /// `spec.selector`, and from the Services in `spec.targetRefs`. Returns `None` if the pods for an
 /// entry of `targetRefs` cannot be determined.
 fn target_pod_selectors(

@@ -45,8 +45,8 @@ pub(super) fn plan_request_authentication(
     AccessPolicyForSelectedPods::new(reader, spec, is_valid.then_some(policy), report)
 }
 
-/// Merges those of a pod's policies that have token issuers into one policy, because a token has to
-/// match only one of all these issuers.
+/// A pod may have several policies with token issuers. This function merges them into one policy,
+/// because a token has to match only one of all these issuers.
 pub(super) fn merge_token_issuers(mut policies: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
     if policies.iter().filter(|policy| !token_issuers_of(policy).is_empty()).count() > 1 {
         let parts =

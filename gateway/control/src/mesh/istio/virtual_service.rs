@@ -84,9 +84,9 @@ impl VirtualServiceTranslator<'_> {
         Some(claims.collect())
     }
 
-    /// Returns the Services that the entries of the VirtualService's `spec.hosts` match. Each value
+    /// Returns the Services that match the entries of the VirtualService's `spec.hosts`. Each value
     /// of the map contains a wildcard count and the Service object. If several entries match a
-    /// Service, the count is that of the entry with the fewest wildcards.
+    /// Service, the lowest wildcard count is used.
     fn find_services_matching_hosts(&mut self) -> BTreeMap<ObjectKey, (usize, Value)> {
         let reader = self.reader;
         let own_namespace = &self.reader.subject.namespace;
@@ -120,9 +120,8 @@ impl VirtualServiceTranslator<'_> {
     }
 
     /// Translates a VirtualService's `http` or `tcp` rules into routes for one Service. Each
-    /// returned item contains one route, with the port and the clients to which the route applies.
-    /// There is one item for each port and each entry of a rule's `match` list, in the order of the
-    /// rules.
+    /// returned item contains one route, with its port and its clients. There is one item for each
+    /// port and each entry of a rule's `match` list. The items are in the order of the rules.
     fn plan_rule_section(
         &mut self,
         service: &ObjectKey,
@@ -195,10 +194,10 @@ impl VirtualServiceTranslator<'_> {
         let applies = self.is_for_mesh(matched)
             && positive_number(&matched["port"]).is_none_or(|only| only == u32::from(port))
             && !namespaces.as_ref().is_some_and(Vec::is_empty);
-        // If routes of several objects apply to a client, those with the lowest rank are used.
-        // Routes of the Gateway API have the ranks 0 and 1. They are followed by VirtualServices in
-        // the client's namespace, then in the Service's namespace, and then in Istio's namespace
-        // for mesh-wide configuration.
+        // If routes of several objects apply to a client, the routes with the lowest rank are used.
+        // Routes of the Gateway API have the ranks 0 and 1. VirtualServices follow in this order:
+        // those in the client's namespace, in the Service's namespace, and in Istio's namespace for
+        // mesh-wide configuration.
         let rank = match &*key.namespace {
             namespace if *namespace == *service.namespace => 3,
             ROOT_NAMESPACE => 4,
@@ -327,8 +326,8 @@ impl VirtualServiceTranslator<'_> {
     /// for calls to them.
     ///
     /// If the destination specifies no port and the Service has exactly one port, that port is
-    /// used. If the Service has several, the port `dialled` is used, which is the port to which the
-    /// client connected.
+    /// used. If the Service has several ports, `dialled` is used. This is the port that the client
+    /// connected to.
     fn resolve_destination(
         &self,
         spec: &Value,

@@ -38,8 +38,8 @@ struct LruGenerations {
 
 struct CachedResponse {
     /// One URL can have several cached responses, and this hash selects the right one for a
-    /// request. It covers the route, the backend, and the request headers that the response's
-    /// `Vary` header lists.
+    /// request. It covers the route, the backend, and the request headers listed in the response's
+    /// `Vary` header.
     variant: u128,
     status: StatusCode,
     headers: HeaderMap,

@@ -39,8 +39,8 @@ pub(super) fn freshness_lifetime(
     match lifetime {
         Some(lifetime) if !lifetime.is_zero() && !has_directive("no-cache") => Some(lifetime),
         // This response may not be reused without asking the backend first. Cache it only if it has
-        // an `ETag` or `Last-Modified` header, with which the backend can confirm that it is still
-        // valid.
+        // an `ETag` or `Last-Modified` header. The backend needs such a header to confirm that the
+        // response is still valid.
         _ => can_validate.then_some(Duration::ZERO),
     }
 }

@@ -91,8 +91,8 @@ impl BodyDecoder {
         Ok(None)
     }
 
-    /// Handles a connection that closes while the body is being read. Fails unless the body is one
-    /// that ends with its connection.
+    /// Handles a connection that closes while the body is being read. Fails unless the close of the
+    /// connection marks the end of this body.
     pub(crate) fn handle_connection_close(&mut self) -> Result<(), BodyError> {
         if *self != Self::UntilClose {
             return Err(BodyError::Broken);
@@ -136,8 +136,8 @@ fn take_trailers(input: &mut BytesMut) -> Result<Option<http::HeaderMap>, BodyEr
     }
 }
 
-/// Returns whether a line does not end with CRLF. `httparse` accepts a single line feed as the end
-/// of a line, which could end the body too early.
+/// Returns true if any line ends without CRLF. `httparse` accepts a single line feed as the end of
+/// a line, which could end the body too early.
 fn has_bare_line_feed(text: &[u8]) -> bool {
     text.split_inclusive(|&byte| byte == b'\n').any(|line| !line.ends_with(b"\r\n"))
 }

@@ -116,8 +116,8 @@ impl MessageEncoder {
     }
 
     /// Sends the message, and returns an error only if its body fails. A failed write abandons the
-    /// message but is not an error, because a backend may have responded before it closed the
-    /// connection.
+    /// message, but is not an error. The reason is that a backend may have responded before it
+    /// closed the connection.
     pub(crate) fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
@@ -129,9 +129,9 @@ impl MessageEncoder {
                 self.state = EncoderState::Abandoned;
                 self.body = None;
             })?;
-            // Write the encoded bytes to the socket. If the write fails, give up the message.
-            // Otherwise, the message is complete if its body has ended, or the loop continues with
-            // the next frames.
+            // Write the encoded bytes to the socket. If the write fails, give up the message. After
+            // a successful write, the message is complete if its body has ended. Otherwise, the
+            // loop continues with the next frames.
             if ready!(self.output.poll_drain(cx, io)).is_err() {
                 *self = Self { state: EncoderState::Abandoned, ..Self::default() };
             } else if self.body.is_none() {

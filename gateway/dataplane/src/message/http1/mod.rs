@@ -34,8 +34,8 @@ pub(crate) use self::encoder::{Framing, MessageEncoder};
 pub(crate) use self::verbatim::OriginalHeaderLayout;
 use super::{MalformedMessage, NoResponseReason};
 
-/// The maximum number of header fields in a response that the gateway receives outside the mesh. It
-/// is also the maximum number of trailers.
+/// The maximum number of header fields in a response to the gateway, outside the mesh. It is also
+/// the maximum number of trailers.
 pub(crate) const MAX_FIELDS: usize = 100;
 /// The maximum size of a response's status line and headers, and of trailers. The mesh proxy also
 /// applies this limit while it receives the request line and headers of a request.

@@ -22,20 +22,20 @@ pub(crate) struct OriginalHeaderLayout {
 struct OriginalField {
     name: HeaderName,
     spelling: Bytes,
-    /// The number of headers with the same name that come before this one in the received message.
+    /// The number of earlier headers with the same name in the received message.
     position: usize,
 }
 
 impl OriginalHeaderLayout {
     /// Records only the HTTP version, and no header names. Use it for a message that the proxy has
-    /// created itself, because there is no received order or case of header names to preserve.
+    /// created itself. Such a message has no received order or case of header names to preserve.
     pub(crate) fn without_fields(version: Version) -> Self {
         Self { version, fields: Vec::new() }
     }
 
-    /// Converts the headers that `httparse` has parsed from the bytes `head`. Returns a record of
-    /// the order and the upper or lower case of their names, together with a `HeaderMap`. The
-    /// fields in `parsed` must be slices of `head`. Returns `None` if a field is invalid.
+    /// Converts the headers that `httparse` has parsed from the bytes `head`. Returns a
+    /// `HeaderMap`, and a record of the order and the letter case of the header names. The fields
+    /// in `parsed` must be slices of `head`. Returns `None` if a field is invalid.
     pub(crate) fn from_parsed_fields(
         head: &[u8],
         version: Version,

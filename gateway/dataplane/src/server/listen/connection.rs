@@ -38,7 +38,7 @@ pub(crate) struct Connection {
     pub(crate) tls: Option<TlsHandshakeSettings>,
     /// The client's address as a header value. It is formatted only once for all requests.
     pub(crate) client_header: HeaderValue,
-    /// The port to which the client connected, if a PROXY protocol header specifies it.
+    /// The port that the client connected to, if a PROXY protocol header specifies it.
     pub(crate) proxied_port: Option<u16>,
     /// Whether the client may still be sending data: either a request body, or a first request head
     /// that is too large.
@@ -56,7 +56,7 @@ pub(crate) struct Connection {
     permit: ConnectionPermit,
     open_requests: AtomicU32,
     waiting_requests: AtomicU32,
-    /// The last time at which a request began or a response made progress.
+    /// The last time when a request began or a response made progress.
     last_progress: Mutex<Option<Instant>>,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct TlsHandshakeSettings {
 }
 
 /// A guard that counts as one open request of a connection. The proxy normally disconnects a client
-/// that is inactive for too long. While this request waits for a backend, that does not happen,
-/// because the delay is not the client's fault.
+/// that is inactive for too long. It does not do so while this request waits for a backend, because
+/// that delay is not the client's fault.
 pub(crate) struct ActiveRequest {
     pub(crate) connection: Arc<Connection>,
     /// Whether the request is within the connection limit.
@@ -145,9 +145,9 @@ impl Connection {
             .map_or_else(|| self.shared.dialler.read().clone(), |session| session.dialler.clone())
     }
 
-    /// Returns a receiver that signals each change of the settings that [`Self::port`] returns. If
-    /// they have already changed since the listening socket was opened, the receiver signals at
-    /// once. Returns `None` if the socket is not in the routing table.
+    /// Returns a receiver that signals each change of the port's settings, which [`Self::port`]
+    /// returns. If the settings have already changed since the listening socket was opened, the
+    /// receiver signals at once. Returns `None` if the socket is not in the routing table.
     pub(crate) fn port_changes(&self) -> Option<PortRx> {
         if let SocketRole::Traffic(port_rx) = &self.role { Some(port_rx.clone()) } else { None }
     }
@@ -175,8 +175,8 @@ impl Connection {
         }
     }
 
-    /// Returns the current listeners and routes of the gateway port on which this connection was
-    /// accepted. Returns `None` if the connection belongs to the mesh proxy or to the admin port.
+    /// Returns the current listeners and routes of the gateway port that accepted this connection.
+    /// Returns `None` if the connection belongs to the mesh proxy or to the admin port.
     pub(super) fn port(&self) -> Option<Arc<Port>> {
         if let SocketRole::Traffic(port_rx) = &self.role {
             Some(port_rx.borrow().clone())
@@ -189,9 +189,9 @@ impl Connection {
     /// read from the stream.
     pub(super) async fn serve_http(self, mut io: Box<dyn Io>, mut early: Vec<u8>) {
         let this = Arc::new(self);
-        // Start a watchdog, which detects that the client is inactive for too long or that the
-        // connection must stop. It runs in a separate task, so that its timers are not polled for
-        // every request.
+        // Start a watchdog. It detects when the client is inactive for too long, or when the
+        // connection must stop. The watchdog runs in a separate task, so that its timers are not
+        // polled for every request.
         let watching = guard(
             Work::Connection,
             || "the timeout watchdog of a connection".into(),
@@ -242,8 +242,8 @@ impl Connection {
         }
     }
 
-    /// Waits until the client has stalled, which means that for too long it has neither sent a
-    /// complete request head nor read any data.
+    /// Waits until the client has stalled. A stalled client has sent no complete request head and
+    /// read no data for too long.
     async fn wait_until_stalled(&self) {
         sleep(self.shared.options.first_request_timeout).await;
         while let Some(left) = self.time_until_timeout() {

@@ -25,7 +25,7 @@ use crate::table::{Listener, Match, PathMatch, Policy, Route, Routes, Serves};
 /// input.
 type FuzzCheck = fn(&[u8]) -> Option<()>;
 
-/// All fuzz checks. Each is paired with a well-formed input, from which damaged inputs are derived.
+/// All fuzz checks. Each is paired with a well-formed input, which is the basis for damaged inputs.
 const FUZZ_CHECKS: [(FuzzCheck, &[u8]); 10] = [
     (
         fuzz_request_lines,
@@ -80,8 +80,8 @@ pub fn edge(data: &[u8]) -> bool {
 /// Checks the code that masks request lines. To mask a byte is to replace it by a placeholder
 /// character, because hyper would reject the byte.
 ///
-/// The masked stream must be the same however the input is split into reads. After the replacement
-/// is undone, no placeholder may remain in the target, headers or body of a request.
+/// The masked stream must not depend on how the input is split into reads. After the replacement is
+/// undone, no placeholder may remain in the target, headers or body of a request.
 fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     let [masked, bytewise] =
         [usize::MAX, 1].map(|size| {
@@ -115,8 +115,8 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
     runtime.block_on(serving).ok().and(served.get())
 }
 
-/// Checks that a path that is routed to `/` cannot reach `/admin`. This must be true both for a
-/// backend that takes the path literally, and for a backend that decodes and normalizes it.
+/// Checks that a path cannot reach `/admin` if it is routed to `/`. This must be true for two kinds
+/// of backend: one takes the path literally, and the other decodes and normalizes it.
 fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     let guard = Policy { name: "guard".into(), invalid: Some(String::new()), ..Policy::default() };
     let listener = listener_with_routes([("/", Policy::default()), ("/admin", guard)]);
@@ -141,8 +141,8 @@ fn fuzz_path_routing(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Parses each line of `input` as a header. Checks that no header can override the client address
-/// that a trusted proxy appends to `X-Forwarded-For`.
+/// Parses each line of `input` as a header. A trusted proxy appends the client's address to
+/// `X-Forwarded-For`. Checks that no header can override this address.
 fn fuzz_forwarded_headers(input: &[u8]) -> Option<()> {
     let trusted = vec!["10.0.0.0/8".parse().ok()?];
     let edge = Edge { trusted, forwarded_address: true, forwarded_origin: true, ..Edge::default() };
@@ -165,8 +165,8 @@ fn fuzz_forwarded_headers(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Checks that the PROXY protocol parser never returns an IPv4-mapped IPv6 address, which lists of
-/// IPv4 addresses would not match.
+/// Checks that the PROXY protocol parser never returns an IPv4-mapped IPv6 address. Lists of IPv4
+/// addresses would not match such an address.
 fn fuzz_proxy_header(input: &[u8]) -> Option<()> {
     let (client, _) = proxy_protocol::parse_proxy_header(input).ok()??;
     assert_eq!(client, client.to_canonical());

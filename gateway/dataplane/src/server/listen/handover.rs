@@ -1,10 +1,10 @@
 //! Hands listening sockets over to the next gateway of the same cluster on this node.
 //!
 //! For each socket with a fixed port, the gateway opens an abstract Unix socket whose name is
-//! derived from the address. If a new gateway finds that the port is in use, it connects to this
-//! Unix socket and receives the file descriptors of both sockets. The two gateways then accept
-//! connections from the same queue, so the old gateway can stop without any connection being
-//! refused. While both gateways run, rate limits can admit extra requests.
+//! derived from the address. If a new gateway finds the port in use, it connects to this Unix
+//! socket and receives the file descriptors of both sockets. The two gateways then accept
+//! connections from the same queue. So the old gateway can stop, and no connection is refused.
+//! While both gateways run, rate limits can admit extra requests.
 //!
 //! Left out: `SO_REUSEPORT`. It would share the port with any process of root that sets this
 //! option. Also, closing such a socket resets the connections in its queue.

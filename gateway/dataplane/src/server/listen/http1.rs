@@ -74,8 +74,8 @@ pub(super) async fn serve_http1(connection: &Arc<Connection>, io: DrainOnCloseSt
 struct ClientStream {
     io: DrainOnCloseStream,
     lines: RequestLineScanner,
-    /// Bytes from the client that hyper has not read yet. In their request lines, each byte that
-    /// hyper would reject is already replaced by a placeholder character.
+    /// Bytes from the client that hyper has not read yet. In their request lines, placeholder
+    /// characters already replace the bytes that hyper would reject.
     masked: Bytes,
     interim: Arc<InterimResponseQueue>,
     /// The bytes of interim responses that are not sent yet. They are sent before hyper's next

@@ -57,7 +57,7 @@ pub(super) async fn serve_http2(
         if connection.mesh_proxy_session().is_some() { MAX_HOP_STREAMS } else { MAX_STREAMS };
     let mut server = h2::server::Builder::new()
         .max_concurrent_streams(max_streams)
-        // Allow enough reset streams that a client can cancel all its streams at once without
+        // Allow many reset streams, so that a client can cancel all its streams at once without
         // losing its connection.
         .max_pending_accept_reset_streams(max_streams as usize)
         .max_concurrent_reset_streams(4 * max_streams as usize)
@@ -171,9 +171,9 @@ async fn serve_stream(
     Ok(())
 }
 
-/// Chooses the error code with which the mesh proxy resets a client's HTTP/2 stream if the server
-/// could not be reached, or ended the connection without a response. Returns `None` if the client
-/// should get an error response instead of a reset.
+/// Chooses the error code for resetting a client's HTTP/2 stream in the mesh proxy. This is needed
+/// if the server could not be reached, or if it ended the connection without a response. Returns
+/// `None` if the client should get an error response instead of a reset.
 ///
 /// If the request reached no server, this function also closes the connection, so that the client
 /// resolves the server's name again.

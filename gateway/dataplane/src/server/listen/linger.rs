@@ -25,8 +25,8 @@ use crate::socket::{Io, Polled, read_from_memory};
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const HOP_LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A stream whose shutdown reads and discards input until the client closes the connection or a
-/// timeout expires.
+/// A stream that reads and discards input during its shutdown. It stops when the client closes the
+/// connection or a timeout expires.
 pub(super) struct DrainOnCloseStream {
     io: Pin<Box<dyn Io>>,
     /// The bytes that were read to detect the protocol. The next reads return them again.

@@ -71,8 +71,8 @@ pub struct Serving {
 struct SocketKey {
     bind: SocketAddr,
     udp: bool,
-    /// The socket's name, which is set only for port 0. It distinguishes the sockets whose port the
-    /// kernel chooses.
+    /// The socket's name, which is set only for port 0. The kernel chooses the port of such
+    /// sockets, so the name distinguishes them.
     name: Option<String>,
 }
 

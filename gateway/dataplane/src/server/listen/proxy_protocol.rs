@@ -12,7 +12,7 @@ const MIN_BYTES: usize = "PROXY UNKNOWN\r\n".len();
 const MAX_TEXT_BYTES: usize = 107;
 
 /// Reads the PROXY protocol header, and no byte after it. Returns the client's address and the
-/// destination to which the client connected. Returns `None` if the proxy opened the connection for
+/// destination that the client connected to. Returns `None` if the proxy opened the connection for
 /// itself, for example for a health check.
 pub(super) async fn read_proxy_header(
     stream: &mut TcpStream,

@@ -8,8 +8,8 @@
 //! mask inside a body would therefore move the end of the body, and the last bytes would be read as
 //! another request. To avoid this, the scanner follows content lengths and chunk sizes.
 //!
-//! All further bytes pass unchanged as soon as the scanner is unsure of its position, or after a
-//! request to upgrade to a protocol that does not carry HTTP.
+//! In two cases, all further bytes pass unchanged. The first is that the scanner is unsure of its
+//! position. The second is a request to upgrade to a protocol that does not carry HTTP.
 
 use crate::message::MAX_HEAD_BYTES;
 use crate::message::headers::protocol_carries_http;
@@ -38,9 +38,9 @@ enum LineKind {
 }
 
 impl RequestLineScanner {
-    /// Scans the next bytes of the stream for request lines with bytes that hyper would reject.
-    /// Returns a copy of `input` in which placeholder characters replace these bytes, or `None` if
-    /// there are no such bytes.
+    /// Scans the next bytes of the stream. Looks in request lines for bytes that hyper would
+    /// reject. Returns a copy of `input` with placeholder characters instead of these bytes, or
+    /// `None` if there are no such bytes.
     pub(super) fn escape_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;

@@ -20,7 +20,7 @@ pub(crate) enum ConnectionConfig {
 }
 
 impl ConnectionConfig {
-    /// Returns the number of the port to which the client connected.
+    /// Returns the port number that the client connected to.
     pub(crate) fn port_number(&self, peer: &Peer) -> u16 {
         match self {
             Self::Port(port) => port.number,

@@ -27,8 +27,8 @@ const MAX_DATAGRAM: usize = 65_535;
 /// their source addresses can be forged, so they must leave room for TCP connections.
 const MAX_FLOWS: usize = 4096;
 
-/// The address to which one client's UDP datagrams are forwarded. The second value identifies the
-/// check, if there is one, that allowed the route to reach this address.
+/// The address that receives one client's UDP datagrams. If a check allowed the route to reach this
+/// address, the second value identifies that check.
 type FlowTarget = (Address, Option<u128>);
 
 pub(super) async fn serve_udp_socket(

@@ -32,8 +32,8 @@ pub struct Compiler {
     pub notes: Vec<Note>,
 }
 
-/// A note for the user, which reports that Skiff cannot apply one of the nginx directives in an
-/// Ingress's annotations.
+/// A note for the user. It reports an nginx directive in an Ingress's annotations that Skiff cannot
+/// apply.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Note {
@@ -298,9 +298,9 @@ impl Compiler {
         Ok(expression)
     }
 
-    /// Parses a template. Besides the usual variables, it may use those that the Ingress's nginx
-    /// snippets set, and nginx's built-in variables that describe the request. These additional
-    /// variables have values only if the template's route has a snippet.
+    /// Parses a template. Besides the usual variables, the template may use two more kinds:
+    /// variables that the Ingress's nginx snippets set, and nginx's built-in variables about the
+    /// request. These additional variables have values only if the template's route has a snippet.
     pub fn template(&self, text: &str) -> Result<Template, String> {
         Ok(Template::parse_with_variables(text, &|name| self.is_known_during_routing(name))?)
     }
@@ -323,7 +323,7 @@ impl Compiler {
         Ok(Text::parse_with_variables(&text.replace(['\r', '\n'], " "), &is_known)?)
     }
 
-    /// Parses the value to which an nginx directive sets a request header. If the value is invalid,
+    /// Parses the new value of a request header in an nginx directive. If the value is invalid,
     /// reports this and returns an empty value, which removes the header. Ignoring the directive
     /// would be unsafe, because the backend trusts this header and would receive the client's own
     /// value.

@@ -10,8 +10,7 @@ use super::text::is_set_after_routing;
 use super::{CapturingRegex, Compiler, Context, Text};
 use crate::table::{ConfigResult, invalid, parse_range};
 
-/// The response statuses to which `expires` applies, and to which `add_header` applies without
-/// `always`.
+/// `expires` applies to responses with these statuses. So does `add_header` without `always`.
 const ADD_HEADER_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
 /// The settings of one nginx `server`, `location` or `if` block, such as `allow` lists and header
@@ -67,9 +66,9 @@ pub(crate) enum HeaderAction {
     /// may end with the wildcard `*`.
     Set,
     Append,
-    /// Appends a value to the header, like nginx's `add_header`. As in nginx, the value is not
-    /// appended if the request also reaches a more deeply nested configuration block that has its
-    /// own `add_header` directives.
+    /// Appends a value to the header, like nginx's `add_header`. The request may also reach a more
+    /// deeply nested block with its own `add_header` directives. In that case, the value is not
+    /// appended, as in nginx.
     Add,
     /// Sets `Expires` and `Cache-Control`, so that the response may be cached for this many
     /// seconds.

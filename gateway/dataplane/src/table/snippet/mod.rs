@@ -35,8 +35,8 @@ pub struct Snippet {
     pub(crate) locations: Vec<(LocationMatch, Snippet)>,
 }
 
-/// The block of nginx's configuration in which a snippet is placed. The variants are ordered from
-/// the outermost block to the innermost.
+/// The block of nginx's configuration that contains a snippet. The variants are ordered from the
+/// outermost block to the innermost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Context {
@@ -49,7 +49,7 @@ pub enum Context {
 }
 
 /// An nginx directive that runs while a request is routed, such as `set`, `if`, `rewrite` or
-/// `return`. These directives run in the order in which they appear in the configuration.
+/// `return`. These directives run in their written order.
 pub(crate) enum RoutingStep {
     Set(String, Text),
     If {
@@ -64,8 +64,8 @@ pub(crate) enum RoutingStep {
     /// Responds with this status, unless a `rewrite` directive has changed the path. This is the
     /// last step of an nginx `location` block that does not forward its requests to a backend.
     DeadEnd(StatusCode),
-    /// Rejects requests with status 503. The compiler inserts this in place of nginx configuration
-    /// that Skiff does not support, and that might restrict access. The string is the reason.
+    /// Rejects requests with status 503. The compiler inserts this step in place of unsupported
+    /// nginx configuration that might restrict access. The string is the reason.
     FailClosed(String),
 }
 

@@ -3,8 +3,9 @@
 use crate::table::template::{self, TemplateVariable};
 use crate::table::{ConfigResult, Pattern, Template};
 
-/// The built-in variables that nginx configuration in an Ingress annotation can use, in addition to
-/// the variables of a `Template`. `request::variables` provides their values.
+/// Additional built-in variables for the nginx configuration in an Ingress annotation. That
+/// configuration can also use the variables of a `Template`. `request::variables` provides the
+/// values.
 const NGINX_VARIABLES: &str = "connection_upgrade content_length content_type document_uri https ingress_name \
     literal_dollar msec namespace pass_port pass_server_port proxy_add_x_forwarded_for \
     proxy_host proxy_protocol_addr realip_remote_addr \

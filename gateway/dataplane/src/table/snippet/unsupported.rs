@@ -56,8 +56,8 @@ impl Directive {
         }
     }
 
-    /// Returns whether the directive can be ignored without a warning, because it only tunes nginx,
-    /// or requests something that the gateway does anyway.
+    /// Returns whether the directive can be ignored without a warning. Such a directive only tunes
+    /// nginx, or requests something that the gateway does anyway.
     pub(super) fn can_be_ignored_silently(&self) -> bool {
         match self.words()[..] {
             ["proxy_pass" | "grpc_pass", url] => url.ends_with("://upstream_balancer"),
@@ -75,8 +75,8 @@ impl Directive {
         }
     }
 
-    /// Returns whether one of the words of this nginx directive is the name of a directive that can
-    /// restrict access, such as `deny`. This can happen if the user forgot a semicolon, because the
+    /// Returns whether this nginx directive contains the name of an access directive, such as
+    /// `deny`, as one of its words. This can happen if the user forgot a semicolon, because the
     /// next directive is then parsed as arguments of this one.
     fn contains_access_directive_name(&self) -> bool {
         let access_directives =

@@ -113,9 +113,9 @@ impl ClientTls {
         let no_roots = skiff_http::Trust::bundle(Vec::new());
         let mut config = skiff_http::client_config(no_roots, identity, &[]);
         config.dangerous().set_certificate_verifier(Arc::new(WithP521(trust)));
-        // Session resumption is turned off for three reasons. Connections are pooled anyway, a
-        // session cache for each route would cost memory, and a resumed session would keep using
-        // the certificates from before a renewal.
+        // Session resumption is turned off for three reasons. First, connections are pooled anyway.
+        // Second, a session cache for each route would cost memory. Third, a resumed session would
+        // keep using the certificates from before a renewal.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(Self { server_name, config, fingerprint }))
     }

@@ -1,5 +1,5 @@
-//! Records for which hosts the TLS handshake must request a client certificate, because one of the
-//! host's routes checks client certificates.
+//! Records which hosts need a client certificate request in the TLS handshake. A host needs it if
+//! one of its routes checks client certificates.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,9 +24,9 @@ impl ClientAuthoritiesByHost {
                 }
             }
         }
-        // If a wildcard host requests client certificates, add every other host with routes to the
-        // map too, if necessary with an empty list of authorities. Otherwise those hosts would use
-        // the wildcard's list, and browsers would prompt for a certificate there.
+        // If a wildcard host requests client certificates, also add every other host with routes to
+        // the map. Its list of authorities may be empty. Otherwise those hosts would use the
+        // wildcard's list, and browsers would prompt for a certificate there.
         if issuers.0.keys().any(|host| host.is_empty() || host.starts_with('.')) {
             for (host, _) in routes {
                 issuers.authorities_for_host_mut(host);

@@ -1,8 +1,8 @@
 //! Mutual TLS between members of the mesh.
 //!
-//! Both ends of a connection are Skiff, so only one TLS version and one cipher suite are needed,
-//! and there are no intermediate certificate authorities. Sessions are not resumed, because a
-//! resumed session could outlive its certificates.
+//! Both ends of a connection are Skiff. So one TLS version and one cipher suite are enough, and
+//! there are no intermediate certificate authorities. Sessions are not resumed, because a resumed
+//! session could outlive its certificates.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
@@ -42,7 +42,7 @@ pub struct MeshIdentity {
     keys: Arc<CurrentCredentials>,
     client: ClientConfig,
     server: Arc<ServerConfig>,
-    /// Computes `ClientTls::fingerprint`, the hash by which the connection pool tells TLS settings
+    /// Computes `ClientTls::fingerprint`. The connection pool uses this hash to tell TLS settings
     /// apart. Each `MeshIdentity` has its own random hash key, so that clients with different
     /// SPIFFE ids never share a pooled connection.
     hasher: RandomState,

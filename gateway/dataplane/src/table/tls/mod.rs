@@ -111,7 +111,7 @@ fn dns_name_matches(name: &str, host: &str) -> bool {
 }
 
 /// Parses the certificates in a PEM text, and fails if there are none. If rustls' parser rejects
-/// the text, it is parsed again by Go's rules, because Secrets may rely on either.
+/// the text, the text is parsed again by Go's rules. A Secret may rely on either set of rules.
 fn parse_pem_certificates(pem: &[u8]) -> ConfigResult<Vec<CertificateDer<'static>>> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let certificates = parsed.unwrap_or_else(|_| read_certificates(pem));

@@ -16,7 +16,7 @@ use super::nistp521::WithP521;
 use super::{Authorities, CRYPTO_PROVIDER, Certificate, Identity, parse_root_store};
 use crate::table::{ConfigResult, host_patterns};
 
-/// The settings with which a listener terminates TLS.
+/// A listener's settings for terminating TLS.
 pub struct ServerTls {
     /// The configuration for HTTP routes. It offers HTTP/2 and HTTP/1 through ALPN.
     pub http: Arc<ServerConfig>,
@@ -26,7 +26,7 @@ pub struct ServerTls {
     pub validation: Option<ClientValidation>,
 }
 
-/// The settings with which a listener validates client certificates.
+/// A listener's settings for validating client certificates.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientValidation {
     /// The trusted CA certificates in PEM format.

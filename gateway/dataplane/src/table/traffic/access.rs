@@ -24,8 +24,8 @@ pub struct Access {
     pub client_certificate: Option<ClientCertificate>,
     /// Authentication by an external HTTP service.
     pub external: Option<Box<Subrequest>>,
-    /// If this is set, one successful check is enough: the client has one of these addresses, or
-    /// sends the correct password, or is accepted by the external service.
+    /// If this is set, one successful check is enough. The client must have one of these addresses,
+    /// send the correct password, or be accepted by the external service.
     pub satisfy_any: Option<Addresses>,
     /// The mutual TLS mode of a pod's port in the mesh. If several policies set a mode, the first
     /// policy decides.
@@ -62,7 +62,7 @@ pub struct ClientCertificate {
     /// The pattern that the certificate's subject must match. Clients with another subject get
     /// status 403.
     pub subject: Option<Box<Pattern>>,
-    /// The URL to which a client is redirected if its certificate is missing or invalid.
+    /// A client is redirected to this URL if its certificate is missing or invalid.
     pub error_page: Option<Template>,
     /// Whether the whole client certificate is sent to the backend in a header.
     pub is_forwarded: bool,
@@ -114,7 +114,7 @@ pub struct AuthCache {
     pub(crate) lifetimes: Vec<(Option<StatusCode>, Duration)>,
 }
 
-/// The URL and the server from which a JWT key set is downloaded.
+/// The URL and the server for downloading a JWT key set.
 #[derive(Clone)]
 pub(crate) struct JwksSource {
     pub(crate) url: String,
@@ -138,8 +138,8 @@ impl Traffic {
 }
 
 impl Route {
-    /// Returns whether the route's external authentication needs the values of nginx variables,
-    /// either for the key of its response cache or for the headers that it sends.
+    /// Returns whether the route's external authentication needs the values of nginx variables. It
+    /// may need them for the key of its response cache, or for the headers that it sends.
     pub(crate) fn auth_needs_snippet_variables(&self) -> bool {
         let settings = self.policies.iter().flat_map(|policy| &policy.traffic);
         settings.flat_map(|traffic| &traffic.access.external).any(|external| {
@@ -172,8 +172,8 @@ impl Subrequest {
 }
 
 impl AuthCache {
-    /// Creates cache settings. A response is cached for the first entry in `lifetimes` whose status
-    /// is the response's status or `None`.
+    /// Creates cache settings. A response gets the lifetime of the first matching entry in
+    /// `lifetimes`. An entry matches if its status is the response's status or `None`.
     pub fn new(key: Text, lifetimes: Vec<(Option<StatusCode>, Duration)>) -> Self {
         // A cache key contains the values of the variables in `key`. Remove duplicate variables, so
         // that repeating a variable cannot make the cache keys very large.
@@ -183,9 +183,8 @@ impl AuthCache {
         Self { id: rand::random(), key_variables: names.collect(), lifetimes }
     }
 
-    /// Gives this `AuthCache` a new id. The id is part of each cache key, so a clone would
-    /// otherwise get the cached authentication responses of the `AuthCache` from which it was
-    /// cloned.
+    /// Gives this `AuthCache` a new id. The id is part of each cache key. Without a new id, a clone
+    /// would get the cached authentication responses of the original `AuthCache`.
     pub fn separate(&mut self) {
         self.id = rand::random();
     }

@@ -49,9 +49,9 @@ enum XmlTemplateChild {
 
 /// Provides the values of variables while a body template is rendered.
 struct RenderContext<'a> {
-    /// The JSON values in which variables such as `${body.items}` are looked up, each with its path
-    /// in the body. The first value is the whole body. While an XML element is being repeated for
-    /// each item of a list, the current item is added here.
+    /// The JSON values for looking up variables such as `${body.items}`. Each value is paired with
+    /// its path in the body. The first value is the whole body. While an XML element is being
+    /// repeated for each item of a list, the current item is added here.
     scopes: Vec<(&'a str, &'a Value)>,
     others: &'a dyn Fn(&TemplateVariable) -> Value,
     /// The number of bytes that the values of variables may still add to the rendered body. If

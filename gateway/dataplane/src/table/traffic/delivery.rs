@@ -23,15 +23,15 @@ pub struct Delivery {
     /// Limits retries to this percentage of a backend's requests. A reserve of ten retries is
     /// allowed in addition.
     pub retry_budget_percent: Option<u32>,
-    /// Whether a request's whole body is buffered before the request is sent. If this is `None`,
-    /// Ingresses buffer a body of unknown length as long as it arrives quickly, and other routes
-    /// stream the body.
+    /// Whether a request's whole body is buffered before the request is sent. If this is `None`, an
+    /// Ingress buffers a body of unknown length as long as it arrives quickly. Other routes stream
+    /// the body.
     pub buffers_requests: Option<bool>,
-    /// The longest time for which a backend may accept no data of a request's body. The default is
-    /// the route's `idle` timeout.
+    /// The timeout for sending the request body. It expires if the backend accepts no data for this
+    /// long. The default is the route's `idle` timeout.
     pub send_timeout: Option<Duration>,
-    /// Creates the sockets for connections to the backend, and so decides from which network
-    /// namespace and with which TLS identity the proxy connects.
+    /// Creates the sockets for connections to the backend. So it chooses the network namespace and
+    /// the TLS identity of these connections.
     pub dialler: Option<Dialler>,
     /// The timeout for the whole request. It applies only if the route has no request timeout.
     pub timeout: Option<Duration>,
@@ -43,8 +43,8 @@ pub struct Delivery {
     /// Whether `-shadow` is appended to the host of mirrored requests, as Envoy does. This field
     /// has an effect only in a route's policies.
     pub shadows_host: bool,
-    /// Whether the clients are pods of the mesh. If so, each pod has its own circuit breaker,
-    /// responses are not cached, retries have a budget by default, and gRPC status codes are
+    /// Whether the clients are pods of the mesh. If so, each pod has its own circuit breaker, and
+    /// responses are not cached. Also, retries have a budget by default, and gRPC status codes are
     /// treated like HTTP statuses.
     pub serves_pods: bool,
 }
@@ -69,7 +69,7 @@ pub struct ConnectionPool {
 pub enum Balance {
     /// Chooses each endpoint in turn.
     RoundRobin,
-    /// Chooses the endpoint to which this gateway has the fewest open requests.
+    /// Chooses the endpoint with the fewest open requests from this gateway.
     LeastRequest,
     /// Chooses an endpoint at random.
     Random,
@@ -88,8 +88,8 @@ pub enum Balance {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ejection {
-    /// The number of errors, timeouts and 5xx responses in a row after which an endpoint is
-    /// ejected. The default is 5.
+    /// An endpoint is ejected after this many failures in a row. Errors, timeouts and 5xx responses
+    /// count as failures. The default is 5.
     pub consecutive_failures: u32,
     /// How long an endpoint stays ejected. The default is 30 seconds.
     pub duration: Duration,
@@ -101,8 +101,8 @@ pub struct Ejection {
     pub only_gateway_errors: bool,
 }
 
-/// The conditions under which a request is sent to the next endpoint, as in nginx's
-/// `proxy_next_upstream`. In the default value, no condition is turned on.
+/// The conditions for sending a request to the next endpoint, as in nginx's `proxy_next_upstream`.
+/// In the default value, no condition is turned on.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Failover {

@@ -14,7 +14,7 @@ use crate::table::{Route, Upstream};
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Edits {
-    /// The nginx snippets, in the order in which they apply.
+    /// The nginx snippets. They apply in this order.
     pub snippets: Vec<Arc<Snippet>>,
     /// The value of the `Strict-Transport-Security` header, which is added to responses over HTTPS.
     pub hsts: Option<HeaderValue>,
@@ -44,7 +44,7 @@ pub struct Edits {
 pub struct Mirror {
     /// The server that receives a copy of each request.
     pub upstream: Upstream,
-    /// The path and the query of the URL to which a copy of each request is sent.
+    /// The path and the query of the URL that receives a copy of each request.
     pub target: Text,
     /// The value of the `Host` header in each mirrored request.
     pub host: Text,

@@ -47,8 +47,8 @@ pub struct Traffic {
     pub edits: Edits,
     /// The settings for sending requests to a backend, such as load balancing and timeouts.
     pub delivery: Delivery,
-    /// A digest of the TrafficPolicy's spec without `targetRefs`, and of the data in the Secrets
-    /// and ConfigMaps that the spec refers to.
+    /// A digest of two things: the TrafficPolicy's spec without `targetRefs`, and the data of the
+    /// Secrets and ConfigMaps that the spec refers to.
     pub(crate) digest: u128,
     pub(crate) api_keys: Option<ApiKeyAuthSettings>,
     pub(crate) jwt: Option<JwtSettings>,

@@ -103,9 +103,10 @@ impl FixedResponse {
             keeps_literal_dollar_amounts: true,
             ..MessageTransform::parse_header_and_body_templates(spec, false)?
         };
-        // `body` was parsed as a JSON template above. If it is a string, such as an HTML page, that
-        // would send the string in quotes and escape its variables for JSON. So parse it as a text
-        // template instead, unless the response is JSON and the string is just one variable.
+        // `body` was parsed as a JSON template above. But it may be a string, such as an HTML page.
+        // A JSON template would send the string in quotes and escape its variables for JSON. So
+        // parse it as a text template instead, unless the response is JSON and the string is just
+        // one variable.
         if let Some(page) = spec["body"].as_str() {
             let declared = declared_content_type(spec);
             let is_json = declared.is_empty() || declared.contains("json");

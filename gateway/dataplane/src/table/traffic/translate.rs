@@ -27,8 +27,8 @@ use crate::table::{
     Template, Upstream, Within as _, invalid, parse_range,
 };
 
-/// A function that takes the kind (`Secret` or `ConfigMap`) and the name of an object in the
-/// policy's namespace, and returns the object's decoded data.
+/// A function that returns the decoded data of an object in the policy's namespace. It takes the
+/// object's kind (`Secret` or `ConfigMap`) and name.
 pub type Read<'a> = &'a dyn Fn(&str, &str) -> Option<BTreeMap<String, Vec<u8>>>;
 
 /// Translates the spec of a TrafficPolicy. If the spec has mistakes, the field `invalid` of the

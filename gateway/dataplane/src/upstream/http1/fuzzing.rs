@@ -1,5 +1,5 @@
 //! A fuzz target for the HTTP/1 client. It feeds arbitrary responses to the client, both whole and
-//! in pieces, and compares the results with each other and with the result of hyper's client.
+//! in pieces. It compares the results with each other and with the result of hyper's client.
 
 use http::{HeaderMap, Method, Request};
 use tokio_util::io::StreamReader;
@@ -26,8 +26,8 @@ struct ParsedResponse {
 }
 
 /// Parses a backend's response, and returns whether the client accepts it. The first byte of `data`
-/// selects GET or HEAD. The next four bytes are the sizes of the pieces in which the response
-/// arrives. The rest is the response.
+/// selects GET or HEAD. The response arrives in pieces, and the next four bytes are the sizes of
+/// these pieces. The rest is the response.
 ///
 /// Panics if the result depends on the pieces, or if hyper reads a different status or body.
 pub fn response(data: &[u8]) -> bool {

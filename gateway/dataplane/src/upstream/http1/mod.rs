@@ -95,7 +95,7 @@ pub(crate) struct UpgradedConnection(Arc<Mutex<Option<Box<Connection>>>>);
 
 /// The body of a response that is still being received from the backend.
 struct ResponseBody {
-    /// The connection from which the body is read, or `None` after the body has ended.
+    /// The connection that delivers the body, or `None` after the body has ended.
     connection: Option<Box<Connection>>,
     decoder: BodyDecoder,
     /// A flag that is set if sending the request's body fails. It exists only if the response began
@@ -169,7 +169,7 @@ impl Connection {
         })
     }
 
-    /// Returns whether an idle connection is still usable, which means that the backend has neither
+    /// Returns whether an idle connection is still usable. It is usable if the backend has neither
     /// closed it nor sent data on it. If the backend does either later, the task of `cx` is woken.
     pub(super) fn is_idle_and_open(&mut self, cx: &mut Context<'_>) -> bool {
         // Ignore Tokio's cooperative scheduling budget. If the task has used up that budget, every

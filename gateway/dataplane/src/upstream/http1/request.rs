@@ -8,8 +8,8 @@ use crate::message;
 use crate::message::http1::{Framing, MAX_FIELDS, OriginalHeaderLayout, write_field};
 
 /// Writes the request line and the headers, and returns the framing that they declare. Nothing
-/// needs escaping, because the types of the `http` crate allow no line break anywhere, and no space
-/// in the parts of the request line.
+/// needs escaping. The types of the `http` crate allow no line break anywhere, and no space in the
+/// parts of the request line.
 pub(super) fn write_backend_request_head(
     output: &mut Vec<u8>,
     head: &Parts,

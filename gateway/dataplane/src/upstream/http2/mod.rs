@@ -1,9 +1,9 @@
 //! The HTTP/2 client for backends. Many requests share one connection.
 //!
-//! No request has to wait for another request. A connection accepts no new request while it is at
-//! the backend's stream limit, while an upload is stuck in flow control, or while a ping has no
-//! reply. The pool then opens another connection. The streams that are already open continue, each
-//! with its own timeouts.
+//! No request has to wait for another request. A connection accepts no new request in three
+//! situations: it is at the backend's stream limit, an upload is stuck in flow control, or a ping
+//! has no reply. The pool then opens another connection. The streams that are already open
+//! continue, each with its own timeouts.
 
 mod stream;
 
@@ -36,8 +36,8 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// together, so that a slow client cannot block other clients.
 const CONNECTION_WINDOW_BYTES: u32 = 2 * MAX_STREAMS as u32 * STREAM_WINDOW_BYTES;
 const MAX_FRAME_BYTES: u32 = 128 << 10;
-/// The gateway pings a backend if, after a request, the backend sends no response on the connection
-/// for this long.
+/// The delay before a ping. After a request, the gateway pings the backend if no response arrives
+/// on the connection for this long.
 const PING_DELAY: Duration = Duration::from_secs(5);
 /// The minimum time between two pings, unless a response arrives in between. gRPC servers close a
 /// connection if they receive such pings less than five minutes apart.
@@ -137,8 +137,8 @@ impl Connection {
 }
 
 /// Runs an HTTP/2 connection to a backend until it closes. `tie` is set if the connection is
-/// reserved for one client. In that case, the client's connection is closed too when the backend
-/// closes this connection or sends a GOAWAY frame.
+/// reserved for one client. When the backend closes such a connection or sends a GOAWAY frame, the
+/// client's connection is closed too.
 async fn run_connection(
     connection: h2::client::Connection<Box<dyn Io>>,
     tie: Option<(CancellationToken, SendRequest<Bytes>)>,

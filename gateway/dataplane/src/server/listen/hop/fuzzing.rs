@@ -1,5 +1,5 @@
-//! Fuzzes the mesh proxy's HTTP/1 parser. The parser must find the same requests however the input
-//! is split into reads, and it must agree with hyper's parser.
+//! Fuzzes the mesh proxy's HTTP/1 parser. The requests that the parser finds must not depend on how
+//! the input is split into reads. The parser must also agree with hyper's parser.
 
 use std::cell::RefCell;
 use std::io;
@@ -26,7 +26,7 @@ pub const HOP_SAMPLES: [&str; 4] = [
     "GET / HTTP/1.1\r\n\r\nGET http://a/#b HTTP/1.1\r\n\r\nCONNECT a:1 HTTP/1.1\r\n\r\nrest",
 ];
 
-/// A parsed request, in the form in which the mesh proxy would forward it.
+/// A parsed request, as the mesh proxy would forward it.
 #[derive(Debug, PartialEq)]
 struct ParsedRequest {
     method: Method,
@@ -36,11 +36,12 @@ struct ParsedRequest {
     trailers: HeaderMap,
 }
 
-/// Fuzzes the mesh proxy's HTTP/1 parser: parses the bytes of a client's connection, and returns
-/// the number of requests in them. (A *hop* is the mesh proxy on one side of a connection.)
+/// Fuzzes the HTTP/1 parser of a *hop*, which is the mesh proxy on one side of a connection. Parses
+/// the bytes of a client's connection, and returns the number of requests in them.
 ///
-/// The first byte of `data` selects whether access rules must see every request. The next four
-/// bytes are the sizes of the pieces in which the input arrives. The remaining bytes are the input.
+/// The first byte of `data` selects whether access rules must see every request. The input arrives
+/// in pieces, and the next four bytes are the sizes of these pieces. The remaining bytes are the
+/// input.
 ///
 /// Panics if the result depends on the sizes of the pieces, or if hyper finds different requests.
 pub fn hop(data: &[u8]) -> usize {

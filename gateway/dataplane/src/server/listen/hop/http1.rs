@@ -218,8 +218,8 @@ impl Http1Server<'_> {
         })
     }
 
-    /// Returns `true` if the server has sent bytes that the mesh proxy cannot parse, and the routes
-    /// and access rules allow the proxy to relay these bytes unparsed.
+    /// Returns `true` if the mesh proxy may relay bytes from the server that it cannot parse. The
+    /// server must have sent such bytes, and the routes and access rules must allow relaying them.
     fn may_relay_unparsed_bytes(&self) -> bool {
         let Self { connection, session, .. } = self;
         session.origin.has_unread_server_bytes()
@@ -252,8 +252,8 @@ impl Http1Server<'_> {
         if loss == Some(NoResponseReason::Unreadable) && self.may_relay_unparsed_bytes() {
             return Ok(NextConnectionStep::Opaque);
         }
-        // Keep the idle connection to the server only if it is reserved for this one client, and
-        // the server has sent no unexpected bytes on it.
+        // Keep the idle connection to the server only under two conditions: it is reserved for this
+        // one client, and the server has sent no unexpected bytes on it.
         origin.dedicated_connection.lock().take_if(|upstream| {
             !origin.has_own_server_connection(false) || !upstream.early.is_empty()
         });
@@ -325,8 +325,8 @@ impl Http1Server<'_> {
                 sent = poll_fn(|cx| self.encoder.poll_send_buffered(cx, &mut self.writer)) => sent?,
             }
             // The client must notice that the body is truncated. A normal close is enough if the
-            // body has a length or is chunked. Otherwise, or if the server sent a reset, reset the
-            // connection.
+            // body has a length or is chunked. For any other body, reset the connection. Also reset
+            // it if the server sent a reset.
             let may_close_normally = is_framed && !origin.is_server_reset.load(Relaxed);
             return if may_close_normally {
                 Ok(NextConnectionStep::Close)

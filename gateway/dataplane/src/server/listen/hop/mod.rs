@@ -79,8 +79,8 @@ pub trait Hop: Send + Sync {
     }
 
     /// Returns the routes and access rules for a connection, or the reason why the connection is
-    /// rejected. If the connection is already open, an error means that the local pod, whose
-    /// traffic the proxy handles, has terminated.
+    /// rejected. If the connection is already open, an error means that the local pod has
+    /// terminated. The local pod is the pod whose traffic the proxy handles.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String>;
 
     /// Returns whether the client of an outbound connection connected directly to one server,
@@ -89,9 +89,8 @@ pub trait Hop: Send + Sync {
         false
     }
 
-    /// Returns the [`Dialler`], which creates the sockets for the connections from the proxy to
-    /// this client's servers. If the client's connection is inbound (to the local pod), no other
-    /// client connection uses the same `Dialler`.
+    /// Returns the [`Dialler`] that creates the sockets from the proxy to this client's servers. An
+    /// inbound connection to the local pod shares its `Dialler` with no other client connection.
     fn dialler(&self, peer: &Peer) -> Dialler;
 
     /// Returns the TLS configuration for an inbound handshake. The configuration must verify the
@@ -106,15 +105,15 @@ pub trait Hop: Send + Sync {
         None
     }
 
-    /// Returns the [`Observer`] that records metrics about the proxied traffic, if there is one. If
-    /// so, the gateway's own metrics for each route are not recorded.
+    /// Returns the [`Observer`] that records metrics about the proxied traffic, if there is one.
+    /// With an observer, the gateway's own metrics for each route are not recorded.
     fn observer(&self) -> Option<&dyn Observer> {
         None
     }
 }
 
-/// The settings of one socket on which the mesh proxy accepts a pod's inbound or outbound
-/// connections.
+/// The settings of one listening socket of the mesh proxy. The socket accepts a pod's inbound or
+/// outbound connections.
 #[derive(Clone)]
 pub(crate) struct MeshProxyListener {
     pub(crate) side: Side,
@@ -129,7 +128,7 @@ pub(super) async fn serve_redirected_connection(
     mut connection: Connection,
     stream: TcpStream,
 ) -> io::Result<()> {
-    // Find the address to which the client connected, and the routes and access rules for that
+    // Find the address that the client connected to. Then find the routes and access rules for that
     // address.
     Arc::make_mut(&mut connection.peer).destination = Some(original_destination(&stream)?);
     let reset = TcpResetFlag::default();
@@ -203,8 +202,8 @@ async fn detect_protocol_and_serve(
                 drop(upstream);
                 Box::pin(connect_and_serve_http2(&Arc::new(connection), session, client)).await;
             }
-            // Handle all other connections as raw TCP. This includes HTTP clients that the access
-            // rules do not admit, which `relay_opaque_stream` then rejects.
+            // Handle all other connections as raw TCP. This includes the HTTP clients that the
+            // access rules do not admit. `relay_opaque_stream` then rejects these clients.
             _ => {
                 Box::pin(stream::relay_opaque_stream(
                     &Arc::new(connection),
@@ -249,8 +248,8 @@ async fn connect_and_serve_http2(
     .await;
 }
 
-/// Completes a mutual TLS handshake, and records the client's identity. This is the only way in
-/// which a client gets an identity.
+/// Completes a mutual TLS handshake, and records the client's identity. A client gets an identity
+/// only in this way.
 async fn accept_mtls(
     connection: &mut Connection,
     session: &MeshClientSession,
@@ -272,7 +271,7 @@ async fn accept_mtls(
     Ok(Box::new(stream))
 }
 
-/// Returns the address to which the client connected before netfilter redirected the connection.
+/// Returns the address that the client connected to before netfilter redirected the connection.
 fn original_destination(stream: &TcpStream) -> io::Result<SocketAddr> {
     use rustix::net::sockopt::{ip_original_dst, ipv6_original_dst};
     let local = stream.local_addr()?;

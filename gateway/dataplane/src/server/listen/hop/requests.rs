@@ -55,8 +55,8 @@ type BodyPiece = (Option<Frame<Bytes>>, BodyDecoder);
 /// meaning.
 pub(super) struct UnparsableRequest;
 
-/// The body of a request that is still arriving. It consists of the decoder's latest state, and the
-/// channel on which `finish_upload` delivers the frames.
+/// The body of a request that is still arriving. It consists of the decoder's latest state and a
+/// channel. `finish_upload` delivers the frames through this channel.
 struct StreamingBody(BodyDecoder, mpsc::Receiver<BodyPiece>);
 
 impl RequestReader {
@@ -193,7 +193,7 @@ pub(super) fn reset_server_after_client_error(error: &io::Error, origin: &Proxie
 }
 
 /// Converts httparse's result into a request head and a decoder for the body. Returns `None` for an
-/// unsupported request. This includes any request for which servers could disagree about where the
+/// unsupported request. A request is also unsupported if servers could disagree about where its
 /// body ends (RFC 9112, section 6.3).
 fn to_request_head_and_body_decoder(
     raw: &[u8],

@@ -1,5 +1,5 @@
-//! The state of one client connection in the mesh proxy, and all reasons for which the proxy closes
-//! such a connection.
+//! The state of one client connection in the mesh proxy. This module also contains all reasons why
+//! the proxy closes such a connection.
 //!
 //! | Event | Effect on the client's connection |
 //! |---|---|
@@ -47,8 +47,7 @@ pub(crate) struct MeshClientSession {
     pub(super) side: Side,
     /// The switch that makes the client's socket close with a TCP reset.
     pub(super) reset: TcpResetFlag,
-    /// Whether the Service to which this client connected has no pod left that could serve the
-    /// client's next request.
+    /// Whether the client's Service has run out of pods that could serve the client's next request.
     pub(super) lacks_endpoints: AtomicBool,
     cached: Mutex<CachedDestination>,
     in_flight: Mutex<Vec<Weak<InFlightTraffic>>>,
@@ -157,8 +156,8 @@ impl MeshClientSession {
         let request = request.map(tokio::sync::Mutex::new);
         let entry = Arc::new(InFlightTraffic { connection: connection.clone(), request, abort });
         let mut entries = self.in_flight.lock();
-        // Remove finished requests and streams from the `in_flight` list, but only when the list is
-        // full and would otherwise have to grow.
+        // Remove finished requests and streams from the `in_flight` list. Do this only when the
+        // list is full and would otherwise have to grow.
         if entries.len() == entries.capacity() {
             entries.retain(|entry| entry.strong_count() > 0);
         }
@@ -245,7 +244,7 @@ impl MeshClientSession {
     }
 
     /// Checks all open requests and streams against the newest access rules. Returns `true` if one
-    /// of them is rejected and can be stopped only by resetting the whole connection.
+    /// of them is rejected, and only a reset of the whole connection can stop it.
     async fn reauthorize_all(&self) -> bool {
         let verdicts = futures::stream::iter(self.unfinished_requests_and_streams())
             .map(|entry| self.reauthorize(entry));

@@ -3,8 +3,8 @@
 //!
 //! A silent client may be waiting for the server to send first, as with MySQL. So the mesh proxy
 //! soon connects to the server. If the client then sends HTTP after all, the connection is served
-//! as HTTP, so a client cannot bypass a route or an access rule by pausing. The bytes that either
-//! side has sent are kept for the code that serves the connection.
+//! as HTTP. A client therefore cannot bypass a route or an access rule by pausing. The bytes that
+//! either side has sent are kept for the code that serves the connection.
 
 use std::io;
 use std::pin::pin;

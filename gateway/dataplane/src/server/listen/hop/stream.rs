@@ -58,8 +58,8 @@ pub(super) async fn connect_upstream(
 }
 
 impl UpstreamConnection {
-    /// Wraps a connection to a server that has already carried HTTP requests, so that the proxy can
-    /// relay its further bytes without parsing them.
+    /// Wraps a server connection that has already carried HTTP requests. The proxy can then relay
+    /// the connection's further bytes without parsing them.
     pub(super) fn from_http_connection(opened: OpenedStream, destination: &Destination) -> Self {
         Self { opened: Ok(opened), source: destination.route.source.clone(), endpoint: None }
     }

@@ -61,7 +61,7 @@ pub struct Caller<'a> {
     pub identity: Option<&'a str>,
     /// The client's IP address.
     pub address: IpAddr,
-    /// The address and port of the pod to which the client connects.
+    /// The pod's address and port that the client connects to.
     pub destination: Option<SocketAddr>,
 }
 
@@ -87,9 +87,9 @@ pub enum Denial {
     /// address.
     #[error("{0}")]
     Excluded(String),
-    /// The request's path cannot be checked safely. Servers decode and normalize paths differently,
-    /// and this path has too many possible results to check them all, or it could lead outside the
-    /// root `/`.
+    /// The request's path cannot be checked safely. Servers decode and normalize paths differently.
+    /// Either this path has too many possible results to check them all, or it could lead outside
+    /// the root `/`.
     #[error("the path is ambiguous")]
     AmbiguousPath,
 }

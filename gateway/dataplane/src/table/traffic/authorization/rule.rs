@@ -153,9 +153,13 @@ impl Rule {
         in_doubt: bool,
     ) -> bool {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.matches_call(caller, http, in_doubt)),
-            Self::Any(parts) => parts.iter().any(|part| part.matches_call(caller, http, in_doubt)),
-            Self::Not(part) => !part.matches_call(caller, http, !in_doubt),
+            Self::All(parts) => {
+                parts.iter().all(|part| part.matches_client_and_request(caller, http, in_doubt))
+            }
+            Self::Any(parts) => {
+                parts.iter().any(|part| part.matches_client_and_request(caller, http, in_doubt))
+            }
+            Self::Not(part) => !part.matches_client_and_request(caller, http, !in_doubt),
             Self::Field(field) => field.try_match_call(caller, http).unwrap_or(in_doubt),
         }
     }
@@ -173,9 +177,9 @@ impl Attribute {
 }
 
 impl Field {
-    /// Reads the property that `self.attribute` names, such as the path, from the client or its
-    /// request. Returns whether it has one of the accepted values, or `None` if the property is
-    /// unknown or ambiguous.
+    /// Reads the property `self.attribute`, such as the path, from the client or its request.
+    /// Returns whether the property has one of the accepted values. Returns `None` if the property
+    /// is unknown or ambiguous.
     fn try_match_call(
         &self,
         caller: &Caller<'_>,
@@ -227,9 +231,8 @@ impl Field {
         }))
     }
 
-    /// Checks every line of a header, because an application may read any line of a repeated
-    /// header, and may treat `_` in a name like `-`. Returns `None` if the lines give different
-    /// results.
+    /// Checks every line of a header. An application may read any line of a repeated header, and
+    /// may treat `_` in a name like `-`. Returns `None` if the lines give different results.
     fn matches_header(&self, head: &Parts, name: &HeaderName) -> Option<bool> {
         let lines = head.headers.iter().filter(|(other, _)| {
             headers::underscores_to_dashes(other.as_str())
