@@ -2,8 +2,8 @@
 //! cAdvisor's names and labels.
 //!
 //! Container metrics have the labels `container`, `pod`, `namespace`, `image`, `name` (the
-//! container's ID) and `id`. Network counters belong to the pod's sandbox, for which the label
-//! `container` is empty. Metrics of the whole machine have `id="/"`.
+//! container's ID) and `id`. Network counters belong to the pod's sandbox, which has an empty
+//! `container` label. Metrics of the whole machine have `id="/"`.
 //!
 //! Left out: metrics about sockets, and about cgroups that do not belong to a container.
 
@@ -20,7 +20,7 @@ use super::{MAX_CONCURRENT_READS, Meter, NodeUsage};
 use crate::images::garbage_collection::Disk;
 use crate::runtime::{Container, Details, Result, State, Stats, labels};
 
-/// One running container, with all the measurements from which its metrics are computed.
+/// One running container, with all the measurements that its metrics need.
 #[derive(Debug, Clone)]
 struct MeasuredContainer {
     container: Container,

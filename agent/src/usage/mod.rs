@@ -30,12 +30,12 @@ use tokio::sync::Mutex;
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, State, Stats, labels, processes};
 
-/// Minimum time between the two readings from which the CPU usage is computed.
+/// The CPU usage is computed from two readings. This is the minimum time between them.
 const MIN_WINDOW: Duration = Duration::from_secs(1);
-/// The preferred time between the two readings from which the CPU usage is computed. It is long
+/// The CPU usage is computed from two readings. This is the preferred time between them. It is long
 /// enough that autoscalers do not react to every short peak.
 const PREFERRED_WINDOW: Duration = Duration::from_secs(10);
-/// A measurement of the CPU time that is older than this is no longer used to compute the CPU
+/// The maximum age of a CPU time measurement. Older measurements are not used to compute the CPU
 /// usage.
 const MAX_READING_AGE: Duration = Duration::from_secs(60);
 /// Number of cgroups that are read at the same time.
@@ -110,8 +110,8 @@ impl Meter {
 
     async fn measure_node_and_containers(&self) -> Result<Reading> {
         let mut running = self.runtime.running(&self.container_selector).await?;
-        // Forget the CPU time of a pod only when even its sandbox has stopped, so that the total
-        // survives restarts of its containers.
+        // Keep a pod's CPU time until even its sandbox has stopped. The total then survives
+        // restarts of the pod's containers.
         self.pod_cpu.lock().retain(|uid, _| {
             running.iter().any(|container| container.label(labels::POD_UID) == uid)
         });
@@ -160,8 +160,8 @@ impl Meter {
         }))
     }
 
-    /// Returns the readings from which the CPU usage is computed: a list of earlier readings with
-    /// the preferred one first, and a new reading.
+    /// Returns the readings for computing the CPU usage: a list of earlier readings, and a new
+    /// reading. The list starts with the preferred reading.
     async fn earlier_and_current_readings(&self) -> Result<(Vec<Reading>, Reading)> {
         let mut recent = self.recent.lock().await;
         let now = Timestamp::now();
@@ -244,8 +244,7 @@ impl Reading {
     }
 }
 
-/// Selects the earlier measurements (readings) with which a new measurement is compared to compute
-/// the CPU usage.
+/// Selects the earlier readings for computing the CPU usage. A new reading is compared with them.
 ///
 /// The result begins with the main reading to compare with. This is the newest reading that is at
 /// least `PREFERRED_WINDOW` old. If no reading is that old, it is the oldest reading.

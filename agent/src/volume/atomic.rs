@@ -52,9 +52,8 @@ pub(super) fn write_atomically(dir: &Path, files: &Files, group: Option<i64>) ->
     // failed updates have left behind, so that they do not accumulate.
     remove_other_versions(dir, &old_version.clone().unwrap_or_default().to_string_lossy())?;
     if old_version.as_ref().is_some_and(|old| contains_exactly(&dir.join(old), files)) {
-        // The files are unchanged, but update the links through which the pod reaches them. An
-        // earlier update may have been interrupted after it switched to the new files, and before
-        // it updated those links.
+        // The files are unchanged, but still update the pod's links to them. An earlier update may
+        // have switched to the new files, but been interrupted before it updated the links.
         return update_top_level_symlinks(dir, files);
     }
     // Name the directory for the new files `..TIMESTAMP`, as the kubelet does. Applications rely on

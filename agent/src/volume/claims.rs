@@ -1,5 +1,5 @@
 //! Stores on disk which claim belongs to each volume of this node. A purge of the data directory
-//! shows these names to the user, and it cannot ask the API server for them.
+//! shows the claim names to the user. The purge cannot ask the API server for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,14 +11,13 @@ use tokio::sync::Notify;
 
 use super::{local, mounts, persistent, run_blocking};
 
-/// The directory of the file that maps volume names to claims. The file is kept here because every
-/// release of Skiff knows this directory, and erases it when the user purges the node's data.
+/// The directory of the file that maps volume names to claims. It was chosen because every release
+/// of Skiff knows this directory, and erases it when the user purges the node's data.
 const CLAIMS_DIR: &str = "agent/shared";
 const CLAIMS_FILE: &str = "claims.json";
 
-/// Lists the volumes that are stored in `data_dir`, and whose files would be lost if the user
-/// purged that directory. Each volume is shown as `NAMESPACE/CLAIM`, or as `pv/NAME` if its claim
-/// is unknown.
+/// Lists the volumes that are stored in `data_dir`. A purge of that directory would delete their
+/// files. Each volume is shown as `NAMESPACE/CLAIM`, or as `pv/NAME` if its claim is unknown.
 pub fn on_disk(data_dir: &Path) -> Vec<String> {
     let dir = persistent::volumes_dir(data_dir);
     let claims = read_claims_file(data_dir);

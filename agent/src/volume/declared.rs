@@ -1,13 +1,13 @@
-//! Keeps the files of an image's `VOLUME` on a claim, if the `VOLUME` is below the claim's mount
-//! point. This file finds the matching directory on the claim, and bind-mounts it.
+//! An image's `VOLUME` may be below a claim's mount point. This file keeps the files of such a
+//! `VOLUME` on the claim. It finds the matching directory on the claim, and bind-mounts it.
 //!
 //! Docker mounts an anonymous volume at each `VOLUME` path, unless the container has a mount at
-//! exactly that path. Below a claim's mount point, the anonymous volume would receive the pod's
-//! files, and it would be deleted with the container. So the container gets one more mount, which
-//! works like a `subPath` of the claim.
+//! exactly that path. Below a claim's mount point, the pod's files would go to the anonymous
+//! volume. Docker would delete that volume with the container. So the container gets one more
+//! mount, which works like a `subPath` of the claim.
 //!
-//! If a `VOLUME` leads to the claim only through a symbolic link in the image, Skiff notices this
-//! only after the container has started.
+//! A `VOLUME` may lead to the claim only through a symbolic link in the image. Skiff does not
+//! notice this case until the container has started.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -73,9 +73,9 @@ pub(crate) fn is_persistent_storage(volume: &Volume) -> bool {
     is_claim(volume) || volume.host_path.is_some() || volume.csi.is_some()
 }
 
-/// Returns the name of the volume that the container has mounted at or most closely above `path`.
-/// If `root` is given, it is the root file system of the running container, and symbolic links in
-/// it are followed.
+/// Returns the name of the volume in the container's innermost mount at or above `path`. The
+/// optional `root` is the root file system of the running container. If it is given, symbolic links
+/// in it are followed.
 pub(crate) async fn volume_name_at(
     container: &Container,
     root: Option<&Path>,
@@ -124,9 +124,9 @@ impl ContainerMountTable {
         !self.0.contains_key(path) && self.claim_directory_at(path).is_some()
     }
 
-    /// Finds out which directory of a PersistentVolumeClaim's volume the container reaches at
-    /// `path`. Symbolic links are followed. Returns `None` if the path or a link leads outside the
-    /// container's mounts of claims.
+    /// Resolves the container's `path` to a directory on a PersistentVolumeClaim's volume. Symbolic
+    /// links are followed. Returns `None` if the path or a link leads outside the container's
+    /// mounts of claims.
     pub(crate) async fn resolve_claim_directory(
         &self,
         path: &Path,
@@ -166,8 +166,8 @@ impl ContainerMountTable {
 }
 
 impl ClaimDirectory {
-    /// Returns whether this directory still has to be filled with the files that the container's
-    /// image has at the same path. A new directory gets those files once.
+    /// Returns whether this directory still needs the image's files from the same path. A new
+    /// directory gets those files once.
     pub(crate) async fn needs_files_from_image(&self) -> io::Result<bool> {
         let sub = self.sub_path.clone();
         let may_write = !self.is_read_only();
@@ -177,8 +177,8 @@ impl ClaimDirectory {
         .await
     }
 
-    /// Returns whether Skiff has filled this directory, when it was new, by copying the host
-    /// directory `source`. Returns `false` if that is unknown.
+    /// Returns whether Skiff copied the host directory `source` into this directory when it was
+    /// new. Returns `false` if that is unknown.
     pub(crate) async fn is_copied_from(&self, source: &Path) -> bool {
         let sub = self.sub_path.clone();
         let source = source.to_owned();
@@ -188,8 +188,8 @@ impl ClaimDirectory {
             .unwrap_or(false)
     }
 
-    /// Returns whether Skiff has filled this directory of the claim's volume, when it was new, with
-    /// files from the image `image_id`. Returns `false` if that is unknown.
+    /// Returns whether Skiff copied files from the image `image_id` into this directory when it was
+    /// new. Returns `false` if that is unknown.
     pub(crate) async fn is_from_image(&self, image_id: &str) -> bool {
         let sub = self.sub_path.clone();
         let image_id = image_id.to_owned();
@@ -199,8 +199,9 @@ impl ClaimDirectory {
             .unwrap_or(false)
     }
 
-    /// Searches the image's directory `image_dir` for a file that the container cannot see, because
-    /// the claim's directory (`self`) is mounted over it. See [`hidden_files::find_hidden_file`].
+    /// Searches the image's directory `image_dir` for a hidden file. The container cannot see such
+    /// a file, because the claim's directory (`self`) is mounted over it. See
+    /// [`hidden_files::find_hidden_file`].
     pub(crate) async fn find_hidden_file(
         &self,
         image_dir: PathBuf,
@@ -216,7 +217,7 @@ impl ClaimDirectory {
             )
         };
         // `run_with_hang_timeout` runs only one operation at a time for each path. Pass the
-        // subdirectory's path instead of the volume's path, so that a slow search for hidden files
+        // subdirectory's path instead of the volume's path. A slow search for hidden files then
         // does not block other operations on the volume.
         run_with_hang_timeout(
             &self.host_path_of_claim_mount().join(&self.sub_path),

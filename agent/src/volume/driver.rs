@@ -106,7 +106,7 @@ pub(crate) struct SetUpRequest<'a> {
     pub(crate) lookup: &'a dyn Lookup,
 }
 
-/// The result of `Driver::set_up`: where the volume is, and what the agent must still do to it,
+/// The result of `Driver::set_up`. It has the volume's location and the agent's remaining work,
 /// such as applying `fsGroup`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MountedVolume {
@@ -115,10 +115,10 @@ pub(crate) struct MountedVolume {
     /// Whether the volume is read-only for containers, even if the pod requests write access.
     pub(crate) read_only: bool,
     /// Whether the agent must still apply the pod's `fsGroup` to the volume's files after the
-    /// driver has set the volume up.
+    /// driver's set-up.
     pub(crate) needs_fs_group: bool,
-    /// Whether the agent must still set the SELinux labels of the volume's files after the driver
-    /// has set the volume up. This applies only on nodes whose containers need such labels.
+    /// Whether the agent must still set the SELinux labels of the volume's files after the driver's
+    /// set-up. This applies only on nodes whose containers need such labels.
     pub(crate) relabel: bool,
     /// The time at which `set_up` must be called again, if the driver needs that.
     pub(crate) renew_at: Option<Timestamp>,

@@ -53,7 +53,7 @@ impl Default for Drivers {
     }
 }
 
-/// A volume that a pod needs, together with the pod's data that is required to prepare it.
+/// A volume that a pod needs, with the pod's data for preparing the volume.
 #[derive(Clone, Copy)]
 pub(super) struct WantedVolume<'a> {
     pub(super) pod: &'a Pod,
@@ -68,8 +68,8 @@ impl Drivers {
         self.registered.lock().insert(0, driver);
     }
 
-    /// Makes the drivers set up the volumes of the pod `uid` again, the next time that the pod's
-    /// volumes are prepared. It does so by forgetting when each volume's next set-up is due.
+    /// Forgets when the next set-up of each volume of the pod `uid` is due. The next time the pod's
+    /// volumes are prepared, the drivers therefore set them up again.
     pub(crate) fn mark_volumes_outdated(&self, uid: &str) {
         self.next_set_ups.lock().retain(|(pod, _), _| pod != uid);
     }
@@ -105,8 +105,8 @@ impl Drivers {
             // Look for that link.
             None => match super::find_previously_prepared(wanted.volume, wanted.pod_dir) {
                 // Ignore a link that points into the kubelet's directory, because older agents
-                // never put volumes there. The current agent has then lost its file about this
-                // volume, and the volume may no longer be mounted at that path.
+                // never put volumes there. Such a link means that the current agent has lost its
+                // file about this volume. The volume may no longer be mounted at that path.
                 Some(earlier)
                     if earlier.path.starts_with(record::kubelet_pod_dir(wanted.pod_dir)) =>
                 {
@@ -183,9 +183,9 @@ impl Drivers {
             boot_id: boot_id(),
         };
         verify_driver_result(&ready, record.ready.as_ref()).await?;
-        // A driver may be called regularly for a volume that the pod's spec defines directly. Each
-        // such call may write new files, such as a renewed certificate. These files need the pod's
-        // `fsGroup` and SELinux labels too.
+        // A driver may be called regularly for an inline volume of the pod. Each call may write new
+        // files, such as a renewed certificate. These files need the pod's `fsGroup` and SELinux
+        // labels too.
         let is_renewed = mounted.renew_at.is_some() && claimed.is_none();
         if !ready.is_block && (!is_intact || is_renewed) {
             let is_read_only = read_only || mounted.read_only;
@@ -234,9 +234,9 @@ impl Drivers {
         record_storage_call("volume_unmount", driver.plugin_name(), driver.tear_down(&place))
             .await?;
         mounts::detach_and_remove_tree(&place.dir).await?;
-        // Remove the symbolic link that marks the volume as set up, before the file that describes
-        // the driver's set-up. The link alone would look like a volume that an older version of the
-        // agent has set up.
+        // First remove the symbolic link that marks the volume as set up. Only then remove the file
+        // about the driver's set-up. With the link alone, the volume would seem to come from an
+        // older version of the agent.
         skiff_files::remove_tree(&marks::prepared_volume_marker_path(pod_dir, &record.volume))?;
         Ok(skiff_files::remove_tree(&record.file_path(pod_dir))?)
     }
@@ -268,9 +268,9 @@ impl Drivers {
 /// metrics scrape may take.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Marks a provisioned volume as not set up if its directory is missing. If the user restores the
-/// volume's files later, the volume is then set up from the beginning, which applies `fsGroup` to
-/// those files.
+/// Marks a provisioned volume as not set up if its directory is missing. The user may restore the
+/// volume's files later. The set-up then starts from the beginning, and applies `fsGroup` to those
+/// files.
 async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std::io::Result<()> {
     let volumes_dir = super::persistent::volumes_dir(data_dir_of(pod_dir));
     let lost =
@@ -282,9 +282,9 @@ async fn forget_set_up_if_files_lost(record: &mut Record, pod_dir: &Path) -> std
     Ok(())
 }
 
-/// Returns the `Record` that notes on disk which driver sets up this volume of the pod. The caller
-/// writes it before the set-up. Fails if the volume would use the same directory as another volume
-/// of the pod, or if the volume's source has changed since an earlier set-up.
+/// Returns the `Record` that names the driver of this volume of the pod. The caller writes it to
+/// disk before the set-up. Fails if the volume would share its directory with another volume of the
+/// pod. Also fails if the volume's source has changed since an earlier set-up.
 fn plan_volume_set_up_record(
     records: &[Record],
     volume: &str,
@@ -338,8 +338,8 @@ async fn verify_driver_result(ready: &Ready, before: Option<&Ready>) -> Result<(
     Ok(())
 }
 
-/// Applies the pod's `fsGroup` and the SELinux labels to the volume's files. Then writes the marker
-/// that shows that the volume is set up.
+/// Applies the pod's `fsGroup` and the SELinux labels to the volume's files. Then marks the volume
+/// as set up.
 async fn apply_fs_group_and_labels(
     wanted: WantedVolume<'_>,
     mounted: &MountedVolume,
@@ -363,9 +363,9 @@ async fn apply_fs_group_and_labels(
         let mut conflicting_group = None;
         if let Some(group) = group {
             // Find out whether a running pod already uses this volume. Each pod has a different
-            // path to a disk or a CSI volume, so search the files that describe the pods' volumes
-            // for the PersistentVolume's name. Older agents wrote no such files, but only a
-            // symbolic link to each volume, so search those links too.
+            // path to a disk or a CSI volume. So search for the PersistentVolume's name in the
+            // files that describe the pods' volumes. Older agents wrote only a symbolic link to
+            // each volume, so search those links too.
             let is_mounted = persistent
                 .is_some_and(|name| record::is_mounted_for_any_pod(&name, &active_pod_dirs));
             if is_mounted || super::is_set_up_for_any_pod(path, &active_pod_dirs) {
@@ -398,8 +398,8 @@ fn claim_name_of(pod: &Pod, volume: &Volume) -> Option<String> {
     claim_name(pod.metadata.name.as_deref().unwrap_or_default(), volume)
 }
 
-/// Returns whether all volumes of the pod that refer to the same claim as `volume` are read-only.
-/// These volumes share one mount, so the mount can be read-only only in that case.
+/// Returns whether the pod uses the claim of `volume` only in read-only volumes. All of the pod's
+/// volumes for one claim share one mount. That mount can be read-only only if all of them are.
 fn are_all_uses_of_claim_read_only(pod: &Pod, volume: &Volume) -> bool {
     let all = spec(pod).volumes.iter().flatten();
     all.filter(|other| claim_name_of(pod, other) == claim_name_of(pod, volume))

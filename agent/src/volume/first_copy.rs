@@ -1,17 +1,17 @@
-//! Makes the *first copy*: fills a new directory on a claim with the files that an image has at its
+//! Makes the *first copy*, which fills a new directory on a claim with the files at an image's
 //! `VOLUME` path. This happens once for each directory. All functions here block.
 //!
 //! The files are first copied to `.skiff-copy-NAME` beside the directory. Then each file is moved
 //! into the directory, unless a file with its name already exists there. The directory itself is
-//! never replaced, because that would detach the mount that a running container has on it.
+//! never replaced, because that would detach a running container's mount of it.
 //!
 //! The lock file `.skiff-lock-NAME` exists during the copy. Other pods wait for its lock, even on
 //! other nodes. The lock file is not empty while files are being moved. So if a crash interrupts
 //! the move, the next start of a container notices that and completes the move.
 //!
-//! The copy is made after the init containers with other images have run, so that such an init
-//! container can fill the directory instead. Subdirectories and empty files do not count as
-//! content, because mounts and `mkdir` leave them behind.
+//! Init containers with other images run before the copy, so that they can fill the directory
+//! instead. Subdirectories and empty files do not count as content, because mounts and `mkdir`
+//! leave them behind.
 //!
 //! Pods may change the claim's files at any time, so all paths start at directories that are
 //! already open.
@@ -37,28 +37,28 @@ use super::ownership::{apply_group_recursively, ignore_refused_change};
 use super::subpath::{descriptor_path, open_path_inside_root};
 use crate::error::ignore_error_kind;
 
-/// The extended attribute that shows that Skiff has already copied an image's files into a
-/// directory. With it, a directory that a pod has emptied is not mistaken for a new directory. Its
-/// value is the path from which the files were copied.
+/// This extended attribute marks a directory that has already received an image's files from Skiff.
+/// If a pod empties the directory, it is then not mistaken for a new directory. The value is the
+/// source path of the copy.
 const FILLED_ATTRIBUTE: &str = "user.skiff.filled";
 /// The extended attribute that stores the [`ImageCopyRecord`]. Its value consists of the
 /// nanoseconds since 1970, a space, and the image's ID.
 pub(super) const RECORD_ATTRIBUTE: &str = "user.skiff.first-copy";
-/// The user IDs of root and of `nobody`, to which an NFS server with `root_squash` maps root.
+/// The user IDs of root and of `nobody`. An NFS server with `root_squash` maps root to `nobody`.
 const ROOT_USER_IDS: [u32; 2] = [0, 65534];
-/// While a pod copies an image's files to a claim, it holds a lock file. This is the maximum number
-/// of attempts to get that lock while other pods get it first. After that, the container's start
-/// fails and is retried.
+/// The maximum number of attempts to get the lock file while other pods get it first. A pod holds
+/// this lock while it copies an image's files to a claim. After the last attempt, the container's
+/// start fails and is retried.
 const MAX_LOCK_ATTEMPTS: usize = 100;
-/// The maximum depth to which the agent examines a directory on a claim. If the directory has
-/// deeper subdirectories, the agent assumes that it contains a pod's data, and copies no files into
-/// it.
+/// The agent examines a directory on a claim only to this depth. If there are deeper
+/// subdirectories, the agent assumes that the directory contains a pod's data. It then copies no
+/// files into the directory.
 const MAX_DEPTH: usize = 16;
 
 /// Describes the files that an image has at a `VOLUME` path. The agent copies them into a new
 /// directory on a claim's volume.
 pub(crate) struct CopySource {
-    /// The directory on the host that contains the image's files that are to be copied.
+    /// The host directory that contains the image's files to copy.
     pub(crate) dir: PathBuf,
     /// The ID of the image that the files come from. It is `None` if a container may have changed
     /// the files.
@@ -100,8 +100,8 @@ pub(super) fn needs_files_from_image(root: &Path, sub: &Path, may_write: bool) -
     };
     let dir = descriptor_path(&parent).join(name);
     // Another pod may be copying the image's files right now. That pod creates its lock file before
-    // it changes the directory. So check the directory first and the lock file second: if the other
-    // pod has already changed the directory, its lock file is found.
+    // it changes the directory. So check the directory first and the lock file second. If the other
+    // pod has already changed the directory, the second check finds its lock file.
     Ok(is_new_directory(&dir, may_write)? || sibling_path(&dir, "lock").symlink_metadata().is_ok())
 }
 
@@ -114,8 +114,8 @@ pub(super) fn is_copied_from(root: &Path, sub: &Path, source: &Path) -> io::Resu
     Ok(attribute[..length] == *source.as_os_str().as_bytes())
 }
 
-/// Returns whether Skiff has filled the directory `root`/`sub`, when it was new, with files from
-/// the image `image_id`. Returns `false` if the directory has no record of that.
+/// Returns whether Skiff copied files from the image `image_id` into `root`/`sub` when that
+/// directory was new. Returns `false` if the directory has no record of that.
 pub(super) fn is_from_image(root: &Path, sub: &Path, image_id: &str) -> io::Result<bool> {
     let dir = File::from(open_path_inside_root(root, sub, false)?);
     Ok(ImageCopyRecord::read(&dir).is_some_and(|record| record.image_id == image_id))
@@ -276,14 +276,14 @@ fn is_new_directory(dir: &Path, may_write: bool) -> io::Result<bool> {
     let is_owned_by_root = |entry: &fs::Metadata| ROOT_USER_IDS.contains(&entry.uid());
     let is_leftover = |entry: &fs::Metadata| {
         if is_denied || is_read_only {
-            // The agent cannot copy the image's files into this directory. If it reported the
-            // directory as new, the container would get an anonymous Docker volume instead, whose
-            // files are deleted with the container. So treat the directory as used if there is any
-            // sign that somebody uses it.
+            // The agent cannot copy the image's files into this directory. If the directory counted
+            // as new, the container would get an anonymous Docker volume instead. The files in that
+            // volume are deleted with the container. So treat the directory as used if there is any
+            // sign of use.
             if entry.is_dir() { is_owned_by_root(entry) } else { has_default_owner_and_mode(entry) }
         } else if is_known_unfilled {
             // The directory has never received an image's files, so accept any empty file or
-            // subdirectory. Their mode and owner prove nothing: the mode of a mount point depends
+            // subdirectory. Their mode and owner prove nothing. The mode of a mount point depends
             // on runc's version, and an init container may have run `chown -R`.
             true
         } else {

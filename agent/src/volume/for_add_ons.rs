@@ -1,5 +1,5 @@
-//! Creates the mounts that add-ons depend on. Add-ons need shared mounts for mount propagation, and
-//! log collectors need the directories to which the log links point.
+//! Creates the mounts that add-ons depend on. Add-ons need shared mounts for mount propagation. Log
+//! collectors need the directories that the log links point to.
 //!
 //! Docker refuses mount propagation for a path on a private mount. systemd makes all mounts shared,
 //! but on a host without systemd the mounts are private.
@@ -25,12 +25,12 @@ use crate::runtime::{Mount, Propagation};
 /// that directory onto itself.
 const SELF_BIND_MARKER: &str = ".skiff-bound";
 
-/// The directory in which the Helm charts of log collectors expect Docker's logs.
+/// The Helm charts of log collectors expect Docker's logs in this directory.
 const DOCKER_LOGS: &str = "/var/lib/docker/containers";
 
-/// A guard that keeps the kubelet's directory, where add-ons mount volumes, on a mount with shared
-/// propagation. Without shared propagation, the add-ons' mounts would not reach the host. If the
-/// node has no pods when the guard is dropped, Skiff's mount is removed.
+/// A guard that keeps the kubelet's directory on a mount with shared propagation. Add-ons mount
+/// volumes in that directory. Without shared propagation, their mounts would not reach the host.
+/// Dropping the guard removes Skiff's mount if the node has no pods.
 pub(crate) struct KubeletDir(Layout);
 
 impl KubeletDir {
@@ -45,8 +45,8 @@ impl KubeletDir {
         Self(Layout::of(data_dir))
     }
 
-    /// Unmounts the volumes that CSI drivers have mounted once for the whole node (their staging
-    /// mounts), and removes the kubelet's directories. The node must have no containers. The
+    /// Unmounts the staging mounts of CSI drivers, and removes the kubelet's directories. A staging
+    /// mount is a volume's single mount for the whole node. The node must have no containers. The
     /// directories are kept if a driver or a user has mounted something else in them.
     pub(crate) async fn remove(data_dir: &Path) -> io::Result<()> {
         let layout = Layout::of(data_dir);
@@ -132,8 +132,7 @@ fn make_mount_shared(path: &Path) -> io::Result<()> {
 }
 
 /// Makes the host's mounts shared where a container's `mountPropagation` needs that. Also adds the
-/// mounts that a log collector needs in order to read logs. `logs_dir` is the directory in which
-/// the container runtime writes logs.
+/// mounts that let a log collector read logs. `logs_dir` is the container runtime's log directory.
 pub(crate) async fn prepare_shared_mounts_and_log_access(
     mounts: &mut Vec<Mount>,
     data_dir: &Path,
@@ -150,8 +149,8 @@ pub(crate) async fn prepare_shared_mounts_and_log_access(
         }
     }
     let log_mounts = plan_log_mounts(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
-    // Add a mount only if the directory that it needs exists. Docker cannot create a mount point
-    // inside a read-only mount, and it must not create one in the host's directories.
+    // Add a mount only if its required directory exists. Docker cannot create a mount point inside
+    // a read-only mount. It also must not create one in the host's directories.
     mounts.extend(
         log_mounts.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount),
     );

@@ -1,11 +1,11 @@
 //! Operations on mounts whose server may never respond.
 //!
 //! A system call on such a mount cannot be cancelled. So each call runs on a separate thread or in
-//! a child process, which the caller abandons when the timeout expires. Tokio's pool of blocking
-//! threads is not used for these calls, because its size is limited and other pods need it.
+//! a child process. The caller abandons the call when the timeout expires. These calls do not use
+//! Tokio's pool of blocking threads, because its size is limited and other pods need it.
 //!
-//! The pending requests of a hanging mount are aborted only when the node is torn down, and only
-//! while the teardown waits for containers to exit.
+//! The pending requests of a hanging mount are aborted in only one case: while the node's teardown
+//! waits for containers to exit.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -31,7 +31,7 @@ use super::run_blocking;
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `work` on a separate thread in the host's mount namespace. Fails with `TimedOut` after
-/// `limit`. Calls with the same `path` run one at a time, so a hanging mount blocks only one
+/// `limit`. Calls with the same `path` run one at a time. So a hanging mount blocks only one
 /// thread, no matter how often it is accessed.
 pub(crate) async fn run_with_hang_timeout<T: Send + 'static>(
     path: &Path,
@@ -171,8 +171,8 @@ pub(super) async fn detach_mounts(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Awaits `work`. Meanwhile, it looks for mounts below `dir` whose file server does not respond,
-/// and aborts the pending requests to those servers.
+/// Awaits `work`. Meanwhile, looks for mounts below `dir` whose file server does not respond.
+/// Aborts the pending requests to those servers.
 ///
 /// This is needed because a killed process exits only after its writes have finished. Data that the
 /// server has not received yet is lost.

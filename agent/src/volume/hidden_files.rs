@@ -1,9 +1,9 @@
-//! Finds a file of an image that a container cannot see, because a directory on a claim is mounted
+//! Finds an image's file that is hidden from a container, because a claim's directory is mounted
 //! over it. The search blocks, and it writes nothing.
 //!
 //! The directory for an image's `VOLUME` receives the image's files only once. A later image may
 //! have other files at that path, and its containers never see them. This is wrong for application
-//! code, but right for data, and Skiff cannot know which of the two a directory contains.
+//! code, but right for data. Skiff cannot know whether a directory contains code or data.
 //!
 //! So a difference is reported only if no pod has changed that part of the claim. If a database has
 //! rewritten, deleted or added a file, the claim is expected to differ from the image.
@@ -28,7 +28,7 @@ pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// keeps files open at each level.
 const MAX_DEPTH: usize = 32;
 
-/// Finds a file of an image that the container cannot see, because a volume's directory is mounted
+/// Finds an image's file that is hidden from the container, because a volume's directory is mounted
 /// over it.
 ///
 /// Compares the image's directory `image_dir` with the directory `sub` inside the volume at `root`.
@@ -50,16 +50,16 @@ pub(super) fn find_image_file_hidden_by_volume(
 struct HiddenFileSearch<'a> {
     image_dir: &'a Path,
     mounted: &'a [PathBuf],
-    /// When the volume's directory was new, the agent filled it with the files of an image. This is
-    /// the time of that copy, if the time was recorded.
+    /// The time when the agent copied an image's files into the volume's new directory, if that
+    /// time was recorded.
     filled_at: Option<SystemTime>,
     started_at: Instant,
 }
 
 impl HiddenFileSearch<'_> {
     /// Compares the image's directory at the relative `path` with the volume's directory
-    /// `claim_dir`. Returns the first file of the image that is missing or different in the volume,
-    /// unless a pod has caused that difference.
+    /// `claim_dir`. Returns the first file of the image that is missing or different in the volume.
+    /// A difference that a pod has caused does not count.
     fn search_directory(&self, claim_dir: &File, path: &Path) -> io::Result<Option<PathBuf>> {
         if path.components().count() > MAX_DEPTH {
             return Ok(None);
@@ -102,23 +102,22 @@ impl HiddenFileSearch<'_> {
         Ok(None)
     }
 
-    /// Returns whether no pod has changed `on_claim` since the agent filled the volume with the
-    /// files of an image. `on_claim` is a file or directory in the volume of a
-    /// PersistentVolumeClaim.
+    /// Returns true if no pod has changed `on_claim` since the agent copied an image's files to the
+    /// volume. `on_claim` is a file or directory in the volume of a PersistentVolumeClaim.
     fn is_unchanged(&self, on_claim: &File, in_image: &Metadata) -> io::Result<bool> {
         let metadata = on_claim.metadata()?;
         let modified = metadata.modified()?;
         if let Some(filled_at) = self.filled_at {
             return Ok(modified <= filled_at);
         }
-        // It is unknown when the image's files were copied to the volume, because release 0.1.5 did
-        // not record that time or because the file system cannot store it. Use the timestamps of
-        // the files instead.
+        // It is unknown when the image's files were copied to the volume. Either release 0.1.5 did
+        // not record that time, or the file system cannot store it. Use the timestamps of the files
+        // instead.
         if !metadata.is_dir() && metadata.created().is_ok() {
             return Ok(!was_written_in_place(&metadata));
         }
-        // Treat the volume's file as changed if it is newer than the image's file. Any file that a
-        // pod with this image has written is newer than the image.
+        // Treat the volume's file as changed if it is newer than the image's file. If a pod with
+        // this image writes a file, that file is always newer than the image.
         if modified > in_image.modified()? {
             return Ok(false);
         }

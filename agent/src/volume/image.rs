@@ -1,12 +1,12 @@
 //! Image volumes: unpacks an image into a directory.
 //!
-//! The image arrives as a tar archive in the format of `docker save`, and its layers are unpacked
-//! on top of each other. This works with every container engine and storage driver. It also shows
-//! only the image's own files, whereas the engine adds files to every container, even if the
+//! The image arrives as a tar archive in the format of `docker save`. Its layers are unpacked on
+//! top of each other. This works with every container engine and storage driver. It also shows only
+//! the image's own files. In contrast, the engine adds files to every container, even if the
 //! container never starts. The disadvantage is that every pod needs a copy on disk.
 //!
-//! The image is untrusted. So nothing is written outside the directory, set-user-ID bits are
-//! dropped, and entries other than files, directories and links are skipped.
+//! The image is untrusted. So nothing is written outside the directory, and set-user-ID bits are
+//! dropped. Only files, directories and links are unpacked.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -143,8 +143,8 @@ fn invalid_image_error(reason: &str) -> io::Error {
 /// The position and size of each entry in a tar archive, by the entry's name.
 struct TarIndex {
     offsets_and_sizes: HashMap<PathBuf, (u64, u64)>,
-    /// The target of each link in the tar archive, by the link's name. In the archive of a
-    /// container image, the file of a layer can be a link to another file of the archive.
+    /// The target of each link in the tar archive, by the link's name. In a container image's
+    /// archive, a layer's file can be a link to another file there.
     links: HashMap<PathBuf, PathBuf>,
 }
 
@@ -244,8 +244,8 @@ fn apply_layer(layer: impl Read, root: &Path) -> io::Result<()> {
             continue;
         }
         entry.unpack(&target)?;
-        // If another tool than Docker has built the image, a file's tar header may lack a user id
-        // or group id. Use 0 (root) in that case.
+        // A file's tar header may lack a user id or group id if the image was not built by Docker.
+        // Use 0 (root) in that case.
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let user = id(entry.header().uid());
         let group = id(entry.header().gid());
@@ -272,7 +272,7 @@ fn remove_lower_layer_files(dir: &Path, written: &BTreeSet<PathBuf>) -> io::Resu
     Ok(())
 }
 
-/// Returns the path below `root` at which to unpack a layer's entry. Symbolic links in the parent
+/// Returns the destination of a layer's entry below `root`. Symbolic links in the parent
 /// directories are resolved inside `root`. Returns `None` for the root directory itself.
 fn entry_path_inside_root(root: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let Some(parent) = path.parent() else { return Ok(None) };

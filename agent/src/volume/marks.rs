@@ -1,7 +1,7 @@
 //! Remembers across restarts of the agent that a volume is already set up for a pod.
 //!
-//! For each of the pod's volumes that is outside the pod's directory, the agent creates a symbolic
-//! link to the volume in `DATA/pods/UID/set-up/`. Such a link is called a *set-up marker*.
+//! A *set-up marker* is a symbolic link in `DATA/pods/UID/set-up/` that points to a volume. The
+//! agent creates one for each of the pod's volumes outside the pod's directory.
 
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,8 @@
 //! Volumes: prepares the directories of a pod's `volumes` and the mounts of its containers.
 //!
 //! This module reads ConfigMaps, Secrets, claims and tokens through [`Lookup`]. It writes only
-//! below `DATA/pods/UID/` and `DATA/volumes/`, except for directories that a `hostPath` volume
-//! needs to have created. `DATA` stands for the data directory. It is safe to prepare a volume
+//! below `DATA/pods/UID/` and `DATA/volumes/`, where `DATA` is the data directory. As an exception,
+//! it creates the directories that `hostPath` volumes require. It is safe to prepare a volume
 //! again. If an API object has changed meanwhile, this updates the volume's files.
 //!
 //! Secret data is kept in memory (tmpfs), never on disk. Mounts are created in the host's mount
@@ -73,8 +73,8 @@ pub(crate) use container::{is_recursive_read_only, normalize_mount_path};
 pub(crate) use drivers::Drivers;
 pub(crate) use host_path::restore_host_paths;
 
-/// The timeout for reading a volume's API objects. It applies only if the volume already has files
-/// that the pod can keep using.
+/// The timeout for reading a volume's API objects. It applies only if the pod can keep using the
+/// volume's existing files.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reasons why a volume cannot be prepared.
@@ -124,7 +124,7 @@ pub trait Lookup: Send + Sync {
     async fn secret(&self, name: &str) -> Result<Option<Arc<Secret>>, String>;
     /// Returns a token for the pod's service account, and the time at which to renew the token.
     async fn token(&self, projection: &ServiceAccountTokenProjection) -> Result<Token, String>;
-    /// Returns the PersistentVolume to which a claim is bound. If `owned` is true, the pod must be
+    /// Returns the PersistentVolume that a claim is bound to. If `owned` is true, the pod must be
     /// the owner of the claim.
     async fn claimed_volume(&self, claim: &str, owned: bool) -> Result<PersistentVolume, String>;
     /// Returns the image as a tar archive. Pulls the image first if its pull policy requires that.
@@ -200,9 +200,9 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &str) -> PathBuf {
 
 /// Prepares the volumes of `pod`, or updates them if they already exist.
 ///
-/// `known` contains the volumes that an earlier call has prepared. Volumes that are made from API
-/// objects, such as ConfigMaps, are updated in each call. As in the kubelet, other volumes are set
-/// up only once.
+/// `known` contains the volumes that an earlier call has prepared. Each call updates the volumes
+/// that are made from API objects, such as ConfigMaps. As in the kubelet, other volumes are set up
+/// only once.
 ///
 /// This function fails only for a volume that has no content yet. If an update fails, the volume
 /// keeps its old content and does not delay the other volumes. So a pod keeps running while the API
@@ -482,8 +482,8 @@ pub(crate) async fn read_file_tail(path: &Path, bytes: usize) -> std::io::Result
 }
 
 /// Reads at most the first `bytes` bytes of the file `sub` in the volume at `root`. Containers can
-/// write to the volume, so this function follows no symbolic link that leaves the volume, and it
-/// reads only regular files.
+/// write to the volume. So this function reads only regular files, and follows no symbolic link
+/// that leaves the volume.
 pub(crate) async fn read_file_in_volume(
     root: &Path,
     sub: &str,
@@ -496,8 +496,8 @@ pub(crate) async fn read_file_in_volume(
     String::from_utf8(content).map_err(std::io::Error::other)
 }
 
-/// Opens the file or directory `sub` inside `root`. Other processes can write to `root`, so this
-/// function follows no symbolic link that leaves `root`, and it rejects all other file types.
+/// Opens the file or directory `sub` inside `root`. Other processes can write to `root`. So this
+/// function rejects all other file types, and follows no symbolic link that leaves `root`.
 pub(crate) async fn open_inside_directory(
     root: &Path,
     sub: &str,

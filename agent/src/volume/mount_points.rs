@@ -1,9 +1,9 @@
 //! Finds mount points.
 //!
 //! The kernel's mount table grows with every container, and no process can mount anything while the
-//! table is being read. So single paths are checked with `statx`. The table is read only if many
-//! paths must be checked, or if the kernel is older than Linux 5.8, whose `statx` does not report
-//! mount points.
+//! table is being read. So single paths are checked with `statx`. The table is read only to check
+//! many paths, or on kernels older than Linux 5.8. On those kernels, `statx` does not report mount
+//! points.
 
 use std::fs;
 use std::io;
@@ -19,8 +19,8 @@ const MAX_STATX_ENTRIES: usize = 500;
 /// One row of the kernel's mount table: the mount point and the options of that mount.
 pub(super) type MountTableRow = (PathBuf, String);
 
-/// An NFS mount as the kernel reports it, after the server's host name and the symbolic links on
-/// the server were resolved.
+/// An NFS mount as the kernel reports it. The server's host name and the symbolic links on the
+/// server are already resolved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NfsMount {
     pub(super) point: PathBuf,
@@ -42,7 +42,8 @@ pub(super) fn is_mount_point(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Returns the mount points at and below `dir` that are not inside another of these mount points.
+/// Returns the outermost mount points at and below `dir`. A mount point inside another one is left
+/// out.
 pub(super) fn outermost_mount_points(dir: &Path) -> io::Result<Vec<PathBuf>> {
     // If the search with `statx` gives no result, read the mount table. The search also fails if a
     // container has created a path that is too long.

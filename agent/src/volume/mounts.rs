@@ -139,8 +139,8 @@ pub(super) async fn run_mount_command(
 /// that host files that are mounted there are not deleted. Succeeds if the directory does not
 /// exist.
 ///
-/// Both steps run in the host's mount namespace. In a lab, the agent has its own mount namespace,
-/// in which a mount can still exist after it was unmounted on the host. If the agent removed the
+/// Both steps run in the host's mount namespace. In a lab, the agent has its own mount namespace. A
+/// mount can still exist there after it was unmounted on the host. If the agent removed the
 /// directory in its own namespace, it would delete the files of that mount.
 pub(crate) fn unmount_and_remove_tree(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
@@ -169,9 +169,9 @@ pub(crate) fn unmount(point: &Path) -> io::Result<()> {
     Ok(umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?)
 }
 
-/// Makes the mounts at and below `point` private. Call this before an unmount. If the mount is a
-/// shared copy of a `hostPath`, the unmount would otherwise propagate to the host's mounts inside
-/// that path.
+/// Makes the mounts at and below `point` private. Call this before an unmount. The mount may be a
+/// shared copy of a `hostPath`. Without this call, the unmount would then propagate to the host's
+/// mounts inside that path.
 pub(super) fn make_mounts_private(point: &Path) -> io::Result<()> {
     let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
     match mount(None::<&str>, point, None::<&str>, private, None::<&str>) {

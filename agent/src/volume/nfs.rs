@@ -23,7 +23,7 @@ const MISSING_CLIENT_ADVICE: &str =
 const UNREACHABLE_SERVER_ADVICE: &str =
     "check that the server is running, and that this node can reach the server's port 2049";
 
-/// Pairs of a phrase in the error output of `mount` or `mount.nfs`, and the advice for that error.
+/// Maps phrases in the error output of `mount` or `mount.nfs` to advice for each error.
 const ADVICE_BY_ERROR_PHRASE: [(&str, &str); 9] = [
     ("helper program", MISSING_CLIENT_ADVICE),
     ("didn't pass remote address", MISSING_CLIENT_ADVICE),

@@ -12,8 +12,8 @@ use rustix::path::Arg;
 use skiff_api::pod::spec;
 use skiff_files::tree::{self, Entry};
 
-/// The errors that only leave one file unchanged, and are therefore ignored. `InvalidInput` is
-/// included because NFSv4 returns it for a group that the server does not know.
+/// These errors are ignored, because they only leave one file unchanged. `InvalidInput` is included
+/// because NFSv4 returns it if the server does not know a group.
 const IGNORED_ERROR_KINDS: [ErrorKind; 8] = [
     ErrorKind::NotFound,
     ErrorKind::PermissionDenied,
@@ -81,9 +81,9 @@ pub(super) fn apply_group_recursively(path: &Path, group: i64, read_only: bool) 
     ignore_refused_change(apply_group_to_file(CWD, path, group, read_only))
 }
 
-/// Ignores the errors with which a file system refuses to change a file's metadata. Some file
-/// systems have no owners, and some files are immutable. The pod may not need the change, so such
-/// an error must not keep it from starting.
+/// Ignores the error if a file system refuses to change a file's metadata. Some file systems have
+/// no owners, and some files are immutable. The pod may not need the change, so such an error must
+/// not keep it from starting.
 pub(super) fn ignore_refused_change(changed: io::Result<()>) -> io::Result<()> {
     match changed {
         Err(error) if IGNORED_ERROR_KINDS.contains(&error.kind()) => Ok(()),
@@ -91,8 +91,9 @@ pub(super) fn ignore_refused_change(changed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Changes the group and the mode of one file through a file descriptor. With a path, a process in
-/// the pod could replace the file with a link to a host file between the check and the change.
+/// Changes the group and the mode of one file through a file descriptor. A path would be unsafe.
+/// Between the check and the change, a process in the pod could replace the file with a link to a
+/// host file.
 fn apply_group_to_file(
     parent: BorrowedFd<'_>,
     name: impl Arg,

@@ -47,8 +47,8 @@ pub struct Payload {
 
 const DEFAULT_MODE: i32 = 0o644;
 
-/// Returns whether the volume is made from API objects, so that its files must be updated when
-/// these objects change.
+/// Returns whether the volume is made from API objects. If so, its files must be updated when these
+/// objects change.
 pub(super) fn is_made_from_api_objects(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()

@@ -1,8 +1,8 @@
 //! Finds and creates the persistent volumes on this machine: directories that Skiff has
 //! provisioned, `local` volumes and `hostPath` volumes.
 //!
-//! A provisioned volume (module `local`) is created when a pod first mounts it, and it is removed
-//! at the request of the API server. Skiff creates and removes a provisioned volume only inside
+//! A provisioned volume (module `local`) is created when a pod first mounts it. It is removed at
+//! the request of the API server. Skiff creates and removes such a volume only inside
 //! `DATA/volumes`, whatever path its PersistentVolume specifies.
 
 use std::fs;
@@ -36,8 +36,8 @@ pub fn volumes_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("volumes")
 }
 
-/// Returns the reason why the pod must not use the claim, in the kubelet's words, or `None` if the
-/// pod may use it. If `owned` is true, the pod must be the owner of the claim.
+/// Returns why the pod must not use the claim, or `None` if the pod may use it. The reason has the
+/// kubelet's wording. If `owned` is true, the pod must be the owner of the claim.
 pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> Option<String> {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut controllers = owners.filter(|owner| owner.controller == Some(true));
@@ -58,8 +58,8 @@ pub fn refused_claim(claim: &PersistentVolumeClaim, pod: &Pod, owned: bool) -> O
     })
 }
 
-/// Checks that the volume is bound to the claim that refers to it. Returns an error message if the
-/// volume's `claimRef` does not have the claim's UID, and `None` otherwise.
+/// Checks that the volume is bound to the claim. The volume's `claimRef` must have the claim's UID.
+/// Returns an error message if it does not, and `None` otherwise.
 pub fn refused_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let bound = reference.and_then(|reference| reference.uid.as_deref()).unwrap_or_default();

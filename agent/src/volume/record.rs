@@ -1,8 +1,8 @@
 //! Stores a record for each volume that a driver sets up, in `DATA/pods/UID/drivers/VOLUME.json`.
 //!
-//! The record is written before the driver is called, and it is removed after the volume was torn
-//! down. So after a restart, the agent can finish an interrupted set-up or teardown, even if the
-//! Pod object no longer exists.
+//! The record is written before the driver is called, and removed after the volume's teardown. So
+//! after a restart, the agent can finish an interrupted set-up or teardown, even if the Pod object
+//! no longer exists.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -41,8 +41,8 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    /// Returns whether the volume is still at its path, which is false after a reboot or if its
-    /// mount was lost. Sends no request to the volume's server.
+    /// Returns whether the volume is still at its path. The result is false after a reboot, or if
+    /// the mount was lost. Sends no request to the volume's server.
     pub(super) async fn is_volume_still_set_up(&self) -> bool {
         self.boot_id == boot_id()
             && (!self.is_mount || mounts::is_mounted(&self.path).await.unwrap_or(false))

@@ -1,10 +1,9 @@
 //! Mounts a `subPath` of a volume safely, so that no symbolic link leads out of the volume.
 //!
-//! A process in a pod could replace a directory with a link after the agent's check and before
-//! Docker's mount. So the agent opens the path with `openat2`, which does not leave the volume's
-//! root. Then it bind-mounts the opened directory at a path that only the agent can write to, and
-//! Docker mounts that path. `openat2` needs Linux 5.6, which is therefore the oldest kernel that
-//! Skiff supports.
+//! A process in a pod could replace a directory with a link between the agent's check and Docker's
+//! mount. So the agent opens the path with `openat2`, which does not leave the volume's root. Then
+//! it bind-mounts the opened directory at a path that only the agent can write to. Docker mounts
+//! that path. `openat2` needs Linux 5.6, so Skiff supports no older kernel.
 //!
 //! Unlike the kubelet, Skiff does not create a missing path if the pod's volume sets
 //! `persistentVolumeClaim.readOnly`.
@@ -39,8 +38,8 @@ pub(super) fn bind_sub_path(
     bind_opened_file(target, || open_path_inside_root(root, sub, create))
 }
 
-/// Creates a file or directory at `root`/`sub`, on which `source` can be mounted. This is safe only
-/// if no container can write to `root`.
+/// Creates a mount point for `source` at `root`/`sub`, as a file or directory. This is safe only if
+/// no container can write to `root`.
 pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         // Create the mount point itself if it is a directory, and otherwise only its parents.

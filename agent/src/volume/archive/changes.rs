@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The maximum number of changed files whose paths are stored. Further changed files are only
 /// counted.
 const MAX_LISTED_FILES: usize = 100;
-/// The maximum length of a stored path in bytes. Of a longer path, only the end is stored.
+/// The maximum length of a stored path in bytes. If a path is longer, only its end is stored.
 const MAX_PATH_BYTES: usize = 200;
 
 /// The way in which a file has changed. The variants are ordered from the most serious to the least
@@ -63,8 +63,8 @@ impl ChangedFiles {
         }
     }
 
-    /// Records a file or directory as modified if it has changed since the writing of the tar
-    /// archive began. Call this after the file was read.
+    /// Records a file or directory as modified if it has changed since packing began. Call this
+    /// after the file was read.
     ///
     /// Such a change counts even if it happened before the file was read, because the archive may
     /// still be inconsistent. For example, the file may be only partly written. Or a file may have

@@ -35,7 +35,7 @@ pub(super) struct ArchiveMember {
     pub(super) accessed: i128,
     pub(super) attributes: KeyValuePairs,
     pub(super) size: u64,
-    /// The offset and length of each part of the file that contains data, as opposed to a hole. In
+    /// The offset and length of each part of the file that contains data. Holes are not listed. In
     /// the archive, the data of these parts follows the header.
     pub(super) extents: Vec<(u64, u64)>,
 }
@@ -59,8 +59,8 @@ impl ArchiveMember {
             add(b"GNU.sparse.minor", b"0");
             add(b"GNU.sparse.name", &self.path);
             add(b"GNU.sparse.realsize", self.size.to_string().as_bytes());
-            // Use a different name, so that a reader without support for sparse files does not
-            // extract the sparse map as if it were the real file.
+            // Use a different name. Otherwise, a reader that does not support sparse files would
+            // extract the sparse map as the real file.
             path = [b"GNUSparseFile.0/".as_slice(), &self.path].concat();
             sparse_map.extend(format!("{}\n", self.extents.len() + 1).bytes());
             for (offset, length) in self.extents.iter().copied().chain([(self.size, 0)]) {

@@ -4,7 +4,7 @@
 //! files are preserved. Sockets and SELinux labels are not. The trees and archives come from
 //! containers and users, so neither packing nor unpacking follows a symbolic link.
 //!
-//! The `tar` crate is used only for the header blocks. Its reader is not used, because it accepts a
+//! The `tar` crate is used only for the header blocks. Its reader has three problems: it accepts a
 //! truncated archive as complete, splits binary attributes at line feeds, and does not support
 //! POSIX sparse files.
 
@@ -23,9 +23,9 @@ use rustix::io::Errno;
 pub(super) use pack::{TarArchiveWriter, estimate_archive_size};
 pub(super) use unpack::unpack;
 
-/// Copies the tree `from` into the new directory `to`. `error_policy` decides whether the copy
-/// fails if the file system refuses some metadata. The copy also fails if the tree changes
-/// meanwhile.
+/// Copies the tree `from` into the new directory `to`. The copy fails if the tree changes
+/// meanwhile. The file system may also refuse some metadata. `error_policy` decides whether the
+/// copy then fails.
 pub(super) fn copy_tree(
     from: &File,
     to: &File,

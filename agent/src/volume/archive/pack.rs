@@ -1,8 +1,8 @@
 //! Packs a directory tree into a tar archive.
 //!
-//! Pods may write to the tree meanwhile. As with `tar`, a file that disappears is then left out, a
-//! file that grows is cut off, and a file that shrinks is filled with zeros. [`ChangedFiles`] lists
-//! these files.
+//! Pods may write to the tree meanwhile. Such changes are handled as in `tar`. A file that
+//! disappears is left out. A file that grows is cut off, and a file that shrinks is filled with
+//! zeros. [`ChangedFiles`] lists these files.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::CStr;
@@ -55,8 +55,7 @@ pub(crate) struct TarArchiveWriter<'a> {
     /// The chunks that were sent. A chunk is reused after its receiver has dropped it, because new
     /// memory causes page faults.
     sent_chunks: VecDeque<Bytes>,
-    /// For each file with several hard links, the path under which the file was first added to the
-    /// archive.
+    /// The first path in the archive of each file that has several hard links.
     first_paths: HashMap<FileId, Vec<u8>>,
     changes: ChangedFiles,
 }

@@ -17,8 +17,8 @@ use super::header::{ArchiveMember, NANOS_PER_SECOND, skip_padding};
 use super::{DirectoryOpener, error_with_path, is_preserved_attribute, path_components};
 
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// Each time this many bytes of a file are unpacked, the kernel is asked to start writing them to
-/// disk. So the disk works while more data arrives.
+/// The interval in bytes for flushing an unpacked file. After each interval, the kernel is asked to
+/// start writing the data to disk. So the disk works while more data arrives.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// Unpacks a tar or tar.gz archive into `root`, and returns whether the archive has any member.
@@ -48,7 +48,8 @@ pub(crate) fn unpack(
             identity,
         )?;
         // Read to the end, because the gzip checksum comes last. BSD tar adds padding after the
-        // compressed data, so ignore the error about an invalid header that the padding causes.
+        // compressed data. The padding causes an error about an invalid header, so ignore that
+        // error.
         match io::copy(&mut decompressed, &mut io::sink()) {
             Err(error) if error.to_string() != "invalid gzip header" => Err(error),
             _ => Ok(has_members),
@@ -160,8 +161,8 @@ fn split_parent_and_name(path: &[u8]) -> io::Result<(Vec<u8>, &[u8])> {
     Ok((parent, last))
 }
 
-/// Creates the file for an archive member that is not a directory. If the name already exists, this
-/// function fails without reading from `input`, so the caller can try again.
+/// Creates the file for an archive member that is not a directory. Fails if the name already
+/// exists. In that case nothing is read from `input`, so the caller can try again.
 fn create_file_from_archive(
     member: &ArchiveMember,
     dir: BorrowedFd<'_>,

@@ -36,9 +36,9 @@ pub(super) struct DriverClient {
     pub(super) name: String,
     pub(super) socket: PathBuf,
     pub(super) features: Vec<i32>,
-    /// The node's real directory layout. It is set only if the kubelet's directory is not at its
-    /// standard path on the host, while the driver's pod sees it at the standard path. Host paths
-    /// must then be translated before they are sent to the driver.
+    /// The node's real directory layout, for translating host paths before they are sent to the
+    /// driver. It is set only if the paths differ: the driver's pod sees the kubelet's directory at
+    /// the standard path, but the host has it elsewhere.
     pub(super) redirected: Option<Layout>,
 }
 
@@ -63,7 +63,7 @@ impl DriverClient {
         self.features.contains(&(feature as i32))
     }
 
-    /// Translates a path on the host into the path at which the driver sees the same file.
+    /// Translates a host path into the driver's path to the same file.
     pub(super) fn path_for_driver(&self, path: &Path) -> String {
         let translated = self.redirected.as_ref().map(|layout| layout.in_pods(path));
         translated.as_deref().unwrap_or(path).to_string_lossy().into_owned()
@@ -128,8 +128,8 @@ impl CallError {
         self.status.code()
     }
 
-    /// Returns whether the outcome of the call is unknown, so that the driver may have done the
-    /// work or may still do it.
+    /// Returns whether the outcome of the call is unknown. In that case, the driver may have done
+    /// the work, or may still do it.
     pub(super) fn has_unknown_outcome(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
         matches!(

@@ -246,8 +246,8 @@ pub(super) async fn read_secret_data(
     Ok(texts)
 }
 
-/// Reads the values that the driver's controller has stored in the VolumeAttachment for this node,
-/// such as the name of a device.
+/// Reads values such as a device name from the VolumeAttachment for this node. The driver's
+/// controller has stored them there.
 async fn read_publish_context(api: &kube::Client, attachment: &str) -> Result<StringMap> {
     if attachment.is_empty() {
         return Ok(StringMap::new());

@@ -1,9 +1,8 @@
-//! Unmounts CSI volumes during `skiff down`, when no agent is running that could call their
+//! Unmounts CSI volumes during `skiff down`. At that time, no agent is running to call their
 //! drivers.
 //!
-//! The server of such a volume is often a pod on the same node. So the volume's cached data is
-//! written and the volume is unmounted before that pod is killed. Afterwards, the kernel would wait
-//! for the missing server.
+//! The server of such a volume is often a pod on the same node. So the volume must be flushed and
+//! unmounted before that pod is killed. Afterwards, the kernel would wait for the missing server.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -17,7 +16,7 @@ use super::files::{CsiVolume, Record, list_volume_locations};
 use crate::layout::Layout;
 use crate::volume::hanging::{detach_mounts, run_on_host};
 
-/// The timeout for writing the data that the kernel has cached to a volume.
+/// The timeout for flushing the kernel's cached data to a volume.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The UIDs of the pods that have CSI volumes.
@@ -25,9 +24,9 @@ pub(crate) fn pods_with_csi_volumes(data_dir: &Path) -> BTreeSet<String> {
     list_volume_locations(&Layout::of(data_dir)).into_iter().map(|place| place.pod_uid).collect()
 }
 
-/// Flushes and unmounts the CSI volumes of `pods`, whose containers must already be removed.
-/// Failures are only logged, because the later removal of the pods' directories unmounts whatever
-/// is left.
+/// Flushes and unmounts the CSI volumes of `pods`. Their containers must already be removed.
+/// Failures are only logged, because removing the pods' directories later unmounts whatever is
+/// left.
 pub(crate) async fn flush_and_unmount(data_dir: &Path, pods: &BTreeSet<String>) {
     let layout = Layout::of(data_dir);
     let mut targets = BTreeSet::new();

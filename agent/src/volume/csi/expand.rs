@@ -35,8 +35,8 @@ const ERROR_CONDITION: &str = "NodeResizeError";
 /// The conditions that are removed from a claim when its expansion has succeeded.
 const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", ERROR_CONDITION];
-/// The annotation with which the resizer reports that the driver's controller does the whole
-/// expansion, so that nodes need not do anything.
+/// The resizer sets this annotation if the driver's controller does the whole expansion. Nodes then
+/// need not do anything.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(120);
@@ -55,8 +55,8 @@ enum VolumeExpansionStep {
     /// Expand the volume to this size, and report the result in the claim's status.
     Finish(Quantity),
     /// Expand a `ReadWriteMany` volume to this size on this node, without changing the claim's
-    /// status. Each node must expand such a volume itself, and another node has already done so and
-    /// reported the new size.
+    /// status. Each node must expand such a volume itself. Another node has already done so, and
+    /// has reported the new size.
     CatchUp(Quantity),
 }
 
@@ -233,8 +233,8 @@ fn plan_volume_expansion(
         }
         Some(_) => None,
         // Older resizers and Longhorn's resizer write no phase to `allocatedResourceStatuses`. In
-        // that case, expand the volume if the claim's conditions show that the resizer has
-        // finished, and the disk is larger than the claim's status says.
+        // that case, the claim's conditions show whether the resizer has finished. If it has,
+        // expand the volume when the disk is larger than the size in the claim's status.
         None if is_handed_over && quantity_in_bytes(disk) > quantity_in_bytes(reported) => {
             Some(VolumeExpansionStep::Finish(disk.clone()))
         }

@@ -1,5 +1,5 @@
-//! The paths of a CSI volume, and the records on disk with which the volume can be torn down
-//! without the API server.
+//! The paths of a CSI volume, and its records on disk. With these records, the agent can tear the
+//! volume down without the API server.
 //!
 //! The paths and the records are the same as the kubelet's, because drivers and backup tools read
 //! them.
@@ -64,8 +64,8 @@ pub(super) struct DriverMountPoint {
 }
 
 impl DriverMountPoint {
-    /// Returns the path within the pod's directory at which the CSI driver mounts a volume for that
-    /// pod. This applies to volumes with a file system, not to block devices.
+    /// Returns the mount point of a CSI volume for one pod. It is inside the pod's directory. This
+    /// applies to volumes with a file system, not to block devices.
     pub(super) fn in_pod(place: &VolumeLocation) -> Self {
         Self { path: place.dir.join("mount"), record_file: place.dir.join(RECORD_FILE) }
     }
@@ -200,9 +200,9 @@ impl CsiVolume {
     }
 }
 
-/// Saves the files that a pod wrote to the node's disk because its CSI claim was not mounted. Moves
-/// them to the subdirectory `kept` of the kubelet's directory. Call this before removing a pod's
-/// directory whose volumes the CSI driver has not torn down.
+/// Saves files that a pod wrote to the node's disk because its CSI claim was not mounted. The files
+/// move to `kept` in the kubelet's directory. Call this before removing a pod's directory if the
+/// CSI driver has not torn down the pod's volumes.
 pub(crate) async fn keep_files_of_unmounted_volumes(layout: &Layout, pod_uid: &str) -> Result<()> {
     for place in list_volume_locations(layout) {
         let target = DriverMountPoint::in_pod(&place);

@@ -13,8 +13,8 @@
 //! Left out: provisioning, attaching and snapshots. The sidecar containers of the drivers do that
 //! work.
 //!
-//! There are two differences from the kubelet. The deletion of a volume's last pod waits until the
-//! volume is unstaged, so that a failure appears in the pod's Events. And a failed expansion does
+//! There are two differences from the kubelet. First, deleting a volume's last pod waits until the
+//! volume is unstaged. A failure then appears in the pod's Events. Second, a failed expansion does
 //! not keep a pod from starting.
 
 mod client;
@@ -126,8 +126,8 @@ impl Driver for Csi {
 }
 
 impl Csi {
-    /// Creates the CSI volume driver. Reads the volume records from before the agent's restart, so
-    /// that these volumes are never removed from the Node's `volumesInUse`.
+    /// Creates the CSI volume driver. Reads the volume records from before the agent's restart.
+    /// This ensures that those volumes are never removed from the Node's `volumesInUse`.
     pub(crate) fn open(
         config: &crate::config::Config,
         api: kube::Client,
@@ -227,8 +227,7 @@ impl Csi {
 
     async fn unpublish_and_unstage(&self, place: &VolumeLocation) -> Result<()> {
         // Take the volume's lock even if the volume has no `vol_data.json` yet. An earlier
-        // operation that mounts the volume for this pod may still be running, and may still write
-        // that file.
+        // operation may still be mounting the volume for this pod, and may still write that file.
         let known_lock = self.state.borrow().users.get(&place.dir).map(|user| user.lock.clone());
         let lock = match (known_lock, Record::read(place)?) {
             (None, Some(record)) => self.add_volume_user(place, record).1,
@@ -321,9 +320,9 @@ impl Csi {
         Ok(String::new())
     }
 
-    /// Creates the helper that grows the volume on this node when its claim requests more space.
-    /// Returns `None` if the volume has no claim, if the driver cannot expand volumes, or if such a
-    /// helper is already running.
+    /// Creates the expander. It grows the volume on this node when the claim requests more space.
+    /// Returns `None` if the volume has no claim, the driver cannot expand volumes, or an expander
+    /// is already running.
     fn create_expander(
         &self,
         request: &SetUpRequest<'_>,

@@ -3,8 +3,8 @@
 //! The attach controller must not detach a volume that the agent is about to mount. Two lists in
 //! the Node's status prevent that. The agent adds the volume to `volumesInUse`. The controller
 //! lists attached volumes in `volumesAttached`, and never removes a volume from there while it is
-//! in `volumesInUse`. So the agent mounts (stages) a volume only after it has seen the volume in
-//! both lists in the same version of the Node.
+//! in `volumesInUse`. So the agent waits until one version of the Node has the volume in both
+//! lists. Only then does it mount (stage) the volume.
 //!
 //! The watches start only when the node has its first CSI driver or CSI volume.
 

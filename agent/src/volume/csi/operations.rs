@@ -1,12 +1,12 @@
 //! Stages, publishes, unpublishes and unstages a CSI volume. The caller must hold the volume's
 //! lock.
 //!
-//! A record is written before each call to the driver, and it is removed only when the call is
-//! known to be undone. So a crash or a lost response at any step only leads to one more call. That
-//! is harmless, because CSI calls are idempotent.
+//! A record is written before each call to the driver. The record is removed only when the call is
+//! known to be undone. So a crash or a lost response at any step only causes one more call. That is
+//! harmless, because CSI calls are idempotent.
 //!
-//! The agent checks on disk whether a call that reported success has really succeeded. It never
-//! unmounts a volume or deletes data on the driver's behalf.
+//! When a call reports success, the agent verifies the result on disk. The agent never unmounts a
+//! volume or deletes data on the driver's behalf.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -52,10 +52,9 @@ pub(super) async fn set_up_volume(
         let call_error = error.downcast_ref::<CallError>();
         if let Some(call_error) = call_error.filter(|call_error| !call_error.has_unknown_outcome())
         {
-            // The driver may have forgotten that it has mounted the volume for the node (staged
-            // it), or may never have done so. So make the next attempt stage the volume again. This
-            // is unnecessary only if the staging created a real mount, and the error is not
-            // `FailedPrecondition`.
+            // Make the next attempt stage the volume again, which mounts it for the node. The
+            // driver may have forgotten the staging, or may never have done it. Skip this only if
+            // the staging created a real mount and the error is not `FailedPrecondition`.
             progress
                 .staged
                 .retain(|_, mounted| *mounted && call_error.code() != Code::FailedPrecondition);

@@ -19,8 +19,8 @@ use crate::volume::driver::VolumeLocation;
 
 #[derive(Default)]
 pub(super) struct CsiState {
-    /// The registered instances of each driver that the agent has seen since it started, by driver
-    /// name. Calls are sent to the last instance.
+    /// The registered instances of each driver, by driver name. This covers the drivers that the
+    /// agent has seen since it started. Calls are sent to the last instance.
     pub(super) drivers: BTreeMap<String, Vec<(Plugin, NodeInfo)>>,
     /// Whether the agent has run long enough for all drivers to register again.
     pub(super) is_grace_period_over: bool,
@@ -106,8 +106,8 @@ impl Csi {
         let _ = self.state.subscribe().wait_for(condition).await;
     }
 
-    /// Returns whether no other pod on this node may still have the CSI volume mounted. If so, the
-    /// driver can also remove its node-wide mount of the volume.
+    /// Returns true if no other pod on this node can still have the CSI volume mounted. The driver
+    /// can then also remove its node-wide mount of the volume.
     pub(super) fn is_last_pod_using_volume(&self, volume: &CsiVolume) -> bool {
         !self.state.borrow().users.values().any(|VolumeUser { volume: other, .. }| {
             other.staging == volume.staging

@@ -25,11 +25,11 @@ use crate::volume::mount_points::is_mount_point;
 use crate::volume::mounts::ensure_dir;
 
 /// The command that formats the file. It chooses large blocks even for a small volume, because the
-/// volume may grow, and it reserves no blocks for root. Discarding and lazy initialization are
-/// turned off, because they would release the file's reserved disk space.
+/// volume may grow. It reserves no blocks for root. Discarding and lazy initialization are turned
+/// off, because they would release the file's reserved disk space.
 const FORMAT_COMMAND: &str =
     "mkfs.ext4 -q -F -T default -i 8192 -m 0 -E nodiscard,lazy_itable_init=0";
-/// The exit code with which `e2fsck` reports that it has repaired the file system.
+/// `e2fsck` exits with this code if it has repaired the file system.
 const E2FSCK_REPAIRED: i32 = 1;
 
 /// A file that contains a volume's file system, and the directory at which it is mounted.
@@ -161,8 +161,7 @@ impl LoopFile {
 
     fn grow_while_unmounted(&self) -> io::Result<()> {
         // Pass the loop device to `e2fsck` and `resize2fs` if there is one. These tools refuse a
-        // device that is still mounted in any namespace, but they do not make this check for a
-        // file.
+        // device that is still mounted in any namespace. They do not make this check for a file.
         let device = self.find_loop_device()?;
         let target = device.as_ref().unwrap_or(&self.file);
         let size = self.size()?;
@@ -276,9 +275,9 @@ impl LoopFile {
     }
 }
 
-/// Unmounts `point`, and retries for one second while the mount is busy. A child process that
-/// another thread has forked holds copies of the agent's open files until it calls `exec`, and
-/// there is no notification when that happens.
+/// Unmounts `point`, and retries for one second while the mount is busy. Another thread may have
+/// forked a child process. The child holds copies of the agent's open files until it calls `exec`,
+/// and there is no notification of that call.
 fn unmount_with_retries(point: &Path) -> nix::Result<()> {
     let attempt = || umount2(point, MntFlags::UMOUNT_NOFOLLOW);
     for _ in 0..50 {

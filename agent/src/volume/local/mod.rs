@@ -9,10 +9,10 @@
 //! | `.NAME` | After a move, the name of the node that received the content. |
 //!
 //! Content appears and disappears through a single rename, so after a crash a volume is either
-//! complete or absent. The files alone show whether a volume has a size limit, so the agent can
+//! complete or absent. The files alone show whether a volume has a size limit. So the agent can
 //! mount the volume again without the API server. But only the PersistentVolume shows whether a
-//! missing volume is lost or was never used, because a marker file here would be lost together with
-//! the disk.
+//! missing volume is lost or was never used. A marker file here would be lost together with the
+//! disk.
 //!
 //! All functions in this module block.
 
@@ -56,8 +56,8 @@ enum ExpectedVolumeStorage {
     LoopFile,
 }
 
-/// New content for a volume, which is written beside the volume until `commit` is called. Dropping
-/// this value without a commit deletes the new content. That deletion blocks the thread.
+/// New content for a volume. It is written beside the volume until `commit` is called. Dropping
+/// this value without a commit deletes the new content, and blocks the thread meanwhile.
 pub(crate) struct StagedContent {
     volume: StoredVolume,
     path: PathBuf,
@@ -68,9 +68,9 @@ pub(crate) struct StagedContent {
 impl StoredVolume {
     /// Returns the handle for a PersistentVolume's files on this node's disk.
     ///
-    /// The handle remembers whether the PersistentVolume says that the files were created. If they
-    /// were created and are now missing, its methods report an error instead of starting with an
-    /// empty volume.
+    /// The PersistentVolume says whether the files were created, and the handle remembers that. If
+    /// created files are now missing, the handle's methods report an error instead of starting with
+    /// an empty volume.
     pub(crate) fn from_object(volume: &PersistentVolume, volumes_dir: &Path) -> io::Result<Self> {
         let expected = match (was_created(volume), size_limit(volume)) {
             (false, _) => ExpectedVolumeStorage::Nothing,
@@ -309,9 +309,9 @@ impl StoredVolume {
         self.path.clone()
     }
 
-    /// A user may have replaced the volume's directory with a symbolic link. This check fails if
-    /// something is mounted at the link's target or inside it, because a rename cannot replace such
-    /// a directory.
+    /// Fails if something is mounted at or inside the target of the volume's symbolic link. A
+    /// rename cannot replace such a directory. The link exists if a user has replaced the volume's
+    /// directory with one.
     fn check_link_target_replaceable(&self) -> io::Result<()> {
         let target = self.resolved_path();
         if target == self.path || mount_points::mounts_below(&target)?.is_empty() {

@@ -1,6 +1,6 @@
-//! Checks the location of a shared volume before this node mounts it. The location is reported by
-//! the node that stores the volume's files (its *home node*). That node is not trusted, because it
-//! may have been stolen.
+//! Checks the location of a shared volume before this node mounts it. The volume's *home node*
+//! stores its files and reports the location. That node is not trusted, because it may have been
+//! stolen.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,11 +1,11 @@
 //! Prevents pods from reaching other pods' shared volumes through an `nfs` volume in the pod's
 //! spec.
 //!
-//! The node mounts a pod's `nfs` volume from the node's own address, and the NFS servers of shared
+//! The node mounts a pod's `nfs` volume from the node's own address. The NFS servers of shared
 //! volumes trust that address. So a pod could name a node's NFS server and read any shared volume
-//! there. The agent therefore rejects a volume that names such a server together with a path in or
-//! above the volumes directory. This applies to all nodes, because a mount of `/` also shows
-//! exports that are added later.
+//! there. The agent therefore rejects such a server if the path is in or above the volumes
+//! directory. This applies to all nodes, because a mount of `/` also shows exports that are added
+//! later.
 //!
 //! The check runs only in namespaces that enforce a Pod Security level. In other namespaces it
 //! would be useless, because a pod can become root on its node anyway.
@@ -79,7 +79,7 @@ impl Driver for InlineNfsDriver {
             return Err(refusal.into());
         }
         // Note whether the volume is already mounted. If the check below rejects the volume, only a
-        // new mount is removed. An existing mount dates from before the namespace restricted its
+        // new mount is removed. An existing mount was made before the namespace restricted its
         // pods, and a running pod still uses it.
         let is_new = !mounts::is_mounted(&request.place.dir).await.unwrap_or_default();
         let mounted = NfsDriver.set_up(request).await?;
@@ -119,9 +119,9 @@ struct ForbiddenExports {
 }
 
 impl ForbiddenExports {
-    /// Collects the addresses of the nodes' NFS servers, and the directories in which the nodes
-    /// store volumes. The pod must not mount these through an `nfs` volume. Returns `None` if the
-    /// pod may mount everything that its node may mount.
+    /// Collects the addresses of the nodes' NFS servers, and the nodes' volume directories. The pod
+    /// must not mount these through an `nfs` volume. Returns `None` if the pod may mount everything
+    /// that its node may mount.
     async fn read_for_pod(
         client: &Client,
         pod: &Pod,

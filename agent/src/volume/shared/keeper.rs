@@ -2,9 +2,9 @@
 //! shared volumes.
 //!
 //! The controllers send each node an *assignment*. It says which shared volumes the node must
-//! serve, and how to reach those that its pods use. To serve a volume, the node adds an *export*,
-//! which is a directory that its NFS server offers to certain clients. The agent stores the
-//! resulting state on disk, and restores it after a restart.
+//! serve, and how to reach the volumes of its pods. To serve a volume, the node adds an *export*.
+//! An export is a directory that the node's NFS server offers to certain clients. The agent stores
+//! the resulting state on disk, and restores it after a restart.
 //!
 //! The order of the steps makes sure that a crash leaves no unwanted access. An export is removed
 //! before the stored state forgets it. An export is added only after the firewall table is loaded
@@ -38,12 +38,12 @@ use crate::volume::mounts::{ensure_dir, in_host_namespace};
 use crate::volume::{persistent, run_blocking};
 
 const STATE_FILE: &str = "state.json";
-/// The delay before the agent tries again to restore the NFS exports of its shared volumes, and the
-/// firewall rules that protect them.
+/// The delay between attempts to restore the NFS exports of shared volumes and their firewall
+/// rules.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A request from the controllers that says which shared volumes this node must serve and use, and
-/// the channel on which the result is returned.
+/// A request from the controllers, and the channel for its result. The request says which shared
+/// volumes this node must serve and use.
 pub(super) type AssignmentJob = (Assignment, oneshot::Sender<anyhow::Result<Report>>);
 
 /// The task that keeps this node's NFS exports and firewall table in line with the controllers'
@@ -56,8 +56,8 @@ pub(super) struct SharedVolumeManager {
     used_tx: watch::Sender<BTreeMap<String, Used>>,
     /// The exports that this process has already added to the running NFS server.
     active_exports: BTreeMap<String, Export>,
-    /// The commands of the firewall table that is currently loaded, and the subscription that
-    /// reports changes to the table.
+    /// The commands of the currently loaded firewall table, and a subscription to changes of that
+    /// table.
     firewall: Option<(Vec<Value>, TableNotices)>,
 }
 
@@ -165,9 +165,9 @@ impl SharedVolumeManager {
         Ok(report.collect())
     }
 
-    /// For a volume that is stored on this node, decides how each node whose pods use the volume
-    /// can reach it: as a directory, over NFS, or not at all. A node is left out if the NFS server
-    /// does not offer the volume to it yet.
+    /// Decides how each node can reach a volume that is stored on this node. The choices are as a
+    /// directory, over NFS, or not at all. The result covers the nodes whose pods use the volume. A
+    /// node is left out if the NFS server does not offer the volume to it yet.
     fn plan_volume_access_for_each_node(
         &self,
         name: &str,
@@ -203,7 +203,7 @@ impl SharedVolumeManager {
     }
 
     /// Makes `next` the current state of the shared volumes. First tells the NFS server to stop
-    /// offering the volumes that `next` no longer exports, and then writes `next` to disk.
+    /// offering the volumes that `next` no longer exports. Then writes `next` to disk.
     async fn switch_to_state(&mut self, next: State) -> anyhow::Result<()> {
         if next == self.state {
             return Ok(());
@@ -291,10 +291,10 @@ pub(crate) async fn teardown(data_dir: &Path) -> anyhow::Result<()> {
     Ok(nas::unmount_all(data_dir).await?)
 }
 
-/// When a node that serves shared volumes changes its address, the firewall redirects NFS
-/// connections from the old address to the new address. This function forgets each old address that
-/// no mount of a shared volume uses any more. The old address may now belong to another NFS server,
-/// whose connections must not be redirected.
+/// Forgets each old server address that no mount of a shared volume uses any more. A node that
+/// serves shared volumes may change its address. The firewall then redirects NFS connections from
+/// the old address to the new one. But the old address may now belong to another NFS server, whose
+/// connections must not be redirected.
 async fn drop_unused_addresses(state: &mut State) -> io::Result<()> {
     if !state.former.is_empty() {
         let mounts =
@@ -327,8 +327,8 @@ pub(super) fn load_state(data_dir: &Path) -> State {
     })
 }
 
-/// Creates or mounts a shared volume on this node. Returns the settings with which the NFS server
-/// can offer the volume's directory. The list of allowed clients is still empty.
+/// Creates or mounts a shared volume on this node. Returns the NFS server's settings for offering
+/// the volume's directory. The list of allowed clients is still empty.
 async fn open_volume(data_dir: &Path, held: &Held) -> io::Result<Export> {
     let stored = StoredVolume::from_object(&held.volume, &persistent::volumes_dir(data_dir))?;
     // Do not create an empty volume if its files are about to be restored from a backup. A volume

@@ -2,8 +2,8 @@
 //! node, and mounts the shared volumes that this node's pods use.
 //!
 //! The controllers send each node its tasks as an [`Assignment`]. The module `keeper` applies the
-//! assignment with the help of three other modules: `state` decides what must change, `guard` keeps
-//! pods from connecting to the NFS servers, and `server` exports the volumes.
+//! assignment with the help of three other modules. `state` decides what must change. `guard` keeps
+//! pods from connecting to the NFS servers. `server` exports the volumes.
 //!
 //! This file contains the volume driver. The driver waits until an assignment says how this node
 //! can access the volume. The modules `answer` and `inline` check the mount sources that other
@@ -42,8 +42,8 @@ pub(super) const PLUGIN: &str = "skiff.dev~shared";
 /// The directory for the state of shared volumes and for temporary mounts, relative to the data
 /// directory.
 const SHARED_STATE_DIR: &str = "agent/shared";
-/// The time that a pod waits to learn how it can access its shared volume. After that, the set-up
-/// fails and the pod gets an Event.
+/// A pod waits this long to learn how it can access its shared volume. After that, the set-up fails
+/// and the pod gets an Event.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A handle to the task that manages this node's shared volumes. It is also the volume driver for
@@ -55,8 +55,8 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Starts the management of shared volumes. First restores the firewall rules that block pods
-    /// from connecting to the NFS servers, so call this before the pod network starts.
+    /// Starts the management of shared volumes. Call this before the pod network starts. It first
+    /// restores the firewall rules that keep pods from connecting to the NFS servers.
     ///
     /// Returns a `Shared` handle, and a task that the caller must run. The task restores the NFS
     /// exports, and then applies the controllers' instructions about shared volumes.

@@ -2,8 +2,8 @@
 //! the agent temporarily mounts the parent directory.
 //!
 //! Only masters send these requests, and only for a NAS that a StorageClass specifies. A directory
-//! is deleted only if it has the name of its volume. Before that, the agent's HTTP server reads the
-//! PersistentVolume from the API, and checks that the volume may be deleted.
+//! is deleted only if it has the name of its volume. Before the deletion, the agent's HTTP server
+//! reads the PersistentVolume from the API. It checks that the volume may be deleted.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -78,7 +78,7 @@ fn unmount_and_remove_mount_point(point: &Path) -> io::Result<()> {
 }
 
 /// Returns the NFS server, the parent directory and the name of a volume's directory. Returns
-/// `None` unless the path has the form that Skiff uses for the directories that it creates.
+/// `None` unless the path has the form of a directory created by Skiff.
 fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
     let source = volume.spec.as_ref()?.nfs.as_ref()?;
     let (parent, name) = source.path.rsplit_once('/')?;
@@ -91,8 +91,8 @@ fn split_nas_path(volume: &PersistentVolume) -> Option<(&str, &str, &str)> {
 /// Creates a directory that every user may write to, because the user of the pod is not known yet.
 fn create_world_writable_dir(dir: &Path) -> io::Result<()> {
     match fs::create_dir(dir) {
-        // Reject an existing symbolic link. It would be resolved on this machine, so the next step
-        // could make one of this machine's own directories writable for every user.
+        // Reject an existing symbolic link, because it would be resolved on this machine. The next
+        // step could then make a local directory writable for every user.
         Err(error) if error.kind() != ErrorKind::AlreadyExists || dir.is_symlink() => Err(error),
         _ => fs::set_permissions(dir, Permissions::from_mode(0o777)),
     }

@@ -36,8 +36,8 @@ const NOT_EXPORTED: &str = "Could not find";
 /// [`ensure_nfs_server_stops_last`].
 const SHUTDOWN_ORDER_UNIT: &str = "nfs-server-for-skiff.service";
 
-/// Returns the reason why this machine cannot export volumes until the user fixes something, or
-/// `None` if there is no such reason.
+/// Returns why this machine cannot export volumes until the user fixes something. Returns `None` if
+/// there is no such reason.
 pub(super) async fn reason_export_is_impossible() -> Option<&'static str> {
     match run_on_host("exportfs", &["-s"], COMMAND_TIMEOUT).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Some(
@@ -75,9 +75,9 @@ async fn is_running() -> bool {
     run_blocking(read).await.is_ok_and(|threads| threads.trim() != "0")
 }
 
-/// Makes systemd stop the NFS server only after the containers and NFS mounts. Otherwise, the
-/// containers and mounts on this machine would wait for the stopped server, and would delay a
-/// reboot by minutes.
+/// Makes systemd stop the NFS server only after the containers and NFS mounts. Otherwise, this
+/// machine's containers and mounts would wait for the stopped server. That would delay a reboot by
+/// minutes.
 pub(super) async fn ensure_nfs_server_stops_last() {
     let args = [
         "--unit",

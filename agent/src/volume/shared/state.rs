@@ -15,8 +15,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use serde::{Deserialize, Serialize};
 use skiff_api::shared_volume::{Assignment, Client, Held, Used};
 
-/// The address of both the NFS server and its client when a pod uses a shared volume that is stored
-/// on the pod's own node.
+/// A pod may use a shared volume that is stored on its own node. The NFS server and its client then
+/// both have this address.
 pub(super) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Everything that this node must remember about shared volumes across restarts.
@@ -28,13 +28,13 @@ pub(super) struct State {
     /// The earlier IP addresses of nodes that serve shared volumes, each with the node's name.
     /// Existing NFS mounts may still use these addresses.
     pub(super) former: BTreeMap<IpAddr, String>,
-    /// The names of the nodes whose shared volumes the pods on this node have used at some time.
-    /// The field `used`, which lists the volumes in use now, cannot replace this set, because it is
-    /// empty while the controllers start.
+    /// The names of the nodes whose shared volumes this node's pods have ever used. The field
+    /// `used` lists the volumes in use now. It cannot replace this set, because it is empty while
+    /// the controllers start.
     reached: BTreeSet<String>,
-    /// The addresses of NFS servers that this node has used, but that the controllers no longer
-    /// list. The firewall still blocks pods from connecting to these addresses. Such a server may
-    /// still trust this node, for example if it has left the cluster or if its agent is down.
+    /// The addresses of NFS servers that this node has used, but the controllers no longer list.
+    /// The firewall still blocks pods from connecting to these addresses. Such a server may still
+    /// trust this node, for example if it has left the cluster or its agent is down.
     pub(super) retired: BTreeSet<IpAddr>,
     pub(super) used: BTreeMap<String, Used>,
     pub(super) exports: BTreeMap<String, Export>,
@@ -76,8 +76,8 @@ impl State {
     /// Volumes that are new on this node get no NFS export yet, because the caller must first
     /// create or mount their directories.
     pub(super) fn plan_next_state(&self, desired: &Assignment) -> Self {
-        // If an NFS server that this node's pods have used gets a new address, remember its old
-        // address.
+        // An NFS server may get a new address. If this node's pods have used that server, remember
+        // its old address.
         let mut former = self.former.clone();
         let reached_servers =
             self.servers.iter().filter(|(node, _)| self.reached.contains(node.as_str()));
@@ -86,8 +86,9 @@ impl State {
             desired.servers.contains_key(node.as_str())
                 && !desired.servers.values().any(|current| current == ip)
         });
-        // If the controllers no longer list an NFS server that this node's pods have used, add its
-        // address to `retired`. The firewall keeps blocking these addresses for pods.
+        // The controllers may stop listing an NFS server. If this node's pods have used that
+        // server, add its address to `retired`. The firewall keeps blocking these addresses for
+        // pods.
         let mut reached = self.reached.clone();
         reached.extend(desired.used.values().map(|used| used.home.clone()));
         let removed_servers = self.servers.iter().filter(|(node, _)| {
@@ -96,9 +97,9 @@ impl State {
         let mut retired = self.retired.clone();
         retired.extend(removed_servers.map(|(_, ip)| *ip));
         reached.retain(|node| desired.servers.contains_key(node));
-        // For each volume that this node must still serve, choose the only node that may use it (if
-        // it is `ReadWriteOnce`), and update the clients of its NFS export. All other volumes are
-        // dropped.
+        // Keep only the volumes that this node must still serve. For each of them, update the
+        // clients of its NFS export. For a `ReadWriteOnce` volume, also choose the only node that
+        // may use it.
         let owner_entry = |(name, held): (&String, &Held)| {
             Some((name.clone(), self.choose_read_write_once_node(name, held)?))
         };

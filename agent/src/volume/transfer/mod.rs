@@ -64,8 +64,8 @@ pub(crate) struct VolumeTransfers {
     changed: Notify,
 }
 
-/// Shows that the agent may replace a volume's content. The agent gets this value by taking the
-/// volume's lock, and then checking that the PersistentVolume announces the requested transfer.
+/// A permit for the agent to replace a volume's content. To get it, the agent first takes the
+/// volume's lock. Then it checks that the PersistentVolume announces the requested transfer.
 struct TransferPermit {
     volume: PersistentVolume,
     transfer: Transfer,
@@ -135,7 +135,7 @@ impl VolumeTransfers {
         Ok(run_blocking(move || has_files(&stored)).await?)
     }
 
-    /// Returns the content of a volume of this node as a stream that contains a tar archive.
+    /// Returns the content of a volume of this node as a streamed tar archive.
     pub(crate) async fn export_archive(
         self: &Arc<Self>,
         name: &str,
@@ -226,8 +226,8 @@ impl VolumeTransfers {
             .with_context(|| format!("volume {name} is not being moved or cloned to this node"))?;
         // If the clone already has files here, or has moved to another node, report success without
         // copying. Existing files are never a partial copy, because a clone appears in one step.
-        // Copying again could destroy data: if the request is repeated after a restore of the
-        // cluster, pods may already have written to the clone.
+        // Copying again could destroy data. The request may be repeated after a restore of the
+        // cluster, when pods may already have written to the clone.
         let stored = self.stored_volume(name)?;
         let is_already_cloned =
             move || Ok(has_files(&stored)? || stored.moved_to_node()?.is_some());
@@ -300,8 +300,8 @@ impl VolumeTransfers {
         let remove = move || {
             let _lock = lock;
             // Refuse only if a pod is set up to use this node's copy of the volume. Do not check
-            // whether a pod has mounted the volume at all: pods of this node may already use a
-            // shared volume from the node to which it has moved.
+            // whether a pod has mounted the volume at all. This node's pods may already use a
+            // shared volume from its new node.
             if stored.is_set_up_for_pod() {
                 return Err(io::Error::other(VOLUME_IN_USE_ERROR));
             }
@@ -310,9 +310,9 @@ impl VolumeTransfers {
         Ok(run_blocking(remove).await?)
     }
 
-    /// Unpacks an archive beside the volume. Then replaces the volume's content, unless the
-    /// PersistentVolume shows that another command has cancelled or taken over the transfer. For a
-    /// move or a clone, `original` is the volume that is copied.
+    /// Unpacks an archive beside the volume, and then replaces the volume's content. The content is
+    /// not replaced if another command has cancelled or taken over the transfer, according to the
+    /// PersistentVolume. For a move or a clone, `original` is the volume that is copied.
     async fn replace_content_from_archive(
         self: &Arc<Self>,
         TransferPermit { volume, transfer, lock }: TransferPermit,
@@ -323,8 +323,8 @@ impl VolumeTransfers {
         let this = self.clone();
         let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
         // Decide whether the new file system may be larger than the volume's size limit. That is
-        // allowed for content from a backup or from a volume with a size limit, because copying
-        // such content must not fail for lack of space. Each further attempt gets more space. For a
+        // allowed for content from a backup, or from a volume with a size limit. Copying such
+        // content must not fail for lack of space. Each further attempt gets more space. For a
         // restore, the master starts those attempts.
         let is_backup =
             matches!(&transfer, Transfer::Import { attempt } if attempt.starts_with("backup-"));
@@ -364,8 +364,8 @@ impl VolumeTransfers {
             let mut count_bytes =
                 |bytes| if limit.is_some() { Ok(()) } else { budget.count_unpacked_bytes(bytes) };
             // Unpack the archive, and note whether it contains anything. An empty archive is
-            // probably a mistake. `tar` writes one if the user mistypes a path, and a disk image
-            // that is sent instead of an archive also reads as empty.
+            // probably a mistake. `tar` writes one if the user mistypes a path. A disk image also
+            // reads as empty if it is sent instead of an archive.
             let has_members = match archive::unpack(archive, &root, &mut count_bytes) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     if limit.is_none() {
@@ -382,9 +382,9 @@ impl VolumeTransfers {
                 unpacked => unpacked?,
             };
             this.extra_space.forget_enlargements(&name);
-            // If the source volume once had a directory, an archive without any entry, not even
-            // `./`, means that its files are lost. An older agent sends such an archive instead of
-            // an error.
+            // An archive may have no entry at all, not even `./`. If the source volume once had a
+            // directory, this means that its files are lost. An older agent sends such an archive
+            // instead of an error.
             ensure!(has_members || !had_directory, SOURCE_FILES_MISSING_ERROR);
             ensure!(has_members || !has_files(&stored)?, EMPTY_ARCHIVE_ERROR);
             if !has_members && matches!(transfer, Transfer::Import { .. }) {
@@ -437,8 +437,8 @@ impl VolumeTransfers {
         Ok(TransferPermit { volume, transfer, lock })
     }
 
-    /// Reads the PersistentVolume, and the transfer (such as a move, clone or import) that its
-    /// annotation announces. Fails unless that is the `requested` transfer.
+    /// Reads the PersistentVolume, and the transfer in its annotation, such as a move, clone or
+    /// import. Fails unless that is the `requested` transfer.
     async fn read_marked_volume(
         &self,
         name: &str,
@@ -512,8 +512,9 @@ fn is_released(volume: &PersistentVolume) -> bool {
     matches!(phase, Some("Released" | "Failed"))
 }
 
-/// Copies the owner and mode of the volume's current directory to `root`, into which the volume's
-/// new files will be unpacked. This matters if the archive has no entry `./` that sets them.
+/// Copies the owner and mode of the volume's current directory to `root`. The volume's new files
+/// will be unpacked into `root`. The copy matters if the archive has no entry `./` that sets the
+/// owner and mode.
 fn inherit_owner_and_mode(stored: &StoredVolume, root: &File) -> io::Result<()> {
     // Ignore errors, because an import must also be able to replace a file system that is lost or
     // cannot be mounted.

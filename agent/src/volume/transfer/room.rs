@@ -1,8 +1,8 @@
 //! Chooses the size of the file system for the copy of a volume that has a size limit.
 //!
-//! The files of a full volume may not fit into a new file system of the same size. The reason is
-//! that a file system uses some space for its journal and inode tables. These stay small if a small
-//! volume is expanded, but are larger in a file system that is created at the full size.
+//! The files of a full volume may not fit into a new file system of the same size. A file system
+//! uses some space for its journal and inode tables. These stay small if a small volume is
+//! expanded. They are larger if the file system is created at the full size.
 //!
 //! So if a copy does not fit, its next attempt gets a larger file system. An ordinary import gets
 //! no extra space.
@@ -12,10 +12,10 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 
 const MIB: u64 = 1 << 20;
-/// If the files of a copied volume do not fit into the new file system, the next attempt gets a
-/// larger file system. This is the maximum number of such enlargements. Two cover the largest
-/// difference between an expanded and a new file system. The others are for a volume that is itself
-/// an enlarged copy, and was filled up again.
+/// The maximum number of times that a copy's file system is enlarged. If the copied files do not
+/// fit, the next attempt gets a larger file system. Two enlargements cover the largest difference
+/// between an expanded and a new file system. The others are for a volume that is itself an
+/// enlarged copy, and was filled up again.
 const MAX_STEPS: u64 = 4;
 
 /// Counts for each volume how often a copy of its files did not fit into the new file system. Each

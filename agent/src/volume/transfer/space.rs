@@ -3,7 +3,7 @@
 //!
 //! Masters retry clones and restores. If such a transfer has failed for lack of disk space, the
 //! retries are rejected without writing anything. They are accepted again when the disk has more
-//! free space, when the PersistentVolume has changed, or when [`OVERFLOW_RETRY_DELAY`] has passed.
+//! free space, the PersistentVolume has changed, or [`OVERFLOW_RETRY_DELAY`] has passed.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -25,11 +25,12 @@ use crate::runtime::Runtime;
 /// The time to wait for the container runtime to report its data directory. After that, the agent
 /// copies a volume's files without checking the free space on the runtime's disk.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(3);
-/// If copying a volume's files has failed because the disk was too full, a retry is allowed after
-/// this time even if no more bytes are free. The cause may have been a lack of inodes.
+/// The delay before retrying a volume's copy that failed because the disk was too full. After this
+/// time, a retry is allowed even if no more bytes are free. The cause may have been a lack of
+/// inodes.
 const OVERFLOW_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// The number of inodes that must stay free while a volume's files are copied to a disk, in
-/// addition to the disk's eviction threshold.
+/// This many inodes must stay free while a volume's files are copied to a disk. They come on top of
+/// the disk's eviction threshold.
 const SPARE_INODES: u64 = 1024;
 
 /// Decides how much disk space a volume's files may use when they are copied to this node. It knows
@@ -58,10 +59,10 @@ pub(crate) struct DiskThresholds {
 /// The disk space that one transfer may use.
 pub(super) struct DiskBudget {
     pub(super) room: Room,
-    /// The number of bytes on the disk that the volume's new files could use when copying began.
+    /// The disk space in bytes that was available for the volume's new files when copying began.
     pub(super) available_bytes: u64,
     unpacked_bytes: u64,
-    /// The eviction thresholds of the disk to which the volume's new files are written.
+    /// The eviction thresholds of the disk that receives the volume's new files.
     thresholds: Vec<DiskThresholds>,
 }
 
@@ -172,8 +173,8 @@ impl DiskBudget {
         self.room.take(bytes)
     }
 
-    /// Returns how many bytes the disk could really offer to a copy that has failed for lack of
-    /// space. Call this after the copied files were deleted.
+    /// Returns how many bytes were really available to a copy that failed for lack of space. Call
+    /// this after the copied files were deleted.
     ///
     /// The result can be less than at the start of the copy, because other processes may have
     /// written to the disk. It is at least the number of unpacked bytes, because some file systems
