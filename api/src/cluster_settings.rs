@@ -22,13 +22,13 @@ pub const KEY: &str = "cluster.json";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
-    /// The IP address ranges from which pods get their addresses.
+    /// The IP address ranges for the addresses of pods.
     pub cluster_cidr: Cidrs,
-    /// The IP address ranges from which Services get their cluster IPs.
+    /// The IP address ranges for the cluster IPs of Services.
     pub service_cidr: Cidrs,
     /// The IP address of the cluster's DNS server.
     pub cluster_dns: IpAddr,
-    /// The DNS domain in which the names of Services end, such as `cluster.local`.
+    /// The DNS domain at the end of Service names, such as `cluster.local`.
     pub cluster_domain: String,
     /// Addresses of the masters.
     #[serde(default)]

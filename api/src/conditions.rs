@@ -70,7 +70,7 @@ pub fn of_mut(status: &mut Value) -> &mut Vec<Value> {
 /// Returns the condition `new` with the correct `lastTransitionTime`.
 ///
 /// The caller must set the time in `new` to the current time. If `old` has a condition with the
-/// same type and status, nothing has changed, so the result gets the time of that old condition.
+/// same type and status, nothing has changed. The result then gets the time of that old condition.
 pub fn keeping_time<C: Transition>(old: &[C], mut new: C) -> C {
     if let Some(old) = find(old, new.type_()).filter(|old| old.status() == new.status()) {
         new.keep_time(old);
@@ -78,7 +78,7 @@ pub fn keeping_time<C: Transition>(old: &[C], mut new: C) -> C {
     new
 }
 
-/// Replaces the condition that has the same type as `new`, or appends `new` if the list has no such
+/// Replaces the condition that has the same type as `new`. Appends `new` if the list has no such
 /// condition. The transition time is kept if the status is unchanged; see [`keeping_time`].
 pub fn set<C: Transition>(all: &mut Vec<C>, new: C) {
     let new = keeping_time(all, new);

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
 use k8s_openapi::api::storage::v1::CSIDriver;
 use sha2::{Digest, Sha256};
 
-/// Annotation of a Node which says that the controller, not the node itself, attaches and detaches
-/// volumes.
+/// This Node annotation says that the controller attaches and detaches volumes, not the node
+/// itself.
 pub const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 const UNIQUE_NAME_PREFIX: &str = "kubernetes.io/csi/";

@@ -26,11 +26,11 @@ pub const NAME: &str = "skiff-dns";
 #[derive(Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Settings {
-    /// The host names with their addresses, in the order in which the ConfigMap lists them. A name
-    /// that begins with `*.` is a wildcard.
+    /// The host names with their addresses, in the ConfigMap's order. A name that begins with `*.`
+    /// is a wildcard.
     pub hosts: Vec<(String, IpAddr)>,
-    /// The stub zones with their name servers, in the order in which the ConfigMap lists them. The
-    /// name of the root zone is the empty string.
+    /// The stub zones with their name servers, in the ConfigMap's order. The name of the root zone
+    /// is the empty string.
     pub stub_zones: Vec<(String, SocketAddr)>,
 }
 
@@ -106,8 +106,8 @@ impl Settings {
     /// Returns the configured addresses of a host name. If the name itself is not listed, returns
     /// the addresses of a matching wildcard.
     ///
-    /// A wildcard stands for exactly one label. Otherwise it would match every name to which a pod
-    /// appends its search domain.
+    /// A wildcard stands for exactly one label. Otherwise it would match every name after a pod has
+    /// appended its search domain.
     pub fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let wildcard = name_and_parent_zones(name).nth(1).map(|zone| format!("*.{zone}"));
         values_of_first_listed_name(&self.hosts, [name.to_owned()].into_iter().chain(wildcard))

@@ -10,8 +10,8 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-/// The validation message for an update that changes any field that must stay the same after the
-/// object was created.
+/// The validation message for an update that changes an immutable field. Such a field must stay the
+/// same after the object was created.
 pub const IMMUTABLE: &str = "field is immutable";
 
 /// Path of a value in its object, such as `spec.containers[0].name`.
@@ -120,15 +120,15 @@ impl Errors {
         Self::default()
     }
 
-    /// Creates an empty list of validation errors, for a less strict validation. It skips the rules
-    /// that Kubernetes has but that Skiff does not need in order to work. See
+    /// Creates an empty list of validation errors, for a less strict validation. It skips those
+    /// Kubernetes rules that Skiff does not need in order to work. See
     /// [`Errors::check_portability_rules`].
     pub(crate) fn without_kubernetes_only_rules() -> Self {
         Self { skips_portability: true, ..Self::default() }
     }
 
-    /// Runs validation rules that Kubernetes has, but that Skiff does not need in order to work.
-    /// They are called *portability rules*. They are skipped if `self` was created by
+    /// Runs *portability rules*. Kubernetes has these validation rules, but Skiff does not need
+    /// them in order to work. They are skipped if `self` was created by
     /// `without_kubernetes_only_rules`.
     ///
     /// A stored template or a static pod may break such a rule, and its pods must still keep
@@ -191,8 +191,8 @@ impl Errors {
         }
     }
 
-    /// Checks that a string has a required format, such as that of a DNS label, and records an
-    /// error for each violation. `rule` is one of the functions in [`crate::validation::names`].
+    /// Checks that a string has a required format, such as a DNS label. Records an error for each
+    /// violation. `rule` is one of the functions in [`crate::validation::names`].
     pub(crate) fn check_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.invalid_each(path, value, rule(value));
     }

@@ -1,4 +1,4 @@
-//! Helpers with which controllers find out whether a Job has finished, and how.
+//! Helpers that tell controllers whether a Job has finished, and how.
 
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 

@@ -1,7 +1,7 @@
 //! Reads and edits the lists of clusters, users and contexts in a kubeconfig file.
 //!
 //! People edit these files, and other tools add fields to them. So the document is kept as untyped
-//! JSON, and fields that Skiff does not know are preserved when Skiff changes the file.
+//! JSON. This preserves unknown fields when Skiff changes the file.
 
 use serde_json::{Value, json};
 
@@ -41,15 +41,14 @@ impl List {
         self.entries(file).iter().find(|entry| entry["name"] == name).map(|entry| &entry[self.kind])
     }
 
-    /// Returns the settings of the cluster or user to which the kubeconfig's current context
-    /// refers.
+    /// Returns the settings of the cluster or user in the kubeconfig's current context.
     pub fn current(self, file: &Value) -> Option<&Value> {
         let context = CONTEXTS.get(file, file["current-context"].as_str()?)?;
         self.get(file, context[self.kind].as_str()?)
     }
 
-    /// Makes sure that this list of the kubeconfig has a cluster, user or context called `name`, by
-    /// adding an empty one if necessary. Then returns all list items with that name, so that the
+    /// Makes sure that this list of the kubeconfig has a cluster, user or context called `name`.
+    /// Adds an empty one if necessary. Then returns all list items with that name, so that the
     /// caller can edit them. Returns `None` if the list is malformed.
     pub fn ensure<'a>(
         self,
@@ -68,7 +67,7 @@ impl List {
         Some(list.iter_mut().filter(move |entry| entry["name"] == name))
     }
 
-    /// Removes the entries for whose name `keeps` returns `false`.
+    /// Calls `keeps` with the name of each entry, and removes the entry if the result is `false`.
     pub fn retain(self, file: &mut Value, keeps: impl Fn(&Value) -> bool) {
         if let Some(entries) = file.place(&[self.name]).as_array_mut() {
             entries.retain(|entry| keeps(&entry["name"]));

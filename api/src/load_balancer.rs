@@ -32,7 +32,7 @@ const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-
 /// Address, port and protocol at which clients reach a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frontend {
-    /// The IP address and port to which clients connect.
+    /// Clients connect to this IP address and port.
     pub socket: SocketAddr,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,

@@ -38,10 +38,10 @@ pub const RUNNING: &str = "skiff.dev/mesh-running";
 pub const MASTER: &str = "spiffe://cluster.local/master";
 /// The SPIFFE trust domain of all identities in the mesh.
 pub const TRUST_DOMAIN: &str = "cluster.local";
-/// The port on which the mesh proxies serve metrics.
+/// The mesh proxies serve metrics on this port.
 pub const METRICS_PORT: u16 = 10265;
-/// The port on which the mesh proxies serve statistics, taps and shared rate limits. The port
-/// requires mutual TLS.
+/// The mesh proxies serve statistics, taps and shared rate limits on this port. The port requires
+/// mutual TLS.
 pub const ADMIN_PORT: u16 = 10264;
 
 /// Whether a pod's labels select it for the mesh. The arguments are the values of [`LABEL`] on the

@@ -1,14 +1,14 @@
-//! Phrases that components write into their messages, and that Skiff's diagnosis (such as
-//! `skiffctl trace`) searches for.
+//! Phrases that components write into their messages. Skiff's diagnosis, such as `skiffctl trace`,
+//! searches for them.
 //!
 //! The writer and the reader of a message use the same constant from this module. If the reader
-//! must extract values from a message, two functions stand side by side: one builds the message and
+//! must extract values from a message, there is a pair of functions. One builds the message, and
 //! the other parses it. Older agents, kubelets and users' scripts use these phrases too, so the
 //! phrases must never change.
 
 use std::fmt::Display;
 
-// Phrases in the errors with which the API server rejects a request.
+// Phrases in the API server's errors for rejected requests.
 
 /// Part of the error for a pod that lacks the requests or limits that a ResourceQuota requires.
 pub const MUST_SPECIFY: &str = "must specify";
@@ -72,7 +72,7 @@ pub fn not_found(kind: &str, name: &str) -> String {
 }
 
 /// Parses a message that contains the text of [`not_found`]. Returns the text before the object's
-/// name, which ends with the kind, and the name.
+/// name, and the name itself. The text before the name ends with the kind.
 pub fn missing_in(message: &str) -> Option<(&str, &str)> {
     message.split_once(&format!("\" {NOT_FOUND}"))?.0.rsplit_once(" \"")
 }
@@ -103,8 +103,8 @@ pub fn objects_in(message: &str) -> impl Iterator<Item = (&str, &str, &str)> {
 /// The word before the name of a resource that nodes do not have enough of, as in
 /// `Insufficient cpu`.
 pub const INSUFFICIENT: &str = "Insufficient";
-/// In the message about an unschedulable pod, this phrase separates the reasons why nodes were
-/// rejected from the result of preemption.
+/// A separator in the message about an unschedulable pod. It stands between the reasons why nodes
+/// were rejected and the result of preemption.
 pub const PREEMPTION: &str = " preemption:";
 /// Part of the message about a pod that is waiting for another scheduler.
 pub const SCHEDULER_NAME_FIELD: &str = "schedulerName";

@@ -1,4 +1,4 @@
-//! Helpers with which controllers, the scheduler and the agent read the state of a Node.
+//! Helpers that read the state of a Node. Controllers, the scheduler and the agent use them.
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 

@@ -1,8 +1,8 @@
 //! The rules that decide whether a pod may run on a node: node selectors, node affinity, taints and
 //! tolerations, and host port conflicts.
 //!
-//! These rules are used by the scheduler, by a node when it admits a pod, by the DaemonSet
-//! controller, by taint-based eviction, and for the node affinity of volumes.
+//! The scheduler, the DaemonSet controller and taint-based eviction use these rules. A node uses
+//! them when it admits a pod. They also apply to the node affinity of volumes.
 //!
 //! The Kubernetes documentation describes the rules in "Assigning Pods to Nodes" and "Taints and
 //! Tolerations".
@@ -131,8 +131,8 @@ impl<'a> HostPorts<'a> {
     }
 
     /// Whether the pod `other` requests a host port that conflicts with one of these host ports.
-    /// Two ports conflict if they have the same number and protocol, and either they use the same
-    /// address or one of them listens on all addresses.
+    /// Two ports conflict if they have the same number and protocol, and their addresses overlap.
+    /// The addresses overlap if they are equal, or if one port listens on all addresses.
     pub fn clash_with(&self, other: &PodSpec) -> bool {
         let is_wildcard = |ip: &str| matches!(ip, "" | "0.0.0.0" | "::");
         let conflicts = |&(other_number, other_protocol, other_ip): &(i32, &str, &str)| {
@@ -159,13 +159,12 @@ fn host_ports(spec: &PodSpec) -> Vec<(i32, &str, &str)> {
         .collect()
 }
 
-/// Identifies which of Skiff's built-in daemons (the gateway or the mesh proxy) a pod runs. Returns
-/// the daemon's name, which is the name of the pod's first container. Returns `None` for all other
-/// pods.
+/// Returns the name of Skiff's built-in daemon that a pod runs: the gateway or the mesh proxy. This
+/// is the name of the pod's first container. Returns `None` for all other pods.
 ///
 /// During an update, such a pod starts while the old pod is still running, and takes over the old
-/// pod's work. If both pods have equal resource requests, they share one reservation on the node,
-/// so that the overlap does not preempt other pods.
+/// pod's work. If both pods have equal resource requests, they share one reservation on the node.
+/// The overlap then does not preempt other pods.
 pub fn built_in_daemon<'a>(namespace: &str, spec: &'a PodSpec) -> Option<&'a str> {
     let container = spec.containers.first().filter(|_| namespace == gateway::NAMESPACE)?;
     (container.image.as_deref() == Some(gateway::IMAGE)).then_some(container.name.as_str())

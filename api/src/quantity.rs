@@ -18,7 +18,7 @@ pub struct Quantity {
     format: Format,
 }
 
-/// The kind of suffix with which a quantity is written.
+/// The kind of suffix that a quantity is written with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// A suffix for a power of ten: `n`, `u`, `m`, `k`, `M`, `G`, `T`, `P` or `E`, or no suffix.
@@ -105,7 +105,7 @@ impl Quantity {
         self.nanos as f64 / NANOS_PER_UNIT as f64
     }
 
-    /// The kind of suffix with which the quantity is written.
+    /// The kind of suffix that the quantity is written with.
     pub fn format(self) -> Format {
         self.format
     }
@@ -269,8 +269,8 @@ impl fmt::Display for Quantity {
 }
 
 /// Rewrites a quantity for printing, as `number * 10^exponent`. `nanos` is the quantity's value
-/// multiplied by 10^9. The exponent is the highest multiple of 3, up to `limit`, for which the
-/// number is still whole. For example, the value 1.5 becomes `(1500, -3)`.
+/// multiplied by 10^9. The exponent is the highest multiple of 3, up to `limit`, that keeps the
+/// number whole. For example, the value 1.5 becomes `(1500, -3)`.
 fn split_into_number_and_exponent(nanos: i128, limit: i32) -> (i128, i32) {
     let mut value = nanos;
     let mut exponent = -9;

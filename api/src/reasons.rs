@@ -1,5 +1,5 @@
-//! The `reason` values in Events, conditions and container states that Skiff's diagnosis (such as
-//! `skiffctl trace`) looks for.
+//! The `reason` values in Events, conditions and container states. This module has the values that
+//! Skiff's diagnosis looks for, as in `skiffctl trace`.
 //!
 //! Older agents, kubelets and users' scripts use these words too, so the words must never change.
 //! [`messages`](crate::messages) has the same role for the messages that accompany the reasons.

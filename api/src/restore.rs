@@ -1,8 +1,8 @@
 //! Protects volumes after a backup was restored, and detects that a restore has happened.
 //!
-//! A restore removes the pods that were created after the backup, but such a pod may still be
-//! running and writing to a volume. So the volume is *held*: no new pod starts on the volume until
-//! the nodes have confirmed that no removed pod uses it.
+//! A restore removes the pods that were created after the backup. But such a pod may still be
+//! running and writing to a volume. So the volume is *held*, and no new pod starts on it. The hold
+//! ends when the nodes have confirmed that no removed pod uses the volume.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,11 +16,11 @@ use crate::volume::volume_annotation;
 /// removed may still be using the volume. The annotation lists the nodes where that is possible.
 pub const HELD_BY: &str = "skiff.dev/held-by";
 
-/// Whether new pods must be kept from using this volume after a backup was restored. The annotation
-/// [`HELD_BY`] does this until no pod from before the restore can still write to the volume.
+/// Whether new pods must be kept off this volume after a backup was restored. The annotation
+/// [`HELD_BY`] keeps them off until no pod from before the restore can still write to the volume.
 ///
-/// It is needed for every volume that pods on several nodes may be able to reach. This includes
-/// `hostPath` volumes, because the path may be a network mount.
+/// The hold is needed for every volume that may be reachable from pods on several nodes. This
+/// includes `hostPath` volumes, because the path may be a network mount.
 pub fn needs_hold(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| spec.local.is_none())
 }

@@ -17,7 +17,7 @@ pub struct Explanation {
     /// A summary in one or two sentences. For an unschedulable pod, this is the message of the
     /// pod's Event.
     pub message: String,
-    /// The node to which the pod is bound, or on which preemption is making room for the pod.
+    /// The node that the pod is bound to, or the node where preemption is making room for the pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// The time of the scheduler's decision, in RFC 3339 format.
@@ -30,7 +30,7 @@ pub struct Explanation {
     /// The nodes with the highest scores, in descending order. The first is the chosen node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ranking: Vec<RankedNode>,
-    /// All nodes on which the pod cannot run, each with the reasons.
+    /// All nodes that cannot run the pod, each with the reasons.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedNode>,
     /// Suggested changes that would allow the pod to run. Each change is sufficient on its own.
@@ -57,7 +57,7 @@ pub enum Verdict {
     Ignored,
 }
 
-/// A node on which the pod fits, together with the node's score.
+/// A node that fits the pod, together with the node's score.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankedNode {
     /// The node's name.
@@ -73,14 +73,14 @@ pub struct RankedNode {
 pub struct Points {
     /// The name of the Kubernetes scheduler plug-in that corresponds to the scoring rule.
     pub plugin: String,
-    /// The factor by which the rule's points are multiplied in the node's score.
+    /// The rule's points are multiplied by this factor in the node's score.
     pub weight: i64,
-    /// The points, from 0 to 100, that one of the scheduler's scoring rules gave to a node, before
-    /// they are multiplied by the rule's weight.
+    /// The points, from 0 to 100, that one of the scheduler's scoring rules gave to a node. They
+    /// are not yet multiplied by the rule's weight.
     pub points: i64,
 }
 
-/// A node on which the pod cannot run.
+/// A node that cannot run the pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedNode {
     /// The node's name.
@@ -96,6 +96,6 @@ pub struct Reason {
     pub plugin: String,
     /// Why the pod cannot run on the node, in the same words as in the scheduler's Events.
     pub message: String,
-    /// A suggested change that would remove this reason why the pod cannot run on the node.
+    /// A suggested change that would remove this obstacle to running the pod on the node.
     pub change: String,
 }

@@ -6,7 +6,7 @@ use crate::value::Constant;
 #[derive(Debug)]
 pub(crate) struct Expr<'s> {
     pub(crate) kind: ExprKind<'s>,
-    /// The byte offset of the token that error messages about this node point at.
+    /// The byte offset of a token. Error messages about this node point at that token.
     pub(crate) offset: usize,
     /// The depth of the subtree that begins at this node. The parser limits the depth, so that
     /// recursion over the tree cannot overflow the stack.
@@ -42,8 +42,8 @@ pub(crate) enum ExprKind<'s> {
     },
 }
 
-/// An element of a list literal. An element that is written as `?element` is an optional, and the
-/// list gets the optional's value if there is one.
+/// An element of a list literal. `?element` marks an optional. The list gets the optional's value
+/// if there is one.
 #[derive(Debug)]
 pub(crate) struct ListElement<'s> {
     pub(crate) value: Expr<'s>,

@@ -11,16 +11,15 @@ use crate::types::{Decl, Type};
 pub(crate) const SELECT_COST: u64 = 1;
 /// The cost of creating a list that is not a constant.
 pub(crate) const LIST_COST: u64 = 10;
-/// The cost of creating a map that is not a constant, in a CEL expression. Kubernetes limits
-/// expressions by their cost, which is an abstract number: reading one variable costs 1.
+/// The cost of creating a non-constant map in a CEL expression. Kubernetes limits expressions by
+/// their cost. The cost is an abstract number: reading one variable costs 1.
 pub(crate) const MAP_COST: u64 = 30;
 /// The cost of constructing a typed object such as `Object{}`, which CEL calls a message.
 pub(crate) const MESSAGE_COST: u64 = 40;
 /// The cost of reading one character of a string.
 pub(crate) const CHARACTER_COST: f64 = 0.1;
-/// The cost that is counted for each character of a regular expression. To get the cost of a
-/// search, multiply the cost of the whole regular expression by the cost of reading the searched
-/// string.
+/// The cost of each character of a regular expression. A search costs the whole regular
+/// expression's cost times the cost of reading the searched string.
 pub(crate) const PATTERN_CHARACTER_COST: f64 = 0.25;
 
 /// The lower and upper bound of an estimated cost or size.
@@ -39,7 +38,7 @@ pub(crate) fn scale_rounding_up(number: u64, factor: f64) -> u64 {
 }
 
 impl Range {
-    /// The estimate for a size about which nothing is known.
+    /// The estimate for a completely unknown size.
     pub(crate) const UNKNOWN: Range = Range { min: 0, max: u64::MAX };
 
     pub(crate) const fn exactly(exact: u64) -> Range {
@@ -65,16 +64,15 @@ impl Range {
     }
 }
 
-/// Everything that is known about an expression before it runs: its type, and estimates of its cost
-/// and of its value's size.
+/// All facts about an expression that are known before it runs: its type, its estimated cost, and
+/// the estimated size of its value.
 #[derive(Debug, Clone)]
 pub struct Operand {
     pub(crate) ty: Type,
     pub(crate) cost: Range,
     /// The estimated number of characters, bytes, items or entries in the value, if it is known.
     pub(crate) size: Option<Range>,
-    /// The declared type of the input data that the expression reads, if that data has a
-    /// declaration.
+    /// The declared type of the expression's input data, if that data has a declaration.
     pub(crate) decl: Option<Arc<Decl>>,
     /// The expression's value, if the expression is an integer literal.
     pub(crate) integer_literal: Option<i64>,
@@ -108,9 +106,9 @@ pub struct CallEstimate {
 }
 
 impl CallEstimate {
-    /// Combines the cost and result size estimates of two CEL function calls into ranges that cover
-    /// both calls. This is needed if the type checker cannot tell which of two overloads will be
-    /// called.
+    /// Combines the estimates of two CEL function calls. The resulting ranges for cost and result
+    /// size cover both calls. This is needed if the type checker cannot tell which of two overloads
+    /// will be called.
     pub(crate) fn union_with(self, other: CallEstimate) -> CallEstimate {
         let size = match (self.size, other.size) {
             (Some(a), Some(b)) => Some(a.union_with(b)),

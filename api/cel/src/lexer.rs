@@ -203,9 +203,8 @@ fn push_utf8(c: char, content: &mut Vec<u8>) {
     content.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
 }
 
-/// Decodes the escape sequence at the start of `text`, which begins after the backslash, and
-/// appends the result to `content`. Returns the rest of `text`, or `None` if the sequence is
-/// invalid.
+/// Decodes the escape sequence at the start of `text`, and appends the result to `content`. `text`
+/// begins after the backslash. Returns the rest of `text`, or `None` if the sequence is invalid.
 fn decode_escape_sequence<'s>(
     text: &'s str,
     is_bytes: bool,

@@ -4,7 +4,7 @@ use crate::ast::{Expr, ExprKind, ListElement, MapLiteralEntry, MessageField};
 use crate::lexer::{Lexer, SyntaxError, Token};
 use crate::value::Constant;
 
-/// The maximum nesting depth of an expression. Kubernetes allows 250 levels, but each level uses
+/// The maximum nesting depth of an expression. Kubernetes allows 250 levels. But each level uses
 /// some of a thread's stack, and real expressions have only about a dozen levels.
 const MAX_DEPTH: usize = 100;
 
@@ -72,7 +72,7 @@ struct Parser<'s> {
     token: Token<'s>,
     /// The byte offset of `token` in the source.
     token_offset: usize,
-    /// The number of expressions that enclose the expression that is being parsed.
+    /// The number of expressions around the one that is being parsed.
     nesting: usize,
 }
 

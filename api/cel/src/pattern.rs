@@ -107,8 +107,8 @@ impl Pattern {
     }
 
     /// Checks only the syntax of a pattern, which takes time in proportion to its length. The
-    /// pattern is not compiled, because one request can contain a hundred thousand patterns, and
-    /// even a short pattern can take milliseconds to compile.
+    /// pattern is not compiled, because even a short pattern can take milliseconds to compile. One
+    /// request can contain a hundred thousand patterns.
     pub(crate) fn parse_without_compiling(source: &str) -> Result<Pattern, String> {
         let (pattern, error) = Pattern::translate_and_parse_go_regex(source)?;
         match error {
@@ -175,7 +175,7 @@ impl Pattern {
 
     /// Whether this regular expression may stay in memory after it is compiled. All compiled
     /// regular expressions of the process share one memory limit. A large one is kept only while
-    /// less than half of that limit is used, so that memory remains for small ones.
+    /// less than half of that limit is used. This leaves memory for small ones.
     fn fits_in_compiled_regex_cache(&self) -> bool {
         let is_large = self.effort.weight > MAX_KEPT_WEIGHT / 200;
         let limit = if is_large { MAX_KEPT_WEIGHT / 2 } else { MAX_KEPT_WEIGHT };
@@ -235,9 +235,9 @@ enum SyntaxError {
 struct GoSyntaxTranslator<'s> {
     unread: &'s str,
     translated: String,
-    /// A stack that is used to estimate the size of the compiled regular expression, counted in
-    /// states of its state machine. It has one entry for the whole expression, and one for each `(`
-    /// that is not closed yet.
+    /// A stack for estimating the size of the compiled regular expression. The size is the number
+    /// of states in its state machine. The stack has one entry for the whole expression, and one
+    /// for each `(` that is not closed yet.
     ///
     /// An entry is `(size of the earlier items, size of the last item)`. The last item is counted
     /// separately, because a following repetition such as `{3}` multiplies its size.
@@ -253,8 +253,8 @@ impl<'s> GoSyntaxTranslator<'s> {
         }
     }
 
-    /// Returns the regular expression in Rust's syntax, and the estimated number of states in the
-    /// state machine to which it will be compiled.
+    /// Returns the regular expression in Rust's syntax, and the estimated number of states in its
+    /// compiled state machine.
     fn translate(mut self) -> Result<(String, usize), SyntaxError> {
         while let Some(next) = self.next_char() {
             match next {
@@ -434,15 +434,15 @@ impl<'s> GoSyntaxTranslator<'s> {
     }
 }
 
-/// Returns the first 64 bytes of `text`. The end of a class name or of a repetition count is
-/// searched only in this part, because searching the whole rest of the pattern at each bracket
-/// would take quadratic time.
+/// Returns the first 64 bytes of `text`. The search for the end of a class name or a repetition
+/// count covers only this part. Searching the whole rest of the pattern at each bracket would take
+/// quadratic time.
 fn first_64_bytes(text: &str) -> &str {
     &text[..text.floor_char_boundary(64)]
 }
 
-/// Parses the part of a repetition that follows `{`, which is `n}`, `n,}` or `n,m}`. Returns the
-/// highest count and the length of this part, or `None` if `text` does not start with such a part.
+/// Parses the part of a repetition after `{`: `n}`, `n,}` or `n,m}`. Returns the highest count and
+/// the length of this part. Returns `None` if `text` does not start with such a part.
 fn parse_repetition_count(text: &str) -> Option<(usize, usize)> {
     let end = first_64_bytes(text).find('}')?;
     let (least, most) = text[..end].split_once(',').unwrap_or((&text[..end], &text[..end]));

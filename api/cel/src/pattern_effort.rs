@@ -12,8 +12,8 @@ use regex_syntax::ast::{
 /// The estimated memory of an empty regular expression after it is compiled, in units of about 80
 /// bytes.
 const BASE_WEIGHT: usize = 100;
-/// The estimated memory, in units of about 80 bytes, that a compiled regular expression needs for
-/// the wildcard `.`, or for a range with non-ASCII characters such as `[a-ü]`.
+/// The estimated memory for the wildcard `.` in a compiled regular expression, in units of about 80
+/// bytes. It also applies to a range with non-ASCII characters, such as `[a-ü]`.
 const NON_ASCII_WEIGHT: usize = 16;
 /// The weight (estimated memory) of a Unicode class such as `\pL`.
 const UNICODE_CLASS_WEIGHT: usize = 600;
@@ -55,8 +55,8 @@ struct EffortEstimator {
 /// The size of a character class.
 #[derive(Clone, Copy)]
 struct CharacterClassSize {
-    /// The estimated memory that a character class such as `[a-z]` needs in a compiled regular
-    /// expression, in units of about 80 bytes.
+    /// The estimated memory of a compiled character class such as `[a-z]`, in units of about 80
+    /// bytes.
     weight: usize,
     /// The approximate number of characters that a character class matches, such as 26 for `[a-z]`.
     characters: usize,
@@ -98,8 +98,7 @@ impl EffortEstimator {
     }
 
     /// Records whether the flags of a regular expression, such as `(?i)`, turn on case-insensitive
-    /// matching. Returns the estimated memory that the flags need when compiled, which is always 1
-    /// unit.
+    /// matching. Returns the estimated memory of the compiled flags, which is always 1 unit.
     fn visit_flags(&mut self, flags: &Flags) -> usize {
         self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
         1
@@ -107,10 +106,10 @@ impl EffortEstimator {
 
     fn unicode_class_size(&mut self, class: &ClassUnicode) -> CharacterClassSize {
         self.work = self.work.saturating_add(100_000);
-        // To ignore case, the regex compiler visits the characters of a class, but skips ranges
-        // that have no upper-case or lower-case letters. In a Unicode category such as `\pL`, it
-        // can skip all long ranges. So a category counts as fewer characters in the estimate of the
-        // compile time.
+        // To ignore case, the regex compiler visits the characters of a class. It skips ranges that
+        // have no upper-case or lower-case letters. In a Unicode category such as `\pL`, it can
+        // skip all long ranges. So the estimate of the compile time counts fewer characters for a
+        // category.
         let characters = match &class.kind {
             ClassUnicodeKind::OneLetter(_) => ALL_CODE_POINTS / 16,
             ClassUnicodeKind::Named(name) if name.len() <= 2 => ALL_CODE_POINTS / 16,

@@ -18,8 +18,8 @@ pub struct Program {
     pub(crate) cost: Range,
     /// The depth of the expression's syntax tree.
     pub(crate) depth: usize,
-    /// For each variable of the environment, in the order of declaration, whether the expression
-    /// reads that variable.
+    /// Whether the expression reads each variable of the environment. The entries are in the order
+    /// of declaration.
     pub(crate) is_variable_read: Box<[bool]>,
 }
 
@@ -131,7 +131,7 @@ pub(crate) struct LoopMacro {
     pub(crate) collection: ExpressionNode,
     /// Whether the macro declares two variables: one for the index or key, and one for the value.
     pub(crate) has_two_variables: bool,
-    /// An optional condition. The macro skips the elements for which this condition is false.
+    /// An optional condition. The macro skips an element if this condition is false for it.
     pub(crate) filter: Option<ExpressionNode>,
     pub(crate) body: ExpressionNode,
 }
@@ -159,8 +159,8 @@ pub(crate) struct OptionalMapMacro {
 
 impl ExpressionNode {
     /// Whether this part of a CEL expression only reads variables, fields and elements, and
-    /// computes nothing. Kubernetes limits the cost of running an expression. It counts such a read
-    /// as free if the read is the key in `a[key]`, or a branch of `condition ? a : b`.
+    /// computes nothing. Kubernetes limits the cost of running an expression. Such a read is free
+    /// as the key in `a[key]`, or as a branch of `condition ? a : b`.
     pub(crate) fn only_reads_data(&self) -> bool {
         match self {
             ExpressionNode::Variable(_) | ExpressionNode::Local(_) => true,

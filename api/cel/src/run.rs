@@ -24,24 +24,25 @@ pub const MATCH_CONDITIONS_LIMIT: u64 = 2_500_000;
 
 /// The maximum work of one evaluation. Work is the estimated CPU time in nanoseconds.
 const WORK_LIMIT: u64 = 50_000_000;
-/// The maximum CPU time, in nanoseconds, that one evaluation of a CEL expression may spend on
-/// compiling regular expressions. The time is estimated, not measured.
+/// The CPU time limit for compiling regular expressions in one CEL evaluation, in nanoseconds. The
+/// time is estimated, not measured.
 ///
-/// Usually only the first evaluation has to compile them. This time does not count towards
-/// `WORK_LIMIT`, so that the first evaluation has as much time for everything else as later ones.
+/// Usually only the first evaluation has to compile the regular expressions. This time does not
+/// count towards `WORK_LIMIT`. So the first evaluation has as much time for everything else as
+/// later ones.
 const PATTERN_COMPILE_LIMIT: u64 = 250_000_000;
 /// The maximum memory of one evaluation, in bytes.
 const MEMORY_LIMIT: usize = 8 << 20;
-/// Converts a limit in Kubernetes' abstract CEL cost units into a limit of CPU time: each unit
-/// allows this many nanoseconds. With this factor, all expressions of one object or policy together
-/// get one second.
+/// The nanoseconds of CPU time allowed for each of Kubernetes' abstract CEL cost units. This factor
+/// converts a cost limit into a time limit. With it, all expressions of one object or policy
+/// together get one second.
 const WORK_PER_COST: u64 = 100;
 /// The maximum total memory, in bytes, for the results of all CEL expressions of one object or
 /// policy. The limit is needed because an admission policy stores results in its variables, so they
 /// stay in memory.
 const RESULTS_MEMORY_LIMIT: usize = 32 << 20;
-/// The maximum length of an error message, in bytes. A message may quote large input data, and it
-/// is copied for each expression that reads a failed variable.
+/// The maximum length of an error message, in bytes. A message may quote large input data. It is
+/// also copied for each expression that reads a failed variable.
 const MAX_MESSAGE_BYTES: usize = 1024;
 /// A CEL expression can build regular expressions at run time. One evaluation caches at most this
 /// many of them in compiled form. Regular expressions that are written as string literals do not
@@ -49,15 +50,15 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 const MAX_CACHED_PATTERNS: usize = 4;
 
 thread_local! {
-    /// The estimated CPU time, in nanoseconds, that the CEL evaluation on this thread has used but
-    /// not yet added to its total. The next call of `Run::work` adds this time and checks the time
+    /// The estimated CPU time that this thread's CEL evaluation has used but not yet counted, in
+    /// nanoseconds. The next call of `Run::work` adds this time to the total, and checks the time
     /// limit.
     static UNCOUNTED_WORK: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Records CPU time that the current CEL evaluation has used. This is for code that cannot reach
-/// the evaluation's counters (the [`Run`]), such as an iterator. The next step of the evaluation
-/// adds this time to its total, and checks the time limit.
+/// Records CPU time that the current CEL evaluation has used. Some code, such as an iterator, needs
+/// this because it cannot reach the counters in the [`Run`]. The next step of the evaluation adds
+/// this time to its total, and checks the time limit.
 pub(crate) fn record_uncounted_work(nanoseconds: usize) {
     UNCOUNTED_WORK.set(UNCOUNTED_WORK.get().saturating_add(nanoseconds));
 }
@@ -122,8 +123,8 @@ impl Budget {
         Budget { cost_left: cost, work_left: work, memory_left: RESULTS_MEMORY_LIMIT }
     }
 
-    /// Returns how many of Kubernetes' CEL cost units the remaining expressions of the object or
-    /// policy may still use.
+    /// Returns the cost that is left for the remaining expressions of the object or policy, in
+    /// Kubernetes' CEL cost units.
     pub fn left(&self) -> u64 {
         self.cost_left
     }
@@ -137,15 +138,15 @@ impl Budget {
     }
 
     /// Starts the evaluation of one CEL expression, and returns its counters. The evaluation's cost
-    /// limit is `CALL_LIMIT`, or the cost that is left in this budget if that is lower.
+    /// limit is the lower of `CALL_LIMIT` and this budget's remaining cost.
     pub(crate) fn start_evaluation(&mut self) -> Result<Run, Fault> {
         self.work(50)?;
         Ok(Run::new(self.cost_left.min(CALL_LIMIT)))
     }
 
-    /// Subtracts from this budget what a finished CEL evaluation has used: Kubernetes' abstract
-    /// cost units, CPU time and memory. Returns the evaluation's `result`, or `Fault::OutOfBudget`
-    /// if the budget has run out.
+    /// Subtracts the usage of a finished CEL evaluation from this budget. The usage consists of
+    /// Kubernetes' abstract cost units, CPU time and memory. Returns the evaluation's `result`, or
+    /// `Fault::OutOfBudget` if the budget has run out.
     pub(crate) fn subtract_evaluation_usage<T>(
         &mut self,
         run: &Run,
@@ -159,9 +160,9 @@ impl Budget {
             self.work_left.saturating_sub(run.work.min(WORK_LIMIT) + run.pattern_compile_work);
         match result {
             Ok(_) => self.memory_left = self.memory_left.saturating_sub(run.memory),
-            // All expressions of one object or policy share a cost budget. So little of it was left
-            // that this expression got a lower cost limit than usual. Report that the shared budget
-            // has run out, not that this expression is too expensive.
+            // All expressions of one object or policy share a cost budget. This expression got a
+            // lower cost limit than usual, because little of the budget was left. Report that the
+            // shared budget has run out, not that this expression is too expensive.
             Err(Fault::CostLimit) if run.cost_limit < CALL_LIMIT && self.cost_left == 0 => {
                 return Err(Fault::OutOfBudget);
             }
@@ -170,16 +171,15 @@ impl Budget {
         self.work(0).and(result)
     }
 
-    /// Subtracts `cost` from the total cost that the CEL expressions of one object or policy may
-    /// still use.
+    /// Subtracts `cost` from the remaining cost for the CEL expressions of one object or policy.
     pub fn spend(&mut self, cost: u64) {
         self.cost_left = self.cost_left.saturating_sub(cost);
     }
 }
 
-/// Counts what one evaluation (one *run*) of a CEL expression has used. `cost` is in the abstract
-/// units that Kubernetes defines, `work` is the estimated CPU time in nanoseconds, and `memory` is
-/// in bytes. A CEL function must add to these counters before it computes its result.
+/// Counts what one evaluation (one *run*) of a CEL expression has used. `cost` is in Kubernetes'
+/// abstract units. `work` is the estimated CPU time in nanoseconds. `memory` is in bytes. A CEL
+/// function must add to these counters before it computes its result.
 #[derive(Debug)]
 pub struct Run {
     cost: u64,

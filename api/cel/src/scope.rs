@@ -23,13 +23,13 @@ use crate::run::{Budget, Fault};
 use crate::value::{Record, Value};
 
 /// A recursion limit that prevents a stack overflow. When a CEL expression reads a policy variable,
-/// the variable's own expression runs in a nested call. The depths of the syntax trees of all these
-/// nested expressions may add up to at most this number.
+/// the variable's own expression runs in a nested call. This number limits the total depth of the
+/// syntax trees of all these nested expressions.
 const MAX_DEPTH: usize = 128;
 
-/// The stack space that the function calls between two nested CEL expressions use, measured in
-/// levels of a syntax tree. It is added to the depth of each running expression, for the check
-/// against `MAX_DEPTH`.
+/// The stack space for the function calls between two nested CEL expressions. It is measured in
+/// levels of a syntax tree. The check against `MAX_DEPTH` adds it to the depth of each running
+/// expression.
 const ENTRY_DEPTH: usize = 4;
 
 /// The inputs, variables and budget that several expressions share.
@@ -50,9 +50,9 @@ pub struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// Creates the state that the CEL expressions of one policy share. `inputs` are the values that
-    /// the expressions can read, such as `object`. The policy's `variables` are added as one more
-    /// input, which is an object with one field for each variable.
+    /// Creates the shared state for the CEL expressions of one policy. `inputs` are the values that
+    /// the expressions can read, such as `object`. The policy's `variables` become one more input.
+    /// That input is an object with one field for each variable.
     pub fn new(
         mut inputs: Vec<Value<'a>>,
         variables: &'a [(String, Result<Program, String>)],
@@ -79,8 +79,8 @@ impl<'a> Scope<'a> {
 
     /// Evaluates an expression and the variables that it reads.
     pub fn evaluate(&self, program: &'a Program) -> Result<Value<'a>, Fault> {
-        // If evaluating a policy variable could overflow the call stack, the variable is added to
-        // this list and is evaluated from here instead. Each variable in the list needs the value
+        // Evaluating a policy variable could overflow the call stack. Such a variable is added to
+        // this list, and is evaluated from here instead. Each variable in the list needs the value
         // of the next one, so the last variable is evaluated first.
         let mut waiting = Vec::new();
         loop {
@@ -124,8 +124,8 @@ impl<'a> Scope<'a> {
         Some(result)
     }
 
-    /// Evaluates a variable and stores its result. The result is not stored if the evaluation was
-    /// abandoned because the stack was too deep.
+    /// Evaluates a variable and stores its result. If the stack was too deep, the evaluation is
+    /// abandoned and no result is stored.
     fn evaluate_variable(&self, index: usize) -> EvalResult<'a> {
         self.results.borrow_mut().insert(index, None);
         let result = match &self.variables[index].1 {

@@ -100,9 +100,12 @@ impl Type {
         let Some(remaining) = parts_left.checked_sub(parts) else { return false };
         *parts_left = remaining;
         match self {
-            Type::List(inner) | Type::Optional(inner) => inner.fits_within_parts(parts_left),
+            Type::List(inner) | Type::Optional(inner) => {
+                inner.is_within_type_size_limit(parts_left)
+            }
             Type::Map(map) => {
-                map.0.fits_within_parts(parts_left) && map.1.fits_within_parts(parts_left)
+                map.0.is_within_type_size_limit(parts_left)
+                    && map.1.is_within_type_size_limit(parts_left)
             }
             _ => true,
         }
@@ -229,8 +232,7 @@ pub struct FieldDecl {
     pub decl: Arc<Decl>,
 }
 
-/// The type description for a JSON value that no schema describes, so that its type and size are
-/// unknown.
+/// The type description for a JSON value without a schema. Its type and size are unknown.
 pub static ANY: LazyLock<Arc<Decl>> =
     LazyLock::new(|| Arc::new(Decl { kind: DeclKind::Any, max_size: 0, min_bytes: 1 }));
 

@@ -128,8 +128,8 @@ fn is_valid_scheme(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }
 
-/// Whether `byte` may appear in a URL without percent-encoding. `also_allowed` lists further bytes
-/// that are allowed in the part of the URL that is being checked.
+/// Whether `byte` may appear in a URL without percent-encoding. `also_allowed` lists further
+/// allowed bytes for the current part of the URL.
 fn is_allowed_unescaped(byte: u8, also_allowed: &[u8]) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~$&+,:;=".contains(&byte) || also_allowed.contains(&byte)
 }

@@ -67,8 +67,9 @@ impl<V: PartialEq> Cache<V> {
         }
     }
 
-    /// Stores `projection`, the part of an object that the cache keeps, under `key`. Removes the
-    /// key if `projection` is `None`. Returns whether readers of the cache can see a difference.
+    /// Stores `projection` under `key`. The projection is the part of an object that the cache
+    /// keeps. Removes the key if `projection` is `None`. Returns whether readers of the cache can
+    /// see a difference.
     fn insert_or_remove_object(&mut self, key: Key, projection: Option<V>) -> bool {
         let is_listing = self.listing.is_some();
         let objects = match &mut self.listing {

@@ -1,4 +1,4 @@
-//! Formats errors for users and logs, and recognizes the error that means that a namespace is being
+//! Formats errors for users and logs. Also recognizes the error for a namespace that is being
 //! deleted.
 
 use std::error::Error;

@@ -2,8 +2,8 @@
 //!
 //! Recording never blocks. It puts the event into a bounded queue, and one task sends the queued
 //! events to the API server. If an event repeats within ten minutes, the count of the first Event
-//! is incremented, so that a crash loop produces only one Event. An event is lost if the queue is
-//! full or the server rejects it. Such a loss is only logged, because Events only inform people.
+//! is incremented. So a crash loop produces only one Event. An event is lost if the queue is full
+//! or the server rejects it. Such a loss is only logged, because Events only inform people.
 //!
 //! The rate limit has the same values as in client-go, but applies separately to each reason of an
 //! object. Otherwise a burst of `SuccessfulCreate` could hide the `FailedCreate` that follows.
@@ -35,9 +35,9 @@ const SERIES_WINDOW: Duration = Duration::from_secs(600);
 /// The maximum number of distinct events that the recorder remembers. The same limit applies to the
 /// token buckets of the rate limit.
 const MAX_REMEMBERED: usize = 4096;
-/// The number of events with the same object and reason that the rate limit allows in a burst.
+/// The burst size of the rate limit. It counts events with the same object and reason.
 const BURST_SIZE: u64 = 25;
-/// After a burst, the rate limit allows one more event each time that this interval has passed.
+/// After a burst, the rate limit allows one more event per interval of this length.
 const REFILL_INTERVAL: Duration = Duration::from_secs(300);
 /// The maximum length of an Event's `note` in bytes. The API `events.k8s.io` enforces this limit.
 const MAX_NOTE_BYTES: usize = 1024;
@@ -75,8 +75,8 @@ pub struct RecorderOptions {
     pub queue: usize,
     /// The node that reports the events.
     pub host: Option<String>,
-    /// Whether a rate limit applies to the events of each object and reason, so that a fast loop
-    /// cannot flood the store.
+    /// Whether to rate-limit the events of each object and reason. The limit keeps a fast loop from
+    /// flooding the store.
     pub is_rate_limited: bool,
     /// Whether to log a warning if an Event cannot be written to the API server. If this is false,
     /// the failure is logged only at the debug level.
@@ -111,8 +111,8 @@ impl Recorder {
                 writer.write_unless_rate_limited(&event, time).await;
             }
         };
-        // Box the future to save build time. Rust compiles the code of an unboxed future again in
-        // each crate that runs it, but a boxed future is compiled only here.
+        // Box the future to save build time. Rust compiles an unboxed future again in each crate
+        // that runs it. A boxed future is compiled only here.
         (Self(events_tx), write.boxed())
     }
 
@@ -262,23 +262,23 @@ fn event_name_suffix(time: Timestamp) -> String {
 }
 
 impl Event {
-    /// Builds an Event object whose name ends in `hash`, for a caller that writes the Event itself
-    /// and may retry. The fixed name makes the API server reject a duplicate, even if another
-    /// process sends it.
+    /// Builds an Event object whose name ends in `hash`. This is for a caller that writes the Event
+    /// itself and may retry. The fixed name makes the API server reject a duplicate, even if
+    /// another process sends it.
     pub fn unique(&self, hash: &str, time: Timestamp) -> Value {
         json!(self.to_core_event(self.name_with_suffix(hash), time, &None))
     }
 
-    /// Returns a hash that is the same for all repeats of an event, even if the object's
-    /// `resourceVersion` has changed between them.
+    /// Returns a hash that is the same for all repeats of an event. Changes of the object's
+    /// `resourceVersion` do not affect it.
     fn series_key(&self, hasher: &RandomState) -> u64 {
         let ObjectReference { kind, namespace, name, uid, field_path, .. } = &self.regarding;
         let object = (kind, namespace, name, uid, field_path);
         hasher.hash_one((object, self.component, self.severity, &self.reason, &self.message))
     }
 
-    /// Returns the namespace in which the Event is stored. Events about cluster-scoped objects are
-    /// stored in `default`.
+    /// Returns the namespace for storing the Event. Events about cluster-scoped objects are stored
+    /// in `default`.
     fn namespace(&self) -> &str {
         self.regarding.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default")
     }

@@ -16,9 +16,9 @@ use kube::core::Status;
 /// The reason that appears in `details.causes` of a `Status` if the server has no quorum.
 const NO_QUORUM_CAUSE: &str = "NoQuorum";
 
-/// Wraps a client so that it detects a failing server. If a response shows a failure that another
-/// server might not have, the wrapper calls `lost` with the local address of the connection. The
-/// caller still gets the response.
+/// Wraps a client so that it detects a failing server. A response may show a failure that another
+/// server might not have. The wrapper then calls `lost` with the local address of the connection.
+/// The caller still gets the response.
 pub fn on_lost_quorum(client: Client, lost: impl Fn(SocketAddr) + Send + Sync + 'static) -> Client {
     let lost = Arc::new(lost);
     let service = tower::service_fn(move |request: http::Request<Body>| {

@@ -9,11 +9,10 @@
 //! component only calls [`Reflector::next`] in a loop, and applies each [`Change`] to its copy. The
 //! copy can be a [`Cache`], or a structure with more indexes.
 //!
-//! An object may be deleted while no watch is running, so that no event reports the deletion. The
-//! component removes such an object only at the end of a complete list, and its copy is therefore
-//! never half empty. A [`Cache`] collects the whole list and then replaces its content. A large
-//! copy is updated in place instead, and needs only the keys of the list to find the deleted
-//! objects.
+//! An object may be deleted while no watch is running. No event then reports the deletion. The
+//! component removes such an object only at the end of a complete list, so its copy is never half
+//! empty. A [`Cache`] collects the whole list and then replaces its content. A large copy is
+//! updated in place instead. It needs only the keys of the list to find the deleted objects.
 //!
 //! [`Cache`]: crate::Cache
 
@@ -78,8 +77,8 @@ struct ListBuffer<K> {
     /// The objects that have arrived from a list request, but were not passed to the caller yet.
     /// `None` unless [`Reflector::whole_lists`] has turned buffering on.
     objects: Option<VecDeque<K>>,
-    /// Whether all objects of a list request to the API server have arrived, and the reflector is
-    /// now passing them from this buffer to its caller.
+    /// Whether the reflector is passing the buffered objects to its caller. This starts when all
+    /// objects of a list request have arrived from the API server.
     is_draining: bool,
 }
 
@@ -175,8 +174,8 @@ impl<K, Id: Ord> Reflector<K, Id> {
         self.progress.is_synced
     }
 
-    /// Returns whether the reflector is listing all objects from the API server, and has not yet
-    /// passed all of them to its caller.
+    /// Returns whether the reflector is listing all objects from the API server. This stays true
+    /// until it has passed all of them to its caller.
     pub fn is_listing(&self) -> bool {
         self.progress.listed_keys.is_some()
     }
@@ -297,7 +296,7 @@ impl<K, Id: Ord> Reflector<K, Id> {
     }
 
     /// Records that all objects were listed successfully. Returns `Change::Listed` with the keys of
-    /// these objects, so that the caller can remove all other objects from its cache.
+    /// these objects. The caller can then remove all other objects from its cache.
     fn end_list(&mut self) -> Change<K, Id> {
         self.progress.is_synced = true;
         self.progress.last_error = None;
@@ -321,7 +320,7 @@ impl<K, Id: Ord> Reflector<K, Id> {
 /// Creates a function for [`Reflector::logging`] that logs the errors of a watch as warnings.
 ///
 /// This is a macro so that the warnings belong to the calling module, and that module's log filter
-/// applies. To make an outage visible, it is enough that one watch of a component logs warnings.
+/// applies. One watch that logs warnings is enough to make an outage visible in a component.
 #[macro_export]
 macro_rules! warnings {
     () => {

@@ -1,9 +1,9 @@
 //! Creates API clients that connect to a server over the network, with TLS.
 //!
 //! [`connect`] needs only the server's CA and the client's credentials. `kube::Config` could create
-//! such a client too, but it links in everything that a kubeconfig may refer to: credential
-//! plug-ins, cloud providers, JSON paths and regular expressions. Neither nodes nor masters need
-//! any of that. The other functions are for callers that do have a `kube::Config`.
+//! such a client too, but it links in everything that a kubeconfig may refer to. This includes
+//! credential plug-ins, cloud providers, JSON paths and regular expressions. Neither nodes nor
+//! masters need any of that. The other functions are for callers that do have a `kube::Config`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use rustls_pki_types::CertificateDer;
 use skiff_http::Trust;
 use tower::ServiceBuilder;
 
-/// The idle time after which TCP keep-alive probes are sent, and the interval between the probes.
+/// TCP keep-alive probes start after a connection is idle for this long. This is also the interval
+/// between the probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of unanswered keep-alive probes after which a connection is closed. It applies to
-/// connections that do not use [`UNACKNOWLEDGED_TIMEOUT`] as their TCP user timeout.
+/// A connection is closed after this many unanswered keep-alive probes. This applies to connections
+/// that do not use [`UNACKNOWLEDGED_TIMEOUT`] as their TCP user timeout.
 const KEEPALIVE_PROBES: u32 = 3;
-/// The time after which a connection is closed if the peer does not acknowledge data or keep-alive
-/// probes.
+/// A connection is closed if the peer does not acknowledge data or keep-alive probes for this long.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Client credentials.
@@ -98,9 +98,9 @@ fn keepalive_connector() -> HttpConnector {
     tcp
 }
 
-/// Returns a connector for streams such as uploads and standard input, whose receiver may stop
-/// reading for a long time. This connector sets no TCP user timeout, because Linux would also apply
-/// that timeout to a healthy peer whose receive window is full.
+/// Returns a connector for streams such as uploads and standard input. Their receiver may stop
+/// reading for a long time. So this connector sets no TCP user timeout. Linux would apply that
+/// timeout even to a healthy peer whose receive window is full.
 fn stream_connector() -> HttpConnector {
     let mut tcp = keepalive_connector();
     tcp.set_tcp_user_timeout(None);

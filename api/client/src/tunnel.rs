@@ -1,9 +1,10 @@
 //! Copies bytes between two connections in both directions.
 //!
-//! Data that one side has sent is delivered even if that side's connection breaks right afterwards.
+//! Data from one side is delivered even if that side's connection breaks right after sending it.
 //! This matters because the last data may be the end of a file or an exit code.
 //! `tokio::io::copy_bidirectional` cannot be used, because it drops all buffered data as soon as
-//! either side reports an error, such as a TLS connection that is closed without `close_notify`.
+//! either side reports an error. One such error is a TLS connection that closes without
+//! `close_notify`.
 
 use std::io;
 use std::pin::pin;
@@ -14,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-/// After the server has closed its side, the client has this much time to read the remaining data
-/// and to close its side too.
+/// The client's timeout after the server has closed its side. Within this time, the client must
+/// read the remaining data and close its side too.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// After a write to one side of the tunnel has failed, the other side has this much time to receive
 /// the remaining data.
@@ -35,8 +36,8 @@ where
     let client_to_server = async {
         if forward_until_closed(&mut from_client, &mut to_server, buffer_size).await.is_err() {
             server_write_failed.notify_one();
-            // Keep reading from the client. Closing a connection that has unread data would reset
-            // the connection, and the client would lose data that is still on its way.
+            // Keep reading from the client. Closing a connection with unread data would reset it.
+            // The client would then lose data that is still on its way.
             discard_until_closed(&mut from_client).await;
         }
     };

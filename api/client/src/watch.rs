@@ -1,8 +1,8 @@
 //! Watches: endless streams of events about the objects of one kind.
 //!
 //! A component that polls the API server either learns of changes late or sends many useless
-//! requests. A watch avoids both problems. It lists the objects once, and then keeps a request open
-//! on which the server sends each change.
+//! requests. A watch avoids both problems. It lists the objects once, and then keeps a request
+//! open. The server sends each change on that request.
 //!
 //! `kube`'s `watcher` sends these requests. This file adds three things:
 //!
@@ -60,7 +60,7 @@ where
     K: DeserializeOwned + Send + 'static,
 {
     // Pods have a faster parser. Callers such as the controllers' caches are generic and cannot
-    // choose that parser, so this function checks at run time whether `K` is `Pod`.
+    // choose that parser. So this function checks at run time whether `K` is `Pod`.
     let is_pod_api = (&api as &dyn Any).is::<Api<Pod>>();
     if is_pod_api {
         let pod_events = watch_pods(&api.target, config, Box::new(backoff));
@@ -170,7 +170,7 @@ fn is_not_served<K>(event: &Result<Event<K>>) -> bool {
 /// cannot ensure this, because every new list request resets it.
 fn events_for_missing_kind<K: Send + 'static>() -> EventStream<K> {
     let sleep = futures::stream::once(tokio::time::sleep(NOT_SERVED_PAUSE));
-    // Turn the sleep into a stream that yields no events, and that ends when the sleep is over.
+    // Turn the sleep into a stream without events. The stream ends when the sleep is over.
     let pause = sleep.filter_map(|()| ready(None));
     let empty_list = futures::stream::iter([Ok(Event::Init), Ok(Event::InitDone)]);
     empty_list.chain(pause).boxed()

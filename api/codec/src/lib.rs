@@ -1,9 +1,9 @@
 //! Contains the JSON decoders, encoders and schemas of Kubernetes' types, so that they are compiled
 //! only once.
 //!
-//! Normally, each crate compiles its own copy of the generic code that it uses, and the decoder of
-//! a pod takes up to 600 kB. The compiler makes an exception for a function that is never inlined:
-//! if a dependency already contains a copy, a crate links to that copy. So [`decode`] and
+//! Normally, each crate compiles its own copy of the generic code that it uses. The decoder of a
+//! pod takes up to 600 kB. The compiler makes an exception for a function that is never inlined. If
+//! a dependency already contains a copy of it, a crate links to that copy. So [`decode`] and
 //! [`encode`] are never inlined, and [`TYPES`] instantiates them in this crate. Any other type
 //! works too, but each crate that uses it compiles its own copy.
 

@@ -19,8 +19,7 @@ pub fn parse_metadata(text: &str) -> serde_json::Result<ObjectMeta> {
     serde_json::from_str(text).map(|Head { metadata }| metadata)
 }
 
-/// An object of any kind, of which only `metadata` is parsed. All other top-level fields are
-/// ignored.
+/// An object of any kind. Only its `metadata` is parsed. All other top-level fields are ignored.
 #[derive(Deserialize)]
 struct Head {
     #[serde(default, deserialize_with = "metadata")]

@@ -1,4 +1,5 @@
-//! Defines the trait through which the API server calls the code that is specific to each kind.
+//! Defines the trait for the code that is specific to each kind. The API server calls that code
+//! through this trait.
 
 use serde_json::Value;
 
@@ -85,7 +86,7 @@ pub trait Behaviour: Send + Sync {
         None
     }
 
-    /// Returns the kind's JSON schema as `k8s-openapi` generates it, including the schemas to which
-    /// it refers.
+    /// Returns the kind's JSON schema as `k8s-openapi` generates it, including the schemas that it
+    /// refers to.
     fn schema(&self) -> Value;
 }

@@ -37,9 +37,9 @@ type EntryKey = (&'static str, &'static str, &'static str);
 
 /// The list of all served kinds, with indexes for looking them up.
 ///
-/// A catalogue never changes. To add or remove a kind, the API server replaces the whole catalogue,
-/// so that a request sees the same kinds from start to finish. Entries are `'static`. The entries
-/// of custom kinds are leaked, once for each distinct CRD.
+/// A catalogue never changes. To add or remove a kind, the API server replaces the whole catalogue.
+/// So a request sees the same kinds from start to finish. Entries are `'static`. The entries of
+/// custom kinds are leaked, once for each distinct CRD.
 pub struct Catalogue {
     entries: Vec<&'static Resource>,
     by_plural: HashMap<EntryKey, &'static Resource>,

@@ -2,8 +2,8 @@
 //! description of its fields.
 //!
 //! A [`Resource`] points to all code of its kind. So a single lookup in the full catalogue would
-//! link the validation, tables and schemas of every kind into the client's binary. An [`Outline`]
-//! is copied from the `Resource` at compile time, without those pointers.
+//! link every kind's validation, tables and schemas into the client's binary. An [`Outline`] is
+//! copied from the `Resource` at compile time, without those pointers.
 
 use std::sync::LazyLock;
 
@@ -30,12 +30,11 @@ pub struct Outline {
     pub namespaced: bool,
     pub verbs: &'static [&'static str],
     pub(crate) subresources: &'static [Subresource],
-    /// The group, version and kind under which the definitions of this kind's fields are looked up.
-    /// An API version that Kubernetes has removed uses the definitions of the version that replaced
-    /// it.
+    /// The group, version and kind for looking up the definitions of this kind's fields. An API
+    /// version that Kubernetes has removed uses the definitions of its replacement.
     pub(crate) type_name: EntryKey,
-    /// For an API version that Kubernetes has removed, the function that converts an object to the
-    /// current version.
+    /// The function that converts an object to the current version. It applies to an API version
+    /// that Kubernetes has removed.
     pub(crate) to_current: Option<fn(&mut Value)>,
     /// A function that returns `true` if a validation error must be ignored, because this API
     /// version did not have the rule. It is set only for API versions that Kubernetes has removed.
@@ -68,8 +67,8 @@ impl Outline {
         Struct::of_kind(group, version, kind)
     }
 
-    /// Decodes an object like [`Resource::decode`], but supports only Ingresses and the kinds to
-    /// which an Ingress can refer. Returns an error for all other kinds.
+    /// Decodes an object like [`Resource::decode`], but supports only Ingresses and the kinds that
+    /// an Ingress can refer to. Returns an error for all other kinds.
     pub fn decode_for_ingress(&self, object: &mut Value) -> Result<Vec<String>, String> {
         let (group, version, kind) = self.type_name;
         if let Some(to_current) = self.to_current {
@@ -91,8 +90,8 @@ impl Outline {
         }
     }
 
-    /// Validates a decoded Ingress. `self` describes the API version in which the Ingress was
-    /// written, and the rules of that version apply.
+    /// Validates a decoded Ingress. `self` describes the original API version of the Ingress, and
+    /// the rules of that version apply.
     pub fn validate_ingress(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Typed::<Ingress>::with_validation().validate_create(object);
         errors.retain(|error| !self.allows.is_some_and(|allows| allows(error)));

@@ -134,8 +134,8 @@ pub(crate) fn update(
     }
 }
 
-/// Removes the fields that a server-side apply must not write from `config`, the object that the
-/// client sent. `part` says whether the request writes the main resource or a subresource. See
+/// Removes from `config` the fields that a server-side apply must not write. `config` is the
+/// client's object. `part` says whether the request writes the main resource or a subresource. See
 /// [`super::Behaviour::restrict`].
 pub(crate) fn remove_unwritable_fields(config: &mut Value, part: Part, rules: &Rules) {
     let Value::Object(map) = config else { return };

@@ -1,5 +1,5 @@
-//! Defines `Resource`, the catalogue entry that describes one version of a kind, and the types that
-//! it contains.
+//! Defines `Resource` and the types that it contains. A `Resource` is the catalogue entry for one
+//! version of a kind.
 
 use std::borrow::Cow;
 
@@ -42,9 +42,9 @@ pub struct Resource {
     pub subresources: &'static [Subresource],
     /// The functions that decode, default, validate and print objects of this kind.
     pub behaviour: &'static dyn Behaviour,
-    /// Some API versions are served, but their objects are stored under another group or version.
-    /// For such a version, this field contains the conversions to and from the stored version.
-    /// Examples are API versions that Kubernetes has removed, and `events`, which two groups serve.
+    /// The conversions to and from the stored version. Some served API versions need them, because
+    /// their objects are stored under another group or version. Examples are the API versions that
+    /// Kubernetes has removed. Another example is `events`, which two groups serve.
     pub legacy: Option<&'static Legacy>,
     /// The fields that the `scale` subresource reads and writes, if the kind has this subresource.
     pub scale: Option<&'static ScalePaths>,
@@ -52,7 +52,7 @@ pub struct Resource {
     /// instead of deleting them.
     pub orphans: bool,
     /// Whether a delete request returns the deleted object instead of a `Status`. Kubernetes does
-    /// this for some kinds, and clients that are generated from the OpenAPI documents rely on it.
+    /// this for some kinds. Clients generated from the OpenAPI documents rely on it.
     pub returns_deleted: bool,
     /// Whether objects are encrypted at rest.
     pub encrypted: bool,
@@ -64,7 +64,7 @@ pub struct Resource {
     /// Whether the kind has no effect, because no component of Skiff implements it. The API server
     /// stores such objects, and warns the client that they do nothing.
     pub inert: bool,
-    /// The function that produces warnings about fields that are valid but are probably mistakes.
+    /// The function that warns about valid fields that are probably mistakes.
     pub warn: Option<Warn>,
     /// The text of the `Warning` header, if Kubernetes still serves this version but has deprecated
     /// it.
@@ -113,9 +113,9 @@ impl Resource {
         self.list_kind.map_or_else(|| format!("{}List", self.kind).into(), Cow::Borrowed)
     }
 
-    /// Returns the `Resource` of the API version in which this kind's objects are stored. This is
-    /// `self`, unless the objects are converted to another version for storage. Defaulting,
-    /// validation, storage and printing use the returned `Resource`.
+    /// Returns the `Resource` of this kind's stored API version. This is `self`, unless the objects
+    /// are converted to another version for storage. Defaulting, validation, storage and printing
+    /// use the returned `Resource`.
     pub fn stored(&'static self) -> &'static Resource {
         match self.legacy {
             // Look up the stored version among the built-in resources. The test
@@ -141,8 +141,8 @@ impl Resource {
         }
     }
 
-    /// Converts a request body from the API version of this resource to the version in which
-    /// objects are stored, and updates its `apiVersion`. Returns the paths of unknown fields.
+    /// Converts a request body from this resource's API version to the stored version, and updates
+    /// its `apiVersion`. Returns the paths of unknown fields.
     pub fn decode(&'static self, object: &mut Value) -> Result<Vec<String>, String> {
         let Some(legacy) = self.legacy else { return self.behaviour.normalize(object) };
         let mut unknown =
@@ -154,8 +154,7 @@ impl Resource {
         Ok(unknown)
     }
 
-    /// Converts an object from the API version in which it is stored to the API version of this
-    /// resource.
+    /// Converts an object from its stored API version to the API version of this resource.
     pub fn encode(&'static self, object: &mut Value) {
         if let Some(legacy) = self.legacy {
             (legacy.from_current)(object);
@@ -212,9 +211,9 @@ pub struct Subresource {
     /// can belong to another group and version than the parent. For example, `Scale` belongs to
     /// `autoscaling/v1`.
     pub kind: &'static str,
-    /// The API group to which the subresource's `kind` belongs.
+    /// The API group of the subresource's `kind`.
     pub group: &'static str,
-    /// The API version to which the subresource's `kind` belongs.
+    /// The API version of the subresource's `kind`.
     pub version: &'static str,
     /// The verbs that the subresource supports.
     pub verbs: &'static [&'static str],
@@ -238,8 +237,8 @@ pub struct Legacy {
     pub to_current: fn(&mut Value),
     /// Converts a stored object to the old version.
     pub from_current: fn(&mut Value),
-    /// A function that returns `true` if a validation error must be ignored. This is the case if
-    /// the stored API version has a rule that the client's API version did not have.
+    /// A function that returns `true` if a validation error must be ignored. Such an error comes
+    /// from a rule of the stored API version that the client's API version did not have.
     pub allows: fn(&FieldError) -> bool,
 }
 

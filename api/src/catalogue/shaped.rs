@@ -1,8 +1,8 @@
-//! Checks and normalizes objects with the help of their shape (the description of their fields)
-//! instead of a Rust type.
+//! Checks and normalizes objects by their shape instead of a Rust type. A shape describes an
+//! object's fields.
 //!
-//! This is used for kinds that have no Rust type, and for kinds where decoding into the Rust type
-//! would be too slow for its benefit.
+//! This is used for kinds that have no Rust type. It is also used where decoding into the Rust type
+//! would be too slow to be worthwhile.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};

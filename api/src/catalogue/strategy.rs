@@ -24,8 +24,8 @@ pub(super) fn prepare_create(kind: (&str, &str), new: &mut Value) {
     }
 }
 
-/// Sets the kind-specific fields of an updated object that depend on the stored object. This
-/// function runs a second time after mutating admission.
+/// Sets those kind-specific fields in an update that depend on the stored object. This function
+/// runs a second time after mutating admission.
 pub(super) fn prepare_update(kind: (&str, &str), new: &mut Value, old: &Value, part: Part) {
     match (kind, part) {
         (("", "Node"), _) => node::prepare_update(new, old),

@@ -72,13 +72,13 @@ pub struct Typed<T> {
     /// The hook that validates a new object.
     pub validate: Option<fn(&T) -> Vec<FieldError>>,
     /// The function that validates an update. Its arguments are the new object, the old object, and
-    /// a [`Part`], which says whether the request writes the main resource or a subresource.
+    /// a [`Part`]. The part says whether the request writes the main resource or a subresource.
     pub validate_update: Option<ValidateUpdate<T>>,
     /// The hook that sets those fields of a new object that depend on other fields, such as the
     /// name and the UID.
     pub prepare: Option<fn(&mut T)>,
     /// The function that computes the initial status of a new object, and returns it as JSON. The
-    /// function `prepare` could also set the status, but then the whole object would have to be
+    /// function `prepare` could also set the status. But the whole object would then have to be
     /// converted from `T` back to JSON.
     pub status: Option<fn(T) -> Value>,
     /// The rules that say which fields a create or an update can write.

@@ -15,8 +15,9 @@ fn version_sort_key(version: &str) -> (bool, Reverse<(u8, u64, u64)>) {
     (parse_api_version(version).is_none(), Reverse(parse_api_version(version).unwrap_or_default()))
 }
 
-/// Parses an API version such as `v2beta1` into its stability, its major version, and the number
-/// after `beta` or `alpha`. The stability is 2 for stable, 1 for beta and 0 for alpha.
+/// Parses an API version such as `v2beta1` into three numbers. They are the stability, the major
+/// version, and the number after `beta` or `alpha`. The stability is 2 for stable, 1 for beta and 0
+/// for alpha.
 fn parse_api_version(version: &str) -> Option<(u8, u64, u64)> {
     let rest = version.strip_prefix('v')?;
     let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());

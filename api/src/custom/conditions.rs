@@ -31,8 +31,8 @@ pub struct Taken {
 }
 
 impl Taken {
-    /// Records the plural, singular, short, kind and list kind names in `names` as being in use, so
-    /// that no other CRD of the API group can get them.
+    /// Marks the names in `names` as in use, so that no other CRD of the API group can get them.
+    /// This covers the plural, the singular, the short names, the kind and the list kind.
     pub fn add(&mut self, names: &Names) {
         let resources = [&names.plural, &names.singular].into_iter().chain(&names.short_names);
         self.resources.extend(resources.filter(|name| !name.is_empty()).cloned());

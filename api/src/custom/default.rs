@@ -30,9 +30,9 @@ pub(super) fn default_after_apply(value: &mut Value, schema: &Schema) {
 pub(super) struct Defaulter {
     added_bytes: usize,
     keeps_nulls: bool,
-    /// A cache that lists, for each schema, the indexes of the properties that have a default. The
-    /// key is a pointer to the schema. Without this cache, all properties of the schema would be
-    /// scanned again for each item of a list.
+    /// A cache with the indexes of each schema's properties that have a default. The key is a
+    /// pointer to the schema. Without this cache, all properties of the schema would be scanned
+    /// again for each item of a list.
     properties_with_defaults: HashMap<*const Schema, Vec<usize>>,
 }
 
@@ -57,9 +57,9 @@ impl Defaulter {
     }
 
     fn set_object_defaults(&mut self, map: &mut Map<String, Value>, schema: &Schema) {
-        // Remove each field that is `null` although its schema does not allow `null`. Keep such a
-        // field if it has a default, because the last loop of this function replaces the `null`
-        // with that default. With `keeps_nulls`, also keep it if its schema declares a type.
+        // Remove each `null` field whose schema does not allow `null`. Keep such a field if it has
+        // a default. The last loop of this function then replaces the `null` with that default.
+        // With `keeps_nulls`, also keep the field if its schema declares a type.
         map.retain(|name, value| {
             !value.is_null()
                 || schema.field(name).is_none_or(|field| {

@@ -1,4 +1,4 @@
-//! The parsed form in which the API server uses a CustomResourceDefinition (CRD).
+//! The parsed form of a CustomResourceDefinition (CRD), as the API server uses it.
 //!
 //! A [`Definition`] is parsed from the CRD's stored bytes, and keeps these bytes. Schemas make up
 //! nearly all of a CRD, and most kinds of a cluster are rarely used. A schema is therefore compiled
@@ -77,7 +77,7 @@ pub struct Version {
     pub name: String,
     /// Whether the API server serves this version to clients.
     pub served: bool,
-    /// Whether this is the version in which objects are stored.
+    /// Whether objects are stored in this version.
     pub storage: bool,
     /// Whether this version is deprecated, so that each request for it gets a warning.
     pub deprecated: bool,

@@ -22,8 +22,8 @@ pub struct Entries {
     interned_strings: HashMap<String, &'static str>,
 }
 
-/// The key under which the [`Resource`] of a custom kind is found for reuse. It consists of the
-/// properties that cannot change in an existing `Resource`, such as its names and subresources.
+/// The key for finding and reusing the [`Resource`] of a custom kind. It consists of the properties
+/// that cannot change in an existing `Resource`, such as its names and subresources.
 #[derive(PartialEq, Eq, Hash)]
 struct EntryKey {
     group: String,
@@ -50,9 +50,8 @@ impl Entries {
     /// Drops the references to all CRDs except those in `current`, so that their memory is freed.
     ///
     /// Each [`Resource`] of a custom kind refers to its CRD, and a running request may still use
-    /// any `Resource`. If the CRD in `current` still has the version of a `Resource`, the
-    /// `Resource` switches to that CRD. Otherwise it keeps only a small copy of the old CRD,
-    /// without the schemas.
+    /// any `Resource`. A `Resource` switches to the CRD in `current` if that CRD still has its
+    /// version. Otherwise it keeps only a small copy of the old CRD, without the schemas.
     pub fn retain<'a>(&mut self, current: impl Iterator<Item = &'a Arc<Definition>>) {
         let current: HashMap<_, _> = current.map(|crd| ((&crd.name, &crd.uid), crd)).collect();
         for (_, custom) in self.by_key.values() {

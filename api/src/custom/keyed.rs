@@ -28,8 +28,8 @@ impl<'v, 'k, K: AsRef<str>> ListItemsBeforeUpdate<'v, 'k, K> {
         }
     }
 
-    /// Finds the version of a list item from before the update. This is the item of the old list
-    /// whose key fields have the same values as those of `item`.
+    /// Finds the version of a list item from before the update. That old item has the same values
+    /// in its key fields as `item`.
     pub(super) fn find(&self, item: &'v Value) -> Option<&'v Value> {
         if self.by_key.is_empty() {
             return None;

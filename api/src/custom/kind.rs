@@ -111,8 +111,8 @@ impl Kind {
         Cow::Owned(object)
     }
 
-    /// Returns the deprecation warning that the CRD specifies for this version. Without one,
-    /// returns a default warning, which recommends the best newer version if there is any.
+    /// Returns the CRD's deprecation warning for this version. If the CRD has none, returns a
+    /// default warning. The default warning recommends the best newer version, if there is any.
     pub(super) fn deprecation_warning(&self) -> String {
         let Definition { group, names, versions, .. } = &*self.definition;
         let this_version = self.version();
@@ -350,7 +350,8 @@ fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
 }
 
 /// Evaluates the CEL validation rules, and adds their errors to `errors`. The rules rely on values
-/// of the right type and size, so they are skipped if `errors` already reports such a problem.
+/// of the right type and size. So they are skipped if `errors` already reports a wrong type or
+/// size.
 fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(rules) = kind.definition.rules(kind.version()) else { return };
     let prevents_rules = |error: &FieldError| {
@@ -375,8 +376,8 @@ fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mu
     }
 }
 
-/// Checks that the desired number of replicas, which the `scale` subresource uses, is between 0 and
-/// `i32::MAX`.
+/// Checks that the desired number of replicas is between 0 and `i32::MAX`. The `scale` subresource
+/// uses this number.
 fn check_scale_replicas(kind: &Kind, object: &Value) -> Vec<FieldError> {
     let Some(scale) = &kind.version().subresources.scale else { return Vec::new() };
     let path = scale.spec_replicas_path.trim_start_matches('.');

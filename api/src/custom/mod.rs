@@ -1,7 +1,7 @@
 //! Custom resources: the kinds that CustomResourceDefinitions (CRDs) add to the API.
 //!
 //! A custom kind is an entry of the catalogue, just like a built-in kind. But its behaviour comes
-//! from data instead of code: the CRD's schema decides which fields are unknown, which defaults are
+//! from data instead of code. The CRD's schema decides which fields are unknown, which defaults are
 //! set and which values are valid.
 //!
 //! Read the modules in this order:
@@ -37,9 +37,9 @@ pub use entries::Entries;
 pub use kind::Kind;
 pub use prune::prune;
 
-/// Type of the CRD condition that is true when the API server serves the CRD's kind.
+/// The type of a CRD condition. It is true when the API server serves the CRD's kind.
 pub const ESTABLISHED: &str = "Established";
-/// Type of the CRD condition that is true when no other CRD uses any of the CRD's names.
+/// The type of a CRD condition. It is true when no other CRD uses any of the CRD's names.
 pub const NAMES_ACCEPTED: &str = "NamesAccepted";
 /// Type of the CRD condition that is true while the CRD is being deleted.
 pub const TERMINATING: &str = "Terminating";

@@ -348,7 +348,8 @@ impl SchemaValidator {
     /// Validates a value against each of the schemas, and returns one list of errors per schema.
     ///
     /// The value from before the update is not passed to the validation. Validation accepts
-    /// unchanged fields without checking them, so such a field would seem to satisfy every schema.
+    /// unchanged fields without checking them. So an unchanged field would seem to satisfy every
+    /// schema.
     fn validate_against_each_schema(
         &mut self,
         value: &Value,

@@ -178,7 +178,7 @@ pub struct Data<'a> {
     pub old_object: Option<&'a Json>,
     /// The `AdmissionRequest` without its objects.
     pub request: Option<&'a Json>,
-    /// The Namespace object to which the object belongs, or `None` for a cluster-scoped object.
+    /// The Namespace that contains the object, or `None` for a cluster-scoped object.
     pub namespace: Option<&'a Json>,
     /// The parameters of the policy.
     pub params: Option<&'a Json>,

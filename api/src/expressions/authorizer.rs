@@ -1,4 +1,4 @@
-//! CEL functions with which an admission expression checks a user's permissions.
+//! CEL functions that let an admission expression check a user's permissions.
 //!
 //! An example is
 //! `authorizer.group('apps').resource('deployments').check('create').allowed()`. Each call before `check` adds one detail to an [`Access`].
@@ -19,7 +19,7 @@ pub trait Authorizer: Debug {
     fn decide(&self, access: &Access) -> Result<(bool, String), String>;
 }
 
-/// An action for which a CEL expression requests an authorization decision.
+/// An action that needs an authorization decision. A CEL expression requests that decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
     /// The namespace and name of the ServiceAccount whose permissions are checked. If this is
@@ -33,7 +33,7 @@ pub struct Access {
     pub resource: String,
     /// The subresource, such as `status`, or an empty string for the object itself.
     pub subresource: String,
-    /// The namespace in which the permission is checked. An empty string means the whole cluster.
+    /// The namespace of the permission check. An empty string means the whole cluster.
     pub namespace: String,
     /// Name of the object.
     pub name: String,
@@ -250,7 +250,7 @@ impl Opaque for AuthorizationDecision {
     }
 }
 
-/// Returns the value on which a CEL method was called. Fails unless its CEL type is `ty`.
+/// Returns the receiver of a CEL method call. Fails unless its CEL type is `ty`.
 fn receiver_of_type<'v>(args: &'v [Value<'_>], ty: &str) -> Result<&'v AccessCheckBuilder, Fault> {
     let check = args.first().and_then(Value::downcast::<AccessCheckBuilder>);
     check.filter(|check| check.ty == ty).ok_or(Fault::NoSuchOverload)

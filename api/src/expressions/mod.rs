@@ -2,7 +2,7 @@
 //!
 //! The language itself is implemented in `skiff-cel`. This module adds the functions and types that
 //! are specific to Kubernetes: quantities, named formats and the authorizer. It also defines the
-//! environment in which each kind of expression is compiled.
+//! compile environment for each kind of expression.
 
 pub mod admission;
 pub mod authorizer;

@@ -1,7 +1,7 @@
 //! Type-checks the expressions of a ValidatingAdmissionPolicy against the kinds that it matches.
 //!
-//! Type errors become warnings in the policy's status. They do not reject the policy, because a
-//! policy can match several kinds, and an expression may first test which kind it has received.
+//! Type errors become warnings in the policy's status, and do not reject the policy. A policy can
+//! match several kinds, and an expression may first test which kind it has received.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::custom::rules::field_types;
 use crate::shape::{Shape, Struct};
 use crate::untyped::items;
 
-/// Maximum number of kinds against which one policy is type-checked.
+/// One policy is type-checked against at most this many kinds.
 const MAX_CHECKED_KINDS: usize = 10;
 
 /// Maximum number of catalogue lookups for one policy. A rule needs one lookup for each combination

@@ -1,10 +1,10 @@
-//! The names and layout of the objects in which the ingress CA stores its data. The ingress CA
-//! signs certificates for hosts that have no certificate of their own. This module does no I/O.
+//! The names and layout of the objects that store the ingress CA's data. The ingress CA signs
+//! certificates for hosts that have no certificate of their own. This module does no I/O.
 //!
 //! A controller keeps the CA's private key in a Secret that the gateway never receives. The
-//! controller spreads the hosts' certificates over [`SHARDS`] other Secrets, called shards, so that
-//! adding a host rewrites only a few other certificates. Each shard has one entry for each of its
-//! hosts, with the certificate in DER format, and one private key for all of its hosts.
+//! controller spreads the hosts' certificates over [`SHARDS`] other Secrets, called shards. So
+//! adding a host rewrites only a few other certificates. Each shard has one entry per host, with
+//! the certificate in DER format. It also has one private key for all of its hosts.
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -16,7 +16,7 @@ use crate::untyped::text;
 pub const NAME: &str = "skiff-ingress-ca";
 /// The namespace of the ConfigMap that publishes the ingress CA's certificate.
 pub const PUBLIC_NAMESPACE: &str = "kube-public";
-/// The number of Secrets (shards) in kube-system over which the hosts' certificates are spread.
+/// The hosts' certificates are spread over this many Secrets (shards) in kube-system.
 pub const SHARDS: u8 = 16;
 /// The ingress CA spreads the certificates of hosts over several Secrets. In each Secret, this
 /// entry contains the private key for all of that Secret's hosts, in PEM format.
@@ -44,8 +44,8 @@ pub fn shard_name(shard: u8) -> String {
     format!("skiff-ingress-hosts-{shard}")
 }
 
-/// Returns the key under which the host's certificate is stored in a Secret's `data`. Such keys
-/// cannot contain `*`, so `*` is replaced by `_`.
+/// Returns the key of the host's certificate in a Secret's `data`. Such keys cannot contain `*`, so
+/// `*` is replaced by `_`.
 pub fn entry_of(host: &str) -> String {
     host.replace('*', "_")
 }
@@ -56,8 +56,8 @@ pub fn host_of(entry: &str) -> String {
     entry.replace('_', "*")
 }
 
-/// Returns the hosts for which a Gateway listener requests certificates from the ingress CA.
-/// Returns `None` if the listener does not use the ingress CA.
+/// A Gateway listener may request certificates from the ingress CA. Returns the hosts of those
+/// certificates, or `None` if the listener does not use the ingress CA.
 pub fn listener_hosts(listener: &Value) -> Option<Vec<&str>> {
     let options = &listener["tls"]["options"];
     if options[OPTION] != "true" {

@@ -14,11 +14,10 @@ pub const NAMESPACE: &str = "kube-system";
 pub const USER: &str = "system:serviceaccount:kube-system:skiff-gateway";
 /// Label of a Node. If its value is `false`, the gateway does not run on that node.
 pub const NODE_LABEL: &str = "skiff.dev/gateway";
-/// The field selector with which the gateway watches Secrets. The API server recognizes the
-/// gateway's watch by this selector.
+/// The gateway watches Secrets with this field selector. The API server recognizes the gateway's
+/// watch by this selector.
 pub const SECRET_SELECTOR: &str = "type!=helm.sh/release.v1";
-/// The name of the single Service through which all Ingresses are reached. The Service is in
-/// [`NAMESPACE`].
+/// The name of the single Service that exposes all Ingresses. The Service is in [`NAMESPACE`].
 pub const INGRESS_SERVICE: &str = "skiff-ingress";
 /// Label of the gateway's Services, with [`NAME`] as its value.
 pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
@@ -37,11 +36,11 @@ pub const IMAGE: &str = "skiff/gateway:built-in";
 /// The command of the gateway pods' startup probe. The command waits until the gateway serves its
 /// routes.
 ///
-/// A gateway pod runs the Skiff binary of its node, and an older release of that binary may not
-/// know `--wait-until-started`. Because of `--help`, such a binary succeeds at once instead of
-/// rejecting the unknown flag.
+/// A gateway pod runs the Skiff binary of its node. An older release of that binary may not know
+/// `--wait-until-started`. Because of `--help`, such a binary succeeds at once instead of rejecting
+/// the unknown flag.
 pub const STARTUP_PROBE: [&str; 4] = ["/skiff", "gateway", "--help", "--wait-until-started"];
-/// The port on which the gateway's pods serve metrics, explanations and shared rate limits.
+/// The gateway's pods serve metrics, explanations and shared rate limits on this port.
 pub const ADMIN_PORT: u16 = 10254;
 /// The controller name with which an IngressClass or GatewayClass selects Skiff's gateway.
 pub const CONTROLLER: &str = "skiff.dev/gateway";

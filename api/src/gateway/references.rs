@@ -1,5 +1,5 @@
-//! Finds the Secrets and ConfigMaps to which Ingresses, Gateways, policies and the gateway's
-//! settings refer. This module does no I/O.
+//! Finds the referenced Secrets and ConfigMaps of Ingresses, Gateways, policies and the gateway's
+//! settings. This module does no I/O.
 //!
 //! The API server lets the gateway read only these objects, so this module must know every
 //! reference that the gateway follows. A reference to another namespace counts only if a
@@ -36,7 +36,7 @@ pub const SOURCES: [(&str, &str, Summarize); 8] = [
 const SECRET: &str = "Secret";
 const CONFIG_MAP: &str = "ConfigMap";
 
-/// Identifies the object that contains a reference, or the object to which a reference points.
+/// Identifies the source object or the target object of a reference.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
     /// API group; empty for the core group.
@@ -49,9 +49,9 @@ pub struct Object {
     pub name: String,
 }
 
-/// Information about one object, such as an Ingress, that is needed to decide which Secrets and
-/// ConfigMaps the gateway may read. It contains the object's identity, settings such as its class,
-/// and the Secrets and ConfigMaps to which it refers.
+/// A summary of one object, such as an Ingress. It is used to decide which Secrets and ConfigMaps
+/// the gateway may read. It contains the object's identity, settings such as its class, and the
+/// referenced Secrets and ConfigMaps.
 ///
 /// The function [`named`] makes the decision, and ignores a `Summary` that has the default value.
 #[derive(Debug, Default, PartialEq)]
@@ -61,8 +61,8 @@ pub struct Summary {
     targets: Vec<Object>,
 }
 
-/// The gateway may read only those Secrets and ConfigMaps to which its configuration refers. This
-/// enum says what kind of configuration an object is. It also contains the fields that decide
+/// The kind of gateway configuration in an object. The gateway may read only the Secrets and
+/// ConfigMaps that its configuration refers to. This enum also contains the fields that decide
 /// whether a reference counts, such as an Ingress's class.
 #[derive(Debug, Default, PartialEq)]
 enum GatewayConfigKind {
@@ -89,9 +89,9 @@ enum GatewayConfigKind {
     Settings,
 }
 
-/// Returns the Secrets and ConfigMaps that the gateway may read. These are the objects that are
-/// referenced by the gateway's settings, by any policy, or by the Ingresses, Gateways and
-/// ListenerSets that Skiff serves.
+/// Returns the Secrets and ConfigMaps that the gateway may read. An object is included if the
+/// gateway's settings or any policy refer to it. References from the Ingresses, Gateways and
+/// ListenerSets that Skiff serves count too.
 pub fn named<'a>(summaries: &[&'a Summary]) -> BTreeSet<&'a Object> {
     let mut ingress_classes = vec![];
     let mut gateway_classes = vec![];

@@ -13,8 +13,8 @@ use skiff_json::size;
 use super::{Operand, PathStep, Result, TemplatePiece};
 use crate::untyped::items;
 
-/// The work for evaluating a JSONPath template is limited. For each byte of the JSON document that
-/// is searched, the limit is raised by this amount.
+/// The work for evaluating a JSONPath template is limited. Each byte of the searched JSON document
+/// raises the limit by this amount.
 const WORK_PER_BYTE: usize = 32;
 /// The work for evaluating a JSONPath template is limited. Looking at one JSON value counts this
 /// much towards the limit. Writing one byte of output counts as 1.

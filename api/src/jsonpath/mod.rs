@@ -20,12 +20,11 @@ use serde_json::Value;
 
 use evaluate::{JsonPathEvaluation, value_as_text};
 
-/// Limits how much work the evaluation of a template from the command line may do. The unit is the
-/// work for writing one byte of output. For larger documents, the limit is raised.
+/// The work limit for evaluating a template from the command line. The unit is the work for writing
+/// one byte of output. For larger documents, the limit is raised.
 const TEMPLATE_WORK_BUDGET: usize = 16 << 20;
-/// Limits how much work the JSONPath expressions of all printer columns may do together for one
-/// object. The unit is the work for writing one byte of output. For larger objects, the limit is
-/// raised.
+/// The work limit for one object, shared by the JSONPath expressions of all printer columns. The
+/// unit is the work for writing one byte of output. For larger objects, the limit is raised.
 const ROW_WORK_BUDGET: usize = 32 << 10;
 
 /// The error for a JSONPath template that cannot be parsed or evaluated.
@@ -157,8 +156,8 @@ impl Template {
 }
 
 /// Evaluates the JSONPath expressions of the printer columns for one object. The total work for all
-/// columns is limited. So the time for building a table depends only on the size of its objects, no
-/// matter which columns their CRD defines.
+/// columns is limited. So the time for building a table depends only on the size of its objects.
+/// The columns in their CRD do not matter.
 pub(crate) struct RowEvaluator<'a>(JsonPathEvaluation<'a>);
 
 impl<'a> RowEvaluator<'a> {

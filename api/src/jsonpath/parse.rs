@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::evaluate::value_as_text;
 use super::{Operand, PathStep, Result, TemplatePiece};
 
-/// The maximum depth to which ranges and brackets may be nested.
+/// The maximum nesting depth of ranges and brackets.
 const MAX_DEPTH: usize = 16;
 
-/// The characters at which a field name ends, unless they are escaped with a backslash.
+/// These characters end a field name, unless they are escaped with a backslash.
 const NAME_DELIMITERS: &str = " \t\r\n.,[]$@{}";
 /// Inside a JSONPath filter such as `[?(@.a=="b")]`, a field name ends at these characters, as well
 /// as at those in [`NAME_DELIMITERS`].
@@ -74,7 +74,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a literal or a path. `ends` lists additional characters at which a field name ends.
+    /// Parses a literal or a path. `ends` lists additional characters that end a field name.
     fn parse_operand(&mut self, ends: &str) -> Result<Operand> {
         if let Some(text) = self.parse_quoted_text() {
             return Ok(Operand::Value(unescape(text?)?.into()));

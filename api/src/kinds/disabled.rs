@@ -5,8 +5,8 @@
 
 use serde_json::Value;
 
-/// The fields of those Kubernetes features that are off by default, and that Skiff does not
-/// implement. These fields are removed when a client writes an object.
+/// The fields of disabled Kubernetes features. These features are off by default, and Skiff does
+/// not implement them. The fields are removed when a client writes an object.
 ///
 /// Each row has a kind, a path, and the space-separated names of the fields at that path. A `*` in
 /// the path stands for all items of a list or all entries of a map.

@@ -42,7 +42,7 @@ mod tests;
 
 use crate::catalogue::Resource;
 
-/// The catalogue entries of every API group, in the order in which API discovery lists the groups.
+/// The catalogue entries of every API group. The groups have the same order as in API discovery.
 pub(crate) const ALL: &[&[Resource]] = &[
     core::ENTRIES,
     apiregistration::ENTRIES,

@@ -98,9 +98,9 @@ fn compare_members(
 ) -> Option<Vec<(Element, Changes)>> {
     let before = non_empty_members(old);
     let after = non_empty_members(new);
-    // Kubernetes' Go encoder writes some fields of a struct even if they are empty. So if the
-    // struct itself is added or removed, these fields count as added or removed too, even if the
-    // JSON omits them.
+    // Kubernetes' Go encoder writes some fields of a struct even if they are empty. So these fields
+    // count as added or removed together with the struct itself. This applies even if the JSON
+    // omits them.
     let is_added_or_removed = old.is_none() != new.is_none();
     let implied_struct = match tree {
         FieldGranularity::Struct(shape) if is_added_or_removed => Some(shape),
@@ -181,9 +181,9 @@ fn compare_items(
 
 type IdentifiedItem<'a> = (Element, &'a Value);
 
-/// Pairs each list item with its identifier, which is its key fields or its value. Sorts the pairs
-/// by identifier. An item without an identifier is left out, because `managedFields` cannot refer
-/// to it.
+/// Pairs each list item with its identifier, and sorts the pairs by identifier. The identifier is
+/// the item's key fields or its value. An item without an identifier is left out, because
+/// `managedFields` cannot refer to it.
 fn list_items_sorted_by_id<'v>(
     items: &'v [Value],
     tree: FieldGranularity<'_>,
@@ -216,9 +216,9 @@ fn take_leading_items<'a, 'v>(
 
 /// Returns the value to assume for a field that is missing from its parent object.
 ///
-/// A field that is not a pointer in Kubernetes' Go types exists whenever its parent exists. It then
-/// has an empty value, such as `{}` or `0`, which no field manager owns. For a field that can
-/// really be absent, this function returns `None`.
+/// In Kubernetes' Go types, a non-pointer field exists whenever its parent exists. It then has an
+/// empty value, such as `{}` or `0`, which no field manager owns. For a field that can really be
+/// absent, this function returns `None`.
 fn assumed_value_of_missing_field(
     member: ObjectMember<'_>,
     is_added_or_removed: bool,

@@ -19,12 +19,12 @@ use crate::shape::{Shape, Struct, canonicalize, repair, spelled_like};
 const MAX_UPDATERS: usize = 10;
 const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
-/// The name of a placeholder field manager. In the first server-side apply to an object without
-/// `managedFields`, this manager becomes the owner of the fields that the object already has.
+/// The name of a placeholder field manager. It is used in the first server-side apply to an object
+/// without `managedFields`. This manager becomes the owner of the object's existing fields.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// The type of request with which a field manager wrote its fields: a server-side apply or any
-/// other write. The entries of `managedFields` are sorted in the order of these variants.
+/// The type of request that wrote a field manager's fields: a server-side apply or any other write.
+/// The entries of `managedFields` are sorted in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// Server-side apply.
@@ -41,7 +41,7 @@ pub struct Writer<'a> {
     pub manager: &'a str,
     /// The subresource that is written, or an empty string for the object itself.
     pub subresource: &'a str,
-    /// The API version under which the written fields are recorded in `managedFields`.
+    /// The API version that `managedFields` records for the written fields.
     pub api_version: &'a str,
     /// The current time in RFC 3339.
     pub now: &'a str,
@@ -77,8 +77,8 @@ impl Managers {
         list.as_array()?.iter().map(ManagedFieldsEntry::parse).collect::<Option<Vec<_>>>().map(Self)
     }
 
-    /// Chooses the `managedFields` from which an update starts: the request's list (`given`) or the
-    /// stored object's list (`live`).
+    /// Chooses the initial `managedFields` of an update: the request's list (`given`) or the stored
+    /// object's list (`live`).
     ///
     /// If the request's list is missing or malformed, the stored list is used. If the request has
     /// an empty list or a single empty entry, all managers are cleared.
@@ -191,8 +191,8 @@ impl Managers {
             let dropped = dropped_fields(&previous.fields, &owned, object_type);
             merge::remove_fields(&mut object, &dropped, object_type);
         }
-        // Normalize both objects, so that a different notation of the same value, such as `1000m`
-        // for `1`, does not count as a change.
+        // Normalize both objects. A different notation of the same value, such as `1000m` for `1`,
+        // then does not count as a change.
         let canonical_object = canonical_copy(&object, object_type);
         let live = canonical_copy(live, object_type);
         let live = match object_type {
@@ -223,8 +223,8 @@ impl Managers {
             !fields.is_empty()
         });
         // A request can contain empty values, such as `""`, that have no effect on the stored
-        // object. If this request differs from the same field manager's previous apply only in such
-        // values, keep the set of fields that the manager owned before.
+        // object. This request may differ from the same field manager's previous apply only in such
+        // values. In that case, keep the set of fields that the manager owned before.
         let present_fields = fields(&canonical_object, object_type);
         let previous_fields =
             previous.as_ref().map(|previous| previous.fields.clone()).unwrap_or_default();
@@ -400,7 +400,7 @@ impl ManagedFieldsEntry {
         })
     }
 
-    /// Returns the key by which the entries of `managedFields` are sorted.
+    /// Returns the sort key for the entries of `managedFields`.
     fn sort_key(&self) -> (Operation, Option<&str>, &str, &str, &str) {
         (self.operation, self.time.as_deref(), &self.manager, &self.api_version, &self.subresource)
     }
@@ -411,8 +411,8 @@ impl ManagedFieldsEntry {
     }
 
     /// Returns the manager name, subresource and API version that identify an entry. The version is
-    /// `None` for `Apply`, because a manager has one `Apply` entry for all versions, but a separate
-    /// `Update` entry for each version.
+    /// `None` for `Apply`, because a manager has one `Apply` entry for all versions. In contrast,
+    /// it has a separate `Update` entry for each version.
     fn identity(&self) -> (&str, &str, Option<&str>) {
         let version = (self.operation == Operation::Update).then_some(&*self.api_version);
         (&self.manager, &self.subresource, version)

@@ -1,9 +1,8 @@
 //! Translates the field names in `managedFields` between an API version and the stored version.
 //!
 //! A few fields have different names in different API versions. Skiff computes ownership with the
-//! names of the version in which it stores the object. But each entry of `managedFields` must use
-//! the names of its own `apiVersion`, because clients use the entry to find their fields in an
-//! object of that version.
+//! names of the stored version. But each entry of `managedFields` must use the names of its own
+//! `apiVersion`. Clients use the entry to find their fields in an object of that version.
 
 use std::borrow::Cow;
 

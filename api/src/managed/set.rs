@@ -9,12 +9,13 @@ use serde_json::{Map, Value};
 
 use super::Element;
 
-/// A set of field paths, stored as a tree in which each node records whether its path is in the
-/// set. The children of a node are sorted, and no child is empty.
+/// A set of field paths, stored as a tree. Each node records whether its path is in the set. The
+/// children of a node are sorted, and no child is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// Each node of the tree stands for one field path, such as `spec.replicas`. This is true if
-    /// that path itself is in the `FieldSet`, and false if only paths below it can be.
+    /// Each node of the tree stands for one field path, such as `spec.replicas`. This flag is true
+    /// if that path itself is in the `FieldSet`. If it is false, only paths below it can be in the
+    /// set.
     pub(super) is_member: bool,
     pub(super) children: Vec<(Element, FieldSet)>,
 }
@@ -24,8 +25,9 @@ impl FieldSet {
     /// below it.
     pub(super) const LEAF: FieldSet = FieldSet { is_member: true, children: Vec::new() };
 
-    /// Creates a `FieldSet` for one field from the sets of the fields or list items directly below
-    /// it. These children may be in any order. Empty children are left out.
+    /// Creates a `FieldSet` for one field from the sets of its children. The children are the
+    /// fields or list items directly below it, and may be in any order. Empty children are left
+    /// out.
     pub(super) fn from_children(
         is_member: bool,
         children: impl Iterator<Item = (Element, Self)>,
@@ -188,7 +190,7 @@ impl FieldSet {
 
     /// Formats the paths for error messages, such as `.spec.replicas`. Stops before their total
     /// length exceeds `bytes`. The limit is needed because many paths can share a very long field
-    /// name, so the full text could be much longer than the request.
+    /// name. The full text could then be much longer than the request.
     pub fn paths(&self, bytes: usize) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect_paths(&mut String::new(), bytes, &mut paths);

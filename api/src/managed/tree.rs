@@ -11,9 +11,9 @@ use super::{Element, Type};
 use crate::custom::schema::{self, Schema};
 use crate::shape::{self, Field, ListType, Shape, Struct};
 
-/// Server-side apply records which field manager (client) has set, and so owns, each part of an
-/// object. This type describes how one value is divided into such parts: by field, by map key, by
-/// list item, or not at all.
+/// Server-side apply records the owner of each part of an object. The owner is the field manager
+/// (client) that set the part. This type describes how one value is divided into such parts: by
+/// field, by map key, by list item, or not at all.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum FieldGranularity<'a> {
     /// A value that a field manager can own only as a whole: a scalar, or an atomic list, map or
@@ -122,8 +122,8 @@ impl<'a> FieldGranularity<'a> {
         }
     }
 
-    /// Returns how the field or list item that `element` selects is divided into parts that field
-    /// managers can own.
+    /// Returns how the selected child is divided into parts that field managers can own. `element`
+    /// selects the child, which is a field or a list item.
     pub(super) fn child_granularity(self, element: &Element) -> Self {
         match (self, element) {
             (_, Element::Field(name)) => {
@@ -133,9 +133,8 @@ impl<'a> FieldGranularity<'a> {
         }
     }
 
-    /// Returns the identifier under which `managedFields` records a list item: the item's key
-    /// fields, or its value. Fails if the item cannot be identified, for example because it has no
-    /// key fields.
+    /// Returns a list item's identifier in `managedFields`: the item's key fields, or its value.
+    /// Fails if the item cannot be identified, for example because it has no key fields.
     pub(super) fn identify_item(self, item: &Value) -> Result<Element, UnidentifiableItem> {
         match self {
             Self::Keyed(element, keys) => {
@@ -190,14 +189,14 @@ pub(super) struct ObjectMember<'a> {
     /// True for a field that the object's type declares, such as `spec`. False for a key of a map,
     /// such as a label's key.
     pub(super) is_declared: bool,
-    /// Describes how the value of this field or map key is divided into parts that can belong to
-    /// different field managers.
+    /// Describes how the value of this field or map key is divided into parts. Each part can belong
+    /// to a different field manager.
     pub(super) tree: FieldGranularity<'a>,
 }
 
 impl ObjectMember<'_> {
-    /// Returns the step `f:NAME` with which a path in `managedFields` selects this field or map
-    /// key. `name` is the name of the field or key.
+    /// Returns the step `f:NAME` that selects this field or map key in a `managedFields` path.
+    /// `name` is the name of the field or key.
     pub(super) fn path_element(self, name: &str) -> Element {
         Element::Field(match self.field {
             Some(field) => Cow::Borrowed(field.name),

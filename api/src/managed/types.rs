@@ -1,4 +1,4 @@
-//! The type information from which field ownership is computed, for both built-in and custom kinds.
+//! The type information for computing field ownership. It covers both built-in and custom kinds.
 
 use crate::custom::{Kind, schema::Schema};
 use crate::shape::Struct;

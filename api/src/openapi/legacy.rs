@@ -3,9 +3,9 @@
 //!
 //! Such a schema starts as the schema of the current version, and is edited where the two versions
 //! differ. Old clients validate a manifest against the schema before they send it. The schema must
-//! therefore allow everything that `versions::convert` accepts, such as a workload without a
-//! selector, or the old form of an Ingress backend. A type with many differences is described as an
-//! object without fields, for which clients accept any content.
+//! therefore allow everything that `versions::convert` accepts. Examples are a workload without a
+//! selector, and the old form of an Ingress backend. A type with many differences is described as
+//! an object without fields. Clients accept any content for such an object.
 //!
 //! The old versions of the device API are left out, because clients of that time already leave
 //! validation to the server.
@@ -20,9 +20,8 @@ struct SchemaDifference {
     /// The short names of the types that differ between the removed and the current API version.
     /// The list also includes all types that refer to those types.
     types: &'static [&'static str],
-    /// Converts the schema of a type in the current API version into its schema in the removed API
-    /// version. It is called with the name and schema of the kind itself, and of each type in
-    /// `types`.
+    /// Converts a type's schema from the current API version to the removed API version. It is
+    /// called with a name and a schema: for the kind itself, and for each type in `types`.
     edit: fn(&str, &mut Value),
 }
 
@@ -93,8 +92,8 @@ fn difference_from_current_version(resource: &Resource) -> Option<SchemaDifferen
 /// Adapts the OpenAPI schema of a kind to an API version that Kubernetes has removed.
 ///
 /// `schema` is the kind's schema, and `name` is that schema's name. `definitions` contains the
-/// types to which the schema refers. Some of these types were different in the removed version.
-/// Each of them is replaced by an edited copy, whose name belongs to the removed version.
+/// types that the schema refers to. Some of these types were different in the removed version. Each
+/// of them is replaced by an edited copy, whose name belongs to the removed version.
 ///
 /// Returns a pair for each replaced type: the name of the copy, and the name of the current type.
 pub(super) fn adapt_schemas_to_removed_version(
@@ -239,7 +238,7 @@ fn edit_legacy_metrics(name: &str, schema: &mut Value) {
     }
 }
 
-/// Makes those fields optional that are required only in version `v1`.
+/// Makes fields optional if only version `v1` requires them.
 fn make_v1_required_fields_optional(_: &str, schema: &mut Value) {
     for field in ["admissionReviewVersions", "sideEffects", "signerName", "status"] {
         make_optional(schema, field);

@@ -22,9 +22,9 @@ use crate::catalogue::{Catalogue, Resource};
 /// The `Content-Type` of a response that contains the OpenAPI v2 document as protobuf.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// The media type with which kubectl requests the protobuf document in its `Accept` header. A
-/// response must not repeat this type, because `@` is not allowed in a media type and Go's parser
-/// rejects it.
+/// kubectl requests the protobuf document with this media type in its `Accept` header. A response
+/// must not repeat this type, because `@` is not allowed in a media type and Go's parser rejects
+/// it.
 pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// The version of the OpenAPI specification that a generated document follows.
@@ -70,8 +70,7 @@ pub fn hash_of_all(catalogue: &Catalogue) -> String {
     hash_openapi_document_inputs(catalogue.all())
 }
 
-/// Hashes everything from which a document is generated: its resources and this crate's source
-/// code.
+/// Hashes all inputs for generating a document: its resources and this crate's source code.
 fn hash_openapi_document_inputs<'a>(kinds: impl Iterator<Item = &'a Resource>) -> String {
     let mut hasher = DefaultHasher::new();
     env!("SKIFF_API_SOURCES").hash(&mut hasher);

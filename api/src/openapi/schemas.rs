@@ -1,8 +1,8 @@
 //! Generates the schemas of an OpenAPI document.
 //!
-//! The schemas of built-in kinds come from the crate `k8s-openapi`. As in Kubernetes' documents,
-//! they are extended with the group, version and kind of each schema, and with the merge strategies
-//! of lists and maps.
+//! The schemas of built-in kinds come from the crate `k8s-openapi`. They are extended as in
+//! Kubernetes' documents. Each schema gets its group, version and kind, and lists and maps get
+//! their merge strategies.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,11 @@ pub(super) const PATCH: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Patch";
 pub(super) const DELETE_OPTIONS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions";
 pub(super) const STATUS: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Status";
 
-/// Maximum total size, in bytes, of the CRDs whose schemas are included in the OpenAPI v2 document.
-/// That document contains all kinds, and generating it needs many times more memory than its text.
+/// The maximum total size in bytes of the CRDs whose schemas go into the OpenAPI v2 document. That
+/// document contains all kinds. Generating it needs many times more memory than its text.
 const MAX_CRD_BYTES_IN_V2: usize = 16 << 20;
 
-/// Returns the schemas of the given resources, of their lists, and of all types to which they
-/// refer.
+/// Returns the schemas of the given resources, of their lists, and of all types that they refer to.
 pub(super) fn build_schemas<'a>(
     resources: impl Iterator<Item = &'a Resource>,
     dialect: OpenApiVersion,
@@ -125,8 +124,8 @@ pub(super) fn schema_name_of(resource: &Resource) -> String {
     }
 }
 
-/// Returns the schema name for the kind of a subresource. Returns `None` if the kind has no schema,
-/// as for the options of streaming subresources, which are sent as query parameters.
+/// Returns the schema name for the kind of a subresource. Returns `None` if the kind has no schema.
+/// For example, the options of streaming subresources have none, and are sent as query parameters.
 pub(super) fn schema_name_of_kind(group: &str, version: &str, kind: &str) -> Option<String> {
     if let Some(resource) = crate::catalogue::find_kind(group, version, kind) {
         return Some(schema_name_of(resource));
@@ -176,7 +175,7 @@ fn group_version_kind(group: &str, version: &str, kind: &str) -> Value {
 }
 
 /// Adapts a generated schema to the form that the OpenAPI document needs. `name` is the name of the
-/// type in the current API version, from which the merge strategies are taken.
+/// type in the current API version. The merge strategies come from that type.
 fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVersion) {
     if let Some(mut replacement) = schema_override(name, dialect) {
         replacement.put(&["description"], schema["description"].clone());
@@ -218,8 +217,8 @@ fn adapt_schema_for_document(name: &str, schema: &mut Value, dialect: OpenApiVer
     }
 }
 
-/// Returns the correct list of required fields for a type whose list in `k8s-openapi` differs from
-/// Kubernetes' document. Returns `None` for all other types.
+/// For some types, `k8s-openapi` lists other required fields than Kubernetes' document. Returns the
+/// correct list for such a type, and `None` for all other types.
 fn required_fields_override(name: &str) -> Option<&'static [&'static str]> {
     Some(match name.strip_prefix("io.k8s.api.")? {
         "core.v1.ConfigMapEnvSource"

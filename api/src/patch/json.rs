@@ -17,17 +17,16 @@ pub const MAX_OPERATIONS: usize = 10_000;
 /// Maximum number of bytes that all `copy` operations of a patch may copy together. Without a
 /// limit, each `copy` could double the size of the document.
 const MAX_COPIED_BYTES: usize = 3 << 20;
-/// Maximum size, in bytes, to which `copy` operations may grow a document. Webhooks and policies
-/// can apply many patches in one request. A limit for each single patch would not bound their total
+/// `copy` operations may grow a document to at most this many bytes. Webhooks and policies can
+/// apply many patches in one request. A limit for each single patch would not bound their total
 /// growth, so this limit applies to the size of the document.
 const MAX_GROWN_BYTES: usize = 2 * MAX_COPIED_BYTES;
 /// Maximum number of values that all operations of a patch may visit or shift together. A `move`
 /// visits everything in the moved value, and inserting or removing a list item shifts the later
 /// items.
 const MAX_TOUCHED_VALUES: usize = 2_000_000;
-/// Maximum number of levels to which objects and lists may be nested after a JSON patch. The JSON
-/// parser allows half as many levels. The limit is far below the depth at which recursive functions
-/// overflow the stack.
+/// The maximum nesting depth of objects and lists after a JSON patch. The JSON parser allows half
+/// as many levels. Recursive functions overflow the stack only at a far greater depth.
 const MAX_DEPTH: usize = 256;
 
 /// Applies a JSON patch to an object. After an error, the object may be partly patched, so the
@@ -81,7 +80,8 @@ struct PatchedDocument<'a> {
     /// `copy`.
     copy_bytes_left: Option<usize>,
     /// Measures the work that the JSON patch has caused so far. It counts the values inside each
-    /// moved value, and the list items that change position when an item is inserted or removed.
+    /// moved value. It also counts the list items that change position when an item is inserted or
+    /// removed.
     touched_values: usize,
 }
 
@@ -198,7 +198,7 @@ impl PatchedDocument<'_> {
     }
 }
 
-/// The JSON object or list that directly contains the value to which a path points.
+/// The JSON object or list that directly contains the value at a path.
 enum ParentContainer<'a> {
     Object(&'a mut crate::Object),
     List(&'a mut Vec<Value>),

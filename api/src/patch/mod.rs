@@ -1,5 +1,5 @@
-//! Applies and creates patches: JSON patch, merge patch and strategic merge patch. It also contains
-//! the three-way diff from which client-side `apply` computes its patch.
+//! Applies and creates patches: JSON patch, merge patch and strategic merge patch. This module also
+//! contains the three-way diff, which client-side `apply` uses to compute its patch.
 //!
 //! Clients are not trusted, so the time and memory that a patch needs are bounded by the size of
 //! the input.
@@ -15,8 +15,8 @@ pub use merge::{apply_merge, create_merge};
 pub use strategic::apply_strategic;
 pub use three_way::three_way;
 
-/// An error from applying a patch. The variant decides the HTTP status code with which the caller
-/// responds.
+/// An error from applying a patch. The variant decides the HTTP status code of the caller's
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
     /// The patch is malformed (HTTP status 400).
@@ -38,7 +38,7 @@ mod directive {
     /// The directive that says whether to `merge`, `replace` or `delete` the object or list item
     /// that contains it.
     pub(super) const PATCH: &str = "$patch";
-    /// The directive that lists the keys that an object keeps. All other keys are removed.
+    /// This directive lists the keys that an object keeps. All other keys are removed.
     pub(super) const RETAIN_KEYS: &str = "$retainKeys";
     /// The prefix of the directive `$setElementOrder/LIST`, which sets the order of a list's items.
     pub(super) const SET_ELEMENT_ORDER: &str = "$setElementOrder/";

@@ -48,9 +48,8 @@ pub(super) fn sort_merged_items(
     let mut arranged = Vec::with_capacity(wanted_items.len() + other_items.len());
     let mut other_items = other_items.into_iter().peekable();
     for (_, old_position, item) in wanted_items {
-        // Before adding this item, add the items that the patch does not list and that came before
-        // this item in the old list. If this item is new, it has no old position, so nothing is
-        // added before it.
+        // Some items are not listed in the patch. First add those that came before this item in the
+        // old list. If this item is new, it has no old position, so nothing is added before it.
         while let Some((_, Some(other_position), _)) = other_items.peek()
             && old_position.is_some_and(|position| *other_position < position)
             && let Some((.., other)) = other_items.next()
@@ -63,7 +62,7 @@ pub(super) fn sort_merged_items(
     arranged
 }
 
-/// Maps each string in `ids` to the position at which it first occurs. Each string identifies one
+/// Maps each string in `ids` to the position of its first occurrence. Each string identifies one
 /// list item, for example by the value of its merge key.
 fn first_positions(ids: impl Iterator<Item = String>) -> HashMap<String, usize> {
     let mut ranks = HashMap::new();

@@ -32,9 +32,9 @@ pub fn three_way(
 
 type Object = Map<String, Value>;
 
-/// Removes the fields that are `null` both in the previously applied manifest (`original`) and in
-/// the new manifest (`modified`). As in kubectl, a `null` in a merge patch deletes its field only
-/// on the first apply. After that, other clients may set the field.
+/// Removes the fields that are `null` in both manifests. `original` is the previously applied
+/// manifest, and `modified` is the new one. As in kubectl, a `null` in a merge patch deletes its
+/// field only on the first apply. After that, other clients may set the field.
 fn remove_fields_null_in_both_manifests(original: &mut Object, modified: &mut Object) {
     original.retain(|key, before| match (before, modified.get_mut(key)) {
         (Value::Null, Some(Value::Null)) => {

@@ -221,9 +221,8 @@ pub fn requests(pod: &Pod, status: Option<&PodStatus>) -> BTreeMap<String, i64> 
         }
     };
 
-    // Add up the requests in the order in which the containers start. `running` is the total
-    // request of the containers that keep running. `peak` is the largest total that the pod has
-    // needed so far.
+    // Add up the requests in the containers' start order. `running` is the total request of the
+    // containers that keep running. `peak` is the largest total that the pod has needed so far.
     let spec = spec(pod);
     let mut running = BTreeMap::new();
     let mut peak = BTreeMap::new();

@@ -2,8 +2,7 @@
 //!
 //! The labels of a namespace set a [`Level`] and a [`Version`] for each of three modes: `enforce`,
 //! `audit` and `warn` (see [`Policies`]). [`violations`] lists the checks of a policy that a pod
-//! fails. The module `checks` contains the checks, in the order in which their messages are
-//! reported.
+//! fails. The module `checks` contains the checks. Their messages are reported in the same order.
 //!
 //! The rules and messages follow the Pod Security Standards of Kubernetes v1.35.
 
@@ -134,7 +133,6 @@ impl Policies {
     ///
     /// A missing level means `privileged`, and a missing version means `latest`. An invalid
     /// `enforce` level is treated as `restricted`. If the `warn` level is missing, it is copied
-    /// from `enforce`.
     /// from `enforce`.
     pub fn of(namespace: &Value) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();

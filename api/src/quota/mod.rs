@@ -124,8 +124,8 @@ pub fn relevant(hard: &Usage, group: &str, resource: &str) -> Usage {
 /// Returns the quota usage of one object, with an entry for each resource name that the object
 /// counts towards.
 ///
-/// There is an exception for a pod that has terminated, or whose deletion grace period has expired
-/// at the time `now`. Such a pod counts towards `count/pods`, but towards nothing else.
+/// A pod is an exception if it has terminated, or if its deletion grace period has expired at the
+/// time `now`. Such a pod counts only towards `count/pods`.
 pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Usage {
     let single_object = Quantity::from_units(1);
     let dot = if group.is_empty() { "" } else { "." };

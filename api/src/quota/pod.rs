@@ -175,7 +175,7 @@ pub fn unspecified(hard: &Usage, pod: &Value) -> Option<String> {
     Some(format!("{MUST_SPECIFY} {}", texts.join("; ")))
 }
 
-/// Whether the pod has the QoS class `BestEffort`, which means that neither the pod nor its
+/// Whether the pod has the QoS class `BestEffort`. In that class, neither the pod nor its
 /// containers have a request or limit for CPU or memory.
 pub(super) fn is_best_effort(pod: &Value) -> bool {
     let spec = &pod["spec"];

@@ -11,7 +11,7 @@ use super::SelectorError;
 /// without requirements matches every object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FieldSelector {
-    /// The requirements that an object must all meet.
+    /// An object must meet all of these requirements.
     pub requirements: Vec<FieldRequirement>,
 }
 
@@ -20,7 +20,7 @@ pub struct FieldSelector {
 pub struct FieldRequirement {
     /// Path of the field, such as `spec.nodeName`.
     pub field: String,
-    /// The value with which the field is compared.
+    /// The field is compared with this value.
     pub value: String,
     /// `true` if the field must equal the value (`=`), and `false` if the field must differ from it
     /// (`!=`).

@@ -16,7 +16,7 @@ use crate::validation::names;
 /// selector without requirements matches every object.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LabelSelector {
-    /// The requirements that an object's labels must all meet.
+    /// An object's labels must meet all of these requirements.
     pub requirements: Vec<Requirement>,
 }
 

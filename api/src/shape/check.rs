@@ -2,9 +2,9 @@
 //! values of the wrong type.
 //!
 //! Deserializing into a Rust type reports neither the path of a wrong value nor the fields that it
-//! ignores. Getting that information from serde would need additional deserializers, so the
-//! deserialization code of every type would be compiled three times. The check in this file needs
-//! only one page of code for all types.
+//! ignores. Getting that information from serde would need additional deserializers. The
+//! deserialization code of every type would then be compiled three times. The check in this file
+//! needs only one page of code for all types.
 
 use std::fmt::Write as _;
 
@@ -36,7 +36,7 @@ impl WrongType {
     }
 }
 
-/// Returns the paths of the object's unknown fields, in the order in which they occur. At most 100
+/// Returns the paths of the object's unknown fields, in their order in the object. At most 100
 /// paths are returned.
 pub fn unknown_fields(object: &Value, shape: &'static Struct) -> Vec<String> {
     let mut checker = JsonTypeChecker::default();
@@ -62,8 +62,8 @@ pub fn wrong_type(object: &Value, shape: &'static Struct) -> Option<WrongType> {
     checker.wrong
 }
 
-/// Shortens a field path to at most 1,024 bytes. Every nested value copies the path of its parent,
-/// so without a limit one very long key would make checking an object take quadratic time.
+/// Shortens a field path to at most 1,024 bytes. Every nested value copies the path of its parent.
+/// Without a limit, checking an object with one very long key would take quadratic time.
 pub(crate) fn truncate_path(path: &str) -> &str {
     &path[..path.floor_char_boundary(1024)]
 }

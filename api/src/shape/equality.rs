@@ -29,9 +29,9 @@ pub fn equal<T: PartialEq + Serialize>(left: &T, right: &T) -> bool {
     let Ok(second) = encode(right) else { return false };
     match shape_of_rust_type(type_name::<T>()) {
         Some(shape) => are_equal_after_normalizing([first, second], shape),
-        // The Rust type's name belongs to no Kubernetes type. It may be a wrapper that serde
-        // serializes exactly like the Kubernetes type inside it. So look for Kubernetes types with
-        // the struct name that the value reports to serde.
+        // The Rust type's name belongs to no Kubernetes type. The type may be a wrapper that serde
+        // serializes exactly like the Kubernetes type inside it. So take the struct name that the
+        // value reports to serde, and look for Kubernetes types with that name.
         None => struct_name(left)
             .is_some_and(|name| are_equal_for_all_candidate_types([first, second], name)),
     }
@@ -42,8 +42,7 @@ fn are_equal_after_normalizing(mut values: [Value; 2], shape: &'static Struct) -
         && same(&values[0], &values[1], Shape::Struct(shape))
 }
 
-/// Compares two values of a type for which only the name is known, without the API group and
-/// version.
+/// Compares two values of a type that is known only by name. Its API group and version are unknown.
 ///
 /// Several built-in types can have this name. Such a type is a candidate if it declares all fields
 /// of both values. Returns true if there is at least one candidate, and the values are equal for
@@ -77,8 +76,8 @@ pub fn same(left: &Value, right: &Value, shape: Shape) -> bool {
     left == right || *spelled_like(left, right, shape) == *right
 }
 
-/// Returns `old`, in which each quantity that has the same value in `new` is rewritten to the
-/// spelling that `new` uses.
+/// Returns `old` with its quantities spelled as in `new`. A quantity is rewritten only if it has
+/// the same value in both.
 pub fn spelled_like<'a>(old: &'a Value, new: &Value, shape: Shape) -> Cow<'a, Value> {
     let mut old = Cow::Borrowed(old);
     for (path, text) in find_equal_quantities_written_differently(&old, new, shape) {

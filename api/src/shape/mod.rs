@@ -187,8 +187,8 @@ pub enum Merge {
     /// The list contains plain values, and the patch adds the values that the list does not have
     /// yet.
     Values,
-    /// The list contains objects, and the patch merges two objects if they have the same value in
-    /// this key field.
+    /// The list contains objects. The patch merges two objects if they have the same value in this
+    /// key field.
     ByKey(&'static str),
 }
 

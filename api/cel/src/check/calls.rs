@@ -202,9 +202,9 @@ impl TypeChecker<'_> {
             return None;
         }
         let function = self.env.functions_named(name).next()?;
-        // Compute a type conversion such as `int('42')` now, at compile time, but with a low cost
-        // limit. If the string is too long for this limit, it is converted at run time instead,
-        // where that counts towards the expression's cost.
+        // Compute a type conversion such as `int('42')` at compile time, but with a low cost limit.
+        // If the string is too long for this limit, it is converted at run time instead. The
+        // conversion then counts towards the expression's cost.
         match (function.body)(&mut Run::new(1_000), &[constant.as_value()]) {
             Ok(value) => Constant::from_value(&value),
             Err(err) if matches!(name, "duration" | "timestamp") && !err.is_limit() => {

@@ -2,8 +2,8 @@
 //! maps and optionals.
 //!
 //! Kubernetes expands a macro such as `all` into a loop that collects its result in an accumulator
-//! variable. The cost estimates here follow that expansion. Reading the accumulator costs 1, and so
-//! does each operator that is applied to it.
+//! variable. The cost estimates here follow that expansion. Reading the accumulator costs 1. Each
+//! operator on the accumulator also costs 1.
 
 use super::{CheckedExpr, LocalVariable, TypeChecker, computed_expr};
 use crate::ast::{Expr, ExprKind};
@@ -250,8 +250,8 @@ fn estimate_loop_cost_and_size(
 ) -> (Range, Range) {
     let count = collection.estimated_size();
     let accumulator = Range::exactly(SELECT_COST);
-    // A macro such as `list.all(x, body)` is a loop. Determine the cost of one iteration, which
-    // includes evaluating `body`, and the fixed cost of starting and finishing the loop.
+    // A macro such as `list.all(x, body)` is a loop. Determine two costs. The cost of one iteration
+    // includes evaluating `body`. The fixed cost covers starting and finishing the loop.
     let (cost_per_element, fixed_cost) = match kind {
         LoopKind::All => (Range { min: 3, max: body.cost.max.saturating_add(3) }, 1),
         LoopKind::Exists => (Range { min: 4, max: body.cost.max.saturating_add(4) }, 1),

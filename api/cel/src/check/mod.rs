@@ -1,8 +1,8 @@
 //! Type checker: turns a syntax tree into a program.
 //!
-//! One visit of each node checks its types, estimates its cost and translates it into a program
-//! node. A node with an error gets the dynamic type, which fits everywhere, so that one mistake
-//! causes only one error message.
+//! Each node is visited once. The visit checks its types, estimates its cost and translates it into
+//! a program node. A node with an error gets the dynamic type, which fits everywhere. So one
+//! mistake causes only one error message.
 
 mod calls;
 mod macros;
@@ -25,8 +25,8 @@ pub(crate) struct TypeChecker<'e> {
     allows_mixed_types: bool,
     /// The errors found so far. Each error has a byte offset in the source, and a message.
     pub(crate) errors: Vec<(usize, String)>,
-    /// For each variable of the environment, in the order of declaration, whether the expression
-    /// reads that variable.
+    /// Whether the expression reads each variable of the environment. The entries are in the order
+    /// of declaration.
     pub(crate) is_variable_read: Vec<bool>,
 }
 
@@ -36,8 +36,8 @@ struct LocalVariable {
     decl: Option<Arc<Decl>>,
 }
 
-/// The result of type-checking a CEL expression: the compiled tree that the evaluator can run,
-/// together with the expression's type, estimated cost and estimated result size.
+/// The result of type-checking a CEL expression. It has the compiled tree for the evaluator, and
+/// the expression's type, estimated cost and estimated result size.
 pub(crate) struct CheckedExpr {
     pub(crate) node: ExpressionNode,
     pub(crate) operand: Operand,
@@ -363,8 +363,8 @@ impl<'e> TypeChecker<'e> {
         computed_expr(ExpressionNode::Message(Box::new(node)), Type::Message(name), cost)
     }
 
-    /// Returns the type that an element adds to a list, map or message literal. If the element is
-    /// marked with `?`, it must be an optional, and the result is the type inside that optional.
+    /// Returns the type that an element adds to a list, map or message literal. An element marked
+    /// with `?` must be an optional. The result is then the type inside that optional.
     fn literal_element_type(&mut self, offset: usize, ty: &Type, optional: bool) -> Type {
         match ty {
             Type::Optional(inner) if optional => (**inner).clone(),

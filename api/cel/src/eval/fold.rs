@@ -1,6 +1,6 @@
 //! Evaluates the macros that loop over a list or a map, such as `all`, `filter` and `map`.
 //!
-//! Kubernetes runs such a macro as a loop that collects its result in an accumulator variable, and
+//! Kubernetes runs such a macro as a loop that collects its result in an accumulator variable. It
 //! charges a cost for each read of that variable. The costs in this file follow that loop.
 
 use std::collections::BTreeMap;
@@ -78,8 +78,8 @@ impl<'a> Evaluator<'a, '_> {
         }
     }
 
-    /// Evaluates the macro `all` or `exists`. `decisive` is the value with which one element
-    /// decides the whole result: false for `all`, and true for `exists`.
+    /// Evaluates the macro `all` or `exists`. If one element gives the value `decisive`, that
+    /// decides the whole result. The value is false for `all`, and true for `exists`.
     fn eval_all_or_exists(
         &mut self,
         loop_macro: &'a LoopMacro,

@@ -34,7 +34,7 @@ impl<'a, 'i> Evaluator<'a, 'i> {
     pub(crate) fn eval(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let memory_before = self.run.memory;
         // Count 4 nanoseconds of CPU time for every part of an expression. In Kubernetes' cost
-        // model a literal is free, so the cost limit alone would not stop a loop that evaluates
+        // model, a literal is free. So the cost limit alone would not stop a loop that evaluates
         // thousands of literals.
         self.run.work(4)?;
         let value = self.eval_by_node_kind(node)?;
@@ -86,8 +86,8 @@ impl<'a, 'i> Evaluator<'a, 'i> {
         value.ok_or_else(|| Fault::new("no such attribute"))
     }
 
-    /// Evaluates a part of a CEL expression. If this part only reads variables, fields and
-    /// elements, it does not count towards the cost limit that Kubernetes sets for each expression.
+    /// Evaluates a part of a CEL expression. A part that only reads variables, fields and elements
+    /// is free. It does not count towards Kubernetes' cost limit for each expression.
     fn eval_without_counting_plain_reads(&mut self, node: &'a ExpressionNode) -> EvalResult<'a> {
         let cost_before = self.run.cost();
         let value = self.eval(node);

@@ -129,8 +129,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Returns the list that is the first argument of a CEL call. It also adds the cost of visiting
-/// each list element to the expression's total cost, and fails if that total exceeds its limit.
+/// Returns the list in the first argument of a CEL call. Also adds the cost of visiting each
+/// element to the expression's total cost. Fails if that total exceeds its limit.
 fn get_list_and_add_traversal_cost<'l, 'a>(
     run: &mut Run,
     args: &'l [Value<'a>],
@@ -311,8 +311,8 @@ pub(crate) fn sort_list_by_keys<'a>(
 ) -> Result<Value<'a>, Fault> {
     add_pairwise_comparison_cost(run, keys.len(), keys.first())?;
     run.allocate(keys.len() * 2 * size_of::<Value<'_>>())?;
-    // The comparison function of a sort cannot return an error. So check before sorting that the
-    // keys can be compared, and that the estimated time for sorting stays within the expression's
+    // The comparison function of a sort cannot return an error, so check two things before sorting.
+    // The keys must be comparable. The estimated time for sorting must stay within the expression's
     // CPU time limit.
     if let Some(first) = keys.first() {
         if !matches!(first, Value::Double(_)) && value::compare_values(run, first, first)?.is_none()

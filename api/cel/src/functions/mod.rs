@@ -123,7 +123,7 @@ pub const fn method(args: &'static [Sig], result: Sig) -> Overload {
 }
 
 impl Overload {
-    /// Returns this signature of a CEL function with `estimate` as its cost estimator, which
+    /// Returns this function signature with `estimate` as its cost estimator. The estimator
     /// predicts how expensive a call is. Without an estimator, each call is estimated to cost 1.
     pub const fn costs(self, estimate: Estimate) -> Overload {
         Overload { estimate, ..self }

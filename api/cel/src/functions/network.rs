@@ -1,7 +1,7 @@
 //! CEL's functions on IP addresses and CIDR ranges.
 //!
 //! Like Kubernetes, these functions reject addresses that different software would interpret
-//! differently: addresses with a zone, addresses with leading zeros, and IPv4 addresses that are
+//! differently. These are addresses with a zone, addresses with leading zeros, and IPv4 addresses
 //! written as IPv6.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -277,9 +277,8 @@ fn is_link_local_multicast(ip: &IpAddr) -> bool {
     }
 }
 
-/// Returns the string that is the first argument of a CEL call. The caller will read this string
-/// the given number of `times`, so the cost of that reading is added to the expression's total
-/// cost, which is limited.
+/// Returns the string in the first argument of a CEL call. The caller will read this string the
+/// given number of `times`. The cost of that reading counts towards the expression's cost limit.
 fn read_address_argument<'v>(
     run: &mut Run,
     args: &'v [Value<'_>],

@@ -72,8 +72,8 @@ fn search_regex_within_limits<'a, T>(
         }
     };
     run.record_regex_compile_time(pattern)?;
-    // Estimate the CPU time of the regex search, so that it can be checked against the time limit.
-    // A search usually takes about one nanosecond per byte of text. In the worst case, it visits
+    // Estimate the CPU time of the regex search, in order to check it against the time limit. A
+    // search usually takes about one nanosecond per byte of text. In the worst case, it visits
     // every state of the regex's state machine for every byte.
     let usual_work = text.len().saturating_mul(pattern.states().clamp(4, 400) / 4);
     run.work(usual_work.max(pattern.visits(text) / 16))?;
@@ -93,9 +93,9 @@ fn find_all<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fault> {
     search_regex_within_limits(run, text, pattern, |run, pattern, text| {
         let mut items = Vec::new();
         for found in pattern.find_iter(text).take(max_matches) {
-            // Add the estimated time for finding this match to the expression's CPU time, which is
-            // limited. With a pattern such as `a*b|a`, finding one match may read all the remaining
-            // text. Few patterns do this, so only a fraction of that time is added.
+            // Count the estimated time for finding this match towards the expression's CPU time
+            // limit. With a pattern such as `a*b|a`, finding one match may read all the remaining
+            // text. Few patterns do this, so only a fraction of that time is counted.
             run.work((text.len() - found.end()) / 64)?;
             run.allocate(found.len() + 64)?;
             items.push(Value::Text(Shared::Owned(found.as_str().into())));

@@ -78,8 +78,8 @@ impl Opaque for Semver {
 }
 
 /// Parses the first argument as a semantic version. If the second argument is `true`, the text is
-/// normalized first. The outer `Result` fails for wrong argument types or an exceeded limit, and
-/// the inner `Result` fails for an invalid version.
+/// normalized first. The outer `Result` fails for wrong argument types or an exceeded limit. The
+/// inner `Result` fails for an invalid version.
 fn parse_version_argument(
     run: &mut Run,
     args: &[Value<'_>],

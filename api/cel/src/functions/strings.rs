@@ -186,8 +186,8 @@ fn last_index_of<'a>(run: &mut Run, args: &[Value<'a>]) -> Result<Value<'a>, Fau
         Some(last) => {
             let last = byte_offset_of_character(text, checked_index(last, text.len())?)
                 .ok_or_else(|| Fault::new(format!("index out of range: {last}")))?;
-            // In `text.lastIndexOf(part, last)`, `last` is the highest position at which `part` may
-            // start. So the searched text must extend beyond that position by the length of `part`.
+            // In `text.lastIndexOf(part, last)`, `part` may start at position `last` at the latest.
+            // So the searched text must extend beyond that position by the length of `part`.
             let end = (last + part.len()).min(text.len());
             (end..=text.len()).find(|end| text.is_char_boundary(*end)).unwrap_or(text.len())
         }

@@ -76,9 +76,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     },
 ];
 
-/// Implements functions such as `getHours`. For a timestamp, it returns the part that
-/// `timestamp_part` selects, in UTC unless an argument specifies a time zone. For a duration, it
-/// returns the number of whole units, where one unit is `unit_nanos` nanoseconds.
+/// Implements functions such as `getHours`. For a timestamp, returns the part that `timestamp_part`
+/// selects. The time zone is UTC unless an argument specifies one. For a duration, returns the
+/// number of whole units. One unit is `unit_nanos` nanoseconds.
 fn get_time_part<'a>(
     run: &mut Run,
     args: &[Value<'a>],

@@ -1,6 +1,6 @@
 //! Limits the nesting depth of the lists and maps that expressions build.
 //!
-//! Each macro and each variable can wrap a value in further lists or maps, so a value can be much
+//! Each macro and each variable can wrap a value in further lists or maps. So a value can be much
 //! deeper than any expression. Values are compared, printed and dropped recursively, so a very deep
 //! value would overflow the stack. Each list and map therefore records its depth, and the evaluator
 //! checks the result of every step.
@@ -24,20 +24,20 @@ pub struct Built<T> {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DepthAndBytes {
-    /// How deeply lists and maps are nested in this value. Only the levels that a CEL expression
-    /// has built count, not the levels inside JSON objects that the expression got as input.
+    /// The nesting depth of lists and maps in this value. It counts only the levels that a CEL
+    /// expression has built. Levels inside the expression's JSON input do not count.
     depth: usize,
-    /// The total length of the values of CEL's type `bytes` that are directly inside this value.
+    /// The total length of the CEL `bytes` values directly inside this value.
     ///
     /// Such values are base64 strings in the input JSON, and each access decodes them into new
-    /// memory. The decoding code cannot reach the evaluation's memory counter in [`Run`], so the
+    /// memory. The decoding code cannot reach the evaluation's memory counter in [`Run`]. So the
     /// evaluator adds this length to the counter afterwards.
     bytes: usize,
 }
 
 impl DepthAndBytes {
-    /// Measures a list or map that contains these values. The result has the nesting depth of the
-    /// list or map, and the total length of those values that are allocated byte strings.
+    /// Measures a list or map that contains these values. The result has its nesting depth, and the
+    /// total length of the allocated byte strings among the values.
     pub(super) fn of_container<'v, 'a: 'v>(
         values: impl Iterator<Item = &'v Value<'a>>,
     ) -> DepthAndBytes {
@@ -51,9 +51,9 @@ impl DepthAndBytes {
         container
     }
 
-    /// Returns a copy in which `bytes`, the memory that must still be counted, is 0 if the value's
-    /// `Rc` (`owner`) has other references. Such a value is not new, so its memory was already
-    /// counted when it was created.
+    /// Returns a copy that excludes memory that was already counted. `bytes` is the memory still to
+    /// count. It becomes 0 if the value's `Rc` (`owner`) has other references. Such a value is not
+    /// new, so its memory was counted when it was created.
     fn exclude_already_counted_memory<T: ?Sized>(self, owner: &Rc<T>) -> DepthAndBytes {
         if Rc::strong_count(owner) == 1 { self } else { DepthAndBytes { bytes: 0, ..self } }
     }
@@ -74,8 +74,8 @@ impl<T> Deref for Built<T> {
 }
 
 impl Value<'_> {
-    /// Checks a value that a part of a CEL expression has just produced, and fails if it is nested
-    /// too deeply. If the value contains newly allocated byte strings, their size is added to the
+    /// Checks a value that was just produced by a part of a CEL expression. Fails if the value is
+    /// nested too deeply. The size of any newly allocated byte strings in it is added to the
     /// evaluation's memory usage.
     pub(crate) fn check_depth_and_count_memory(&self, run: &mut Run) -> Result<(), Fault> {
         match self.depth_and_bytes() {

@@ -214,8 +214,8 @@ fn maps_equal<'a>(run: &mut Run, a: &Map<'a>, b: &Map<'a>) -> Result<bool, Fault
     Ok(true)
 }
 
-/// Compares two values for order, and counts the work. Returns `None` if the values have no order,
-/// for example if one is NaN, or if one is a string and the other is a number.
+/// Compares two values for order, and counts the work. Returns `None` if the values have no order.
+/// Examples are a comparison with NaN, and a comparison of a string with a number.
 pub(crate) fn compare_values(
     run: &mut Run,
     a: &Value<'_>,
@@ -273,9 +273,9 @@ fn compare_double_with_integer(double: f64, integer: i128) -> Option<Ordering> {
     // A huge double is clamped to the range of `i128`. The comparison stays correct, because CEL's
     // integers have only 64 bits.
     let whole = double.trunc() as i128;
-    // If `double` and `integer` are equal before the decimal point, as in 2.5 and 2, the digits
-    // after the point decide. A positive fraction makes `double` greater, and a negative fraction
-    // makes it smaller.
+    // `double` and `integer` may be equal before the decimal point, as in 2.5 and 2. The digits
+    // after the point then decide. A positive fraction makes `double` greater, and a negative
+    // fraction makes it smaller.
     let by_fraction = || double.fract().partial_cmp(&0.0).unwrap_or(Ordering::Equal);
     Some(whole.cmp(&integer).then_with(by_fraction))
 }

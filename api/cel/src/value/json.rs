@@ -1,5 +1,4 @@
-//! Converts JSON data into the values that CEL expressions compute with, and converts such values
-//! back into JSON.
+//! Converts JSON data into CEL values, and CEL values back into JSON.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -39,9 +38,9 @@ impl<'a> Value<'a> {
         self.to_json_unchecked()
     }
 
-    /// Adds to `bytes` the memory that the value will take as JSON. Fails if the total is too
-    /// large, or if the value is nested deeper than `levels`. A shared part counts each time that
-    /// it appears, because the conversion copies it each time.
+    /// Adds the value's memory as JSON to `bytes`. Fails if the total is too large, or if the value
+    /// is nested deeper than `levels`. A shared part counts every time it appears, because the
+    /// conversion copies it each time.
     fn check_json_size(&self, levels: usize, bytes: &mut usize) -> Result<(), Fault> {
         let levels = levels.checked_sub(1).ok_or_else(nesting_limit_error)?;
         *bytes += size_of::<Json>();

@@ -177,8 +177,8 @@ impl<'a> Map<'a> {
     }
 
     /// Returns all keys and values. If a CEL expression has built the map, its entries are copied.
-    /// The memory of each evaluation is limited, so the caller must first report the size of this
-    /// copy with `Run::allocate`.
+    /// The caller must first report the size of this copy with `Run::allocate`, because each
+    /// evaluation has limited memory.
     pub(crate) fn entries(&self) -> Box<dyn Iterator<Item = (Value<'a>, Value<'a>)> + 'a> {
         match self {
             Map::Json(map, decl) => {

@@ -170,8 +170,8 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// Creates a list of these items. The list's memory is added to `run`, which counts what the
-    /// current evaluation of an expression has used. Fails if that exceeds a limit.
+    /// Creates a list of these items. The list's memory is added to `run`, the usage counters of
+    /// the current evaluation. Fails if that exceeds a limit.
     pub fn list(run: &mut Run, items: Vec<Value<'a>>) -> Result<Value<'a>, Fault> {
         run.allocate(items.len() * size_of::<Value<'_>>())?;
         Ok(Value::List(List::new(items)))

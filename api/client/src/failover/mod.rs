@@ -41,28 +41,29 @@ const BUFFER_SIZE: usize = 8 << 10;
 /// The timeout for connecting to one master. After this time, the next master is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval between TCP keep-alive probes to a master. The interval multiplied by the number of
-/// probes is much shorter than a node's Lease, so that a node notices a dead master in time.
+/// The interval between TCP keep-alive probes to a master. A node must notice a dead master in
+/// time. So the interval times the number of probes is much shorter than a node's Lease.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of unanswered keep-alive probes after which the connection to a master is closed.
+/// The connection to a master is closed after this many unanswered keep-alive probes.
 const KEEPALIVE_PROBES: u32 = 3;
 
 /// While clients send requests to a master, the load balancer checks that master's health. This is
 /// the minimum time between two such checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// On a node, new connections reuse the result of a master's health check for this long, counted
-/// from the start of the check.
+/// On a node, new connections reuse the result of a master's health check for this long. The time
+/// counts from the start of the check.
 const CHECK_REUSE_PERIOD: Duration = Duration::from_secs(5);
 
-/// If a new connection has waited this long for one master's health check, it starts the checks of
-/// all masters in parallel. Checking several slow masters one after another would take longer than
-/// the client waits for its TLS handshake.
+/// A new connection waits this long for one master's health check. Then it starts the checks of all
+/// masters in parallel. Checking several slow masters one after another would take longer than the
+/// client waits for its TLS handshake.
 const CHECK_ALL_AFTER: Duration = Duration::from_millis(500);
 
-/// If all masters have failed their health checks, a node's load balancer skips these checks for
-/// new connections for this long. The checks may have failed because the store is slow. Waiting for
-/// more slow checks would then leave the node too little time to send its heartbeat.
+/// After all masters have failed their health checks, new connections skip the checks for this
+/// long. This applies to a node's load balancer. The checks may have failed because the store is
+/// slow. Waiting for more slow checks would then leave the node too little time to send its
+/// heartbeat.
 const SKIP_CHECKS_PERIOD: Duration = Duration::from_secs(20);
 
 /// A function that checks a master's health, and yields true if the master is healthy. The function
@@ -80,8 +81,8 @@ pub struct LoadBalancer {
     state: Arc<Mutex<BalancerState>>,
     health_check: Option<HealthCheckFn>,
     /// Whether the load balancer's clients report a master's error responses themselves, by calling
-    /// `lost_quorum`. If they do, a request triggers a health check of the master only when the
-    /// master does not respond at all.
+    /// `lost_quorum`. If so, a request triggers a health check only when the master does not
+    /// respond at all.
     gets_reports: bool,
 }
 
@@ -91,7 +92,7 @@ struct BalancerState {
     connections: HashMap<SocketAddr, ForwardedConnection>,
     /// For each master, its latest health check and the time at which that check started.
     latest_checks: HashMap<SocketAddr, (Instant, SharedHealthCheck)>,
-    /// The last time at which a new connection found only unhealthy masters.
+    /// The last time when a new connection found only unhealthy masters.
     all_failed_at: Option<Instant>,
 }
 
@@ -149,8 +150,8 @@ impl LoadBalancer {
     }
 
     /// Makes the load balancer follow changes in the cluster's set of masters. `published` contains
-    /// their current addresses. Connections to any address that is not in `published` are closed,
-    /// unless that address was given on the command line.
+    /// their current addresses. Connections to other addresses are closed, except to the addresses
+    /// from the command line.
     pub fn follow(&self, published: &[SocketAddr]) {
         let mut state = self.state.lock();
         state.servers.update_published_masters(published);
@@ -238,9 +239,9 @@ impl LoadBalancer {
         }
     }
 
-    /// Returns the master's health check if one was started less than `max_age` ago, and otherwise
-    /// starts a new check. Connections share checks, and a check continues even if nobody waits for
-    /// it.
+    /// Returns the master's health check. Reuses a check that started less than `max_age` ago, and
+    /// otherwise starts a new one. Connections share checks, and a check continues even if nobody
+    /// waits for it.
     ///
     /// A master counts as healthy without a check if it is the only master, or if there is no check
     /// function.
@@ -261,10 +262,9 @@ impl LoadBalancer {
         check.clone()
     }
 
-    /// Whether `master` passes its health check, so that a new client connection can be forwarded
-    /// to it. `began` is the time at which that connection arrived; a check that has started since
-    /// then is reused. If this master's check is slow, the checks of the other masters are started
-    /// too.
+    /// Whether `master` passes its health check, and can therefore get a new client connection.
+    /// That connection arrived at the time `began`. A check that has started since then is reused.
+    /// If this master's check is slow, the checks of the other masters are started too.
     async fn is_healthy_for_new_connection(&self, master: SocketAddr, began: Instant) -> bool {
         let reuse_period = if self.gets_reports { CHECK_REUSE_PERIOD } else { Duration::ZERO };
         let check_master = |master| {
@@ -295,9 +295,9 @@ impl LoadBalancer {
         false
     }
 
-    /// Connects to the first healthy master. If no master is healthy, this uses the first master
-    /// that accepted the connection, so that its response shows the problem to the client. Returns
-    /// `None` if no master is reachable.
+    /// Connects to the first healthy master. If no master is healthy, uses the first master that
+    /// accepted the connection. Its response then shows the problem to the client. Returns `None`
+    /// if no master is reachable.
     async fn connect_to_best_master(&self) -> Option<(SocketAddr, TcpStream)> {
         let masters = self.state.lock().servers.in_preferred_order().to_vec();
         let began = Instant::now();
@@ -363,7 +363,7 @@ async fn connect_with_keepalive(master: SocketAddr) -> std::io::Result<TcpStream
 #[error("cannot open a port on the loopback interface for the load balancer")]
 pub struct ListenError(#[from] std::io::Error);
 
-/// The listening port of a load balancer, to which its clients connect.
+/// The listening port of a load balancer. Its clients connect to this port.
 pub struct Frontend {
     /// The address to which clients connect.
     pub address: SocketAddr,

@@ -1,7 +1,7 @@
 //! Decides the order in which a load balancer tries the masters.
 //!
 //! The master that last accepted a connection comes first, followed by the cluster's other masters.
-//! The last entries are addresses from the command line that the cluster does not publish, such as
+//! Last come the addresses from the command line that the cluster does not publish. An example is
 //! the address of an external load balancer.
 //!
 //! A master that fails moves to the end of the list. If all masters fail, switching between them
@@ -16,9 +16,9 @@ const INITIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause that is enforced between two failovers.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 
-/// The load balancer enforces a minimum time between two failovers (switches to another master),
-/// and doubles it with each failover. After this long without a failover, that minimum time returns
-/// to `INITIAL_PAUSE`.
+/// After this long without a failover, the pause between failovers returns to `INITIAL_PAUSE`. A
+/// failover is a switch to another master. The load balancer enforces the pause as a minimum, and
+/// doubles it with each failover.
 const PAUSE_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Known masters, in the order in which they are tried.
@@ -37,14 +37,14 @@ impl ServerList {
         Self { order: given.clone(), given, last_failover: None }
     }
 
-    /// Returns the addresses of all known masters, in the order in which the load balancer tries to
-    /// connect to them.
+    /// Returns the addresses of all known masters. The load balancer tries to connect to them in
+    /// this order.
     pub(super) fn in_preferred_order(&self) -> &[SocketAddr] {
         &self.order
     }
 
-    /// Updates the list to the masters that the cluster publishes. Known masters keep their order,
-    /// and are followed by new masters and then by the other addresses from the command line.
+    /// Updates the list to the masters that the cluster publishes. Known masters keep their order.
+    /// New masters follow, and then the other addresses from the command line.
     pub(super) fn update_published_masters(&mut self, published: &[SocketAddr]) {
         let mut order: Vec<_> =
             self.order.iter().copied().filter(|known| published.contains(known)).collect();
@@ -63,9 +63,9 @@ impl ServerList {
         }
     }
 
-    /// Moves a failing master to the end of the list. Returns true if the master was moved, in
-    /// which case the caller should close its connections. Returns false if the master is unknown
-    /// or is the only one, or if the last failover was too recent.
+    /// Moves a failing master to the end of the list. Returns true if the master was moved. The
+    /// caller should then close its connections. Returns false if the master is unknown, it is the
+    /// only master, or the last failover was too recent.
     pub(super) fn try_move_master_to_end_of_list(
         &mut self,
         master: SocketAddr,

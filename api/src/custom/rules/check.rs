@@ -21,7 +21,7 @@ const WORK_PER_STEP: usize = 50;
 /// warnings.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// Violations because of which the object must be rejected.
+    /// The violations that cause the object to be rejected.
     pub errors: Vec<FieldError>,
     /// Rule violations in values that were already stored before this update. They do not cause the
     /// object to be rejected.
@@ -59,9 +59,9 @@ impl Rules {
 struct ValueBeforeUpdate<'v> {
     /// The value at the same path in the stored object, if there is one.
     old: Option<&'v Value>,
-    /// Returns whether the update leaves the checked value unchanged. Some values, such as the
-    /// items of a list without keys, have no old value to compare with. In that case, the nearest
-    /// enclosing object or list that has an old value is compared instead.
+    /// Returns whether the update leaves the checked value unchanged. Some values have no old value
+    /// to compare with, such as the items of a list without keys. The comparison then uses the
+    /// nearest enclosing object or list that has an old value.
     is_unchanged: &'v dyn Fn() -> bool,
 }
 

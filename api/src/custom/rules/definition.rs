@@ -17,8 +17,8 @@ const MAX_RULE_COST: u64 = 10_000_000;
 /// Maximum estimated cost of all rules of a schema together.
 const MAX_SCHEMA_COST: u64 = 100_000_000;
 
-/// If the total cost of all rules is too high, at most this many of the most expensive rules are
-/// reported.
+/// The maximum number of rules to report if the total cost of all rules is too high. The most
+/// expensive rules are reported.
 const MAX_REPORTED_RULES: usize = 10;
 
 /// Validates the CEL rules in the schema of one CRD version. The schema must be structural. `path`
@@ -54,8 +54,8 @@ struct ValidatorOfCelRules {
     highest_costs: Vec<(u64, String)>,
 }
 
-/// Describes how the lists and maps around a nested schema affect its CEL rules: how often the
-/// rules can run, and whether they can use `oldSelf`.
+/// Describes the lists and maps around a nested schema. They decide how often its CEL rules can
+/// run, and whether the rules can use `oldSelf`.
 #[derive(Clone)]
 struct SchemaPosition {
     /// A nested schema can apply many times in one custom resource, for example to each item of a

@@ -1,12 +1,13 @@
 //! Parses the `fieldPath` of a validation rule.
 //!
-//! This path selects the field for which a violation is reported. It is relative to the value that
-//! the rule checks.
+//! A violation is reported for the field at this path. The path is relative to the value that the
+//! rule checks.
 
 use super::schema::RawSchema;
 
 /// Converts a `fieldPath` into the form that error messages use. For example, `.spec['a.b']`
-/// becomes `.spec.a.b` if `a.b` is a declared field, and `.spec[a.b]` if it is a key of a map.
+/// becomes `.spec.a.b` if `a.b` is a declared field. It becomes `.spec[a.b]` if `a.b` is a key of a
+/// map.
 ///
 /// Returns `None` if the path is malformed, or if the schema has no such field.
 pub(super) fn to_error_path(path: &str, schema: RawSchema<'_>) -> Option<String> {

@@ -52,8 +52,8 @@ struct CompiledRule {
     message: String,
     message_program: Option<Result<Program, String>>,
     reason: String,
-    /// Path of the field for which errors are reported, relative to the value that the rule checks.
-    /// It is `None` if the rule's `fieldPath` is invalid.
+    /// Errors are reported for the field at this path. The path is relative to the value that the
+    /// rule checks. It is `None` if the rule's `fieldPath` is invalid.
     field_path: Option<String>,
     optional_old_self: bool,
 }
@@ -70,8 +70,8 @@ pub fn field_types(schema: &Value) -> Vec<(String, Type)> {
     RawSchema(schema).properties().filter_map(name_and_type).collect()
 }
 
-/// A cache for the CEL types of some fields. A field whose name is not valid in CEL is missing from
-/// the CEL type of its object, so the field's type must be built separately.
+/// A cache for the CEL types of fields whose names are not valid in CEL. Such a field is missing
+/// from the CEL type of its object, so its type must be built separately.
 ///
 /// The cache's key is a pointer to the field's schema. All schemas in an `allOf` share this cache.
 type UnnameableFieldTypes = HashMap<*const Value, Option<Arc<Decl>>>;
@@ -94,8 +94,8 @@ impl Rules {
         )
     }
 
-    /// Returns the key fields by which a list item is matched with its old value. If there are no
-    /// key fields, the items have no old values.
+    /// Returns the key fields for matching a list item with its old value. If there are no key
+    /// fields, the items have no old values.
     fn list_map_keys(&self) -> &[String] {
         match &self.decl.kind {
             DeclKind::List(ListDecl { order: ListOrder::Map(keys), .. }) => keys,
@@ -106,8 +106,8 @@ impl Rules {
     /// Compiles the CEL rules in and below `schema`. Returns `None` if there are no rules.
     ///
     /// `typed_schema` gives the type of the value that the rules check. Usually it is `schema`
-    /// itself. A schema inside `allOf` cannot declare a type, so in that case `typed_schema` is the
-    /// schema for the same value outside `allOf`.
+    /// itself. But a schema inside `allOf` cannot declare a type. `typed_schema` is then the schema
+    /// for the same value outside `allOf`.
     fn compile_schema(
         schema: RawSchema<'_>,
         typed_schema: RawSchema<'_>,

@@ -8,9 +8,9 @@ use crate::custom::schema::Schema;
 use crate::custom::validate;
 use crate::field::FieldError;
 
-/// Checks that each default value in a CRD's schema is valid and has no unknown fields. The limits
-/// for a single object apply to all defaults together: its maximum size, and the maximum amount of
-/// work for validating it.
+/// Checks that each default value in a CRD's schema is valid and has no unknown fields. All
+/// defaults together must stay within the limits for a single object. These are the maximum size
+/// and the maximum validation work.
 pub(super) fn check_schema_default_values(
     schema: &Schema,
     defaulter: &mut Defaulter,

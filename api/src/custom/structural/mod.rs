@@ -22,7 +22,7 @@ use super::schema::Schema;
 use crate::field::{Errors, FieldError, Path};
 
 /// The keywords that a root schema may have if the `status` subresource is enabled. Each keyword is
-/// paired with the name that Kubernetes' error message uses for it.
+/// paired with its name in Kubernetes' error message.
 const ROOT_KEYWORDS_WITH_STATUS: &[(&str, &str)] = &[
     ("description", "Description"),
     ("type", "Type"),
@@ -348,8 +348,9 @@ fn check_combinator_subschema(
     }
 }
 
-/// The keywords `allOf`, `anyOf`, `oneOf` and `not` contain subschemas. Checks that each field or
-/// item that such a subschema mentions is also declared in the main schema, outside these keywords.
+/// The keywords `allOf`, `anyOf`, `oneOf` and `not` contain subschemas. Each field or item in such
+/// a subschema must also be declared in the main schema, outside these keywords. This function
+/// checks that.
 ///
 /// `outer` is the part of the main schema that describes the same value as `schema`. As in
 /// Kubernetes, only the subschemas of the root schema are checked.

@@ -1,6 +1,6 @@
-//! Defaults and validation for the fields that select which requests a webhook or an admission
-//! policy handles, such as rules and match conditions. The checks of a policy's parameter kind and
-//! variables are here too.
+//! Defaults and validation for fields such as rules and match conditions. These fields select the
+//! requests that a webhook or an admission policy handles. The checks of a policy's parameter kind
+//! and variables are here too.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -156,8 +156,7 @@ pub(super) fn validate_mutating_match_resources(
     }
 }
 
-/// Validates `spec.paramKind`, which specifies the kind of the objects that contain a policy's
-/// parameters.
+/// Validates `spec.paramKind`, which specifies the kind of a policy's parameter objects.
 pub(super) fn validate_param_kind(errors: &mut Errors, kind: &ParamKind) {
     let path = SPEC.child("paramKind");
     errors.check_required_format(&path.child("apiVersion"), text(&kind.api_version), |value| {

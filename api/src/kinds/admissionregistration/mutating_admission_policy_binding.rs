@@ -1,5 +1,5 @@
-//! The kind MutatingAdmissionPolicyBinding, which specifies the objects to which a policy applies,
-//! and the policy's parameters.
+//! The kind MutatingAdmissionPolicyBinding. It specifies which objects a policy applies to, and the
+//! policy's parameters.
 
 use k8s_openapi::api::admissionregistration::v1beta1::MutatingAdmissionPolicyBinding;
 

@@ -1,5 +1,5 @@
-//! The kind ValidatingAdmissionPolicyBinding, which specifies the objects to which a policy
-//! applies, and the policy's parameters.
+//! The kind ValidatingAdmissionPolicyBinding. It specifies which objects a policy applies to, and
+//! the policy's parameters.
 
 use std::collections::HashSet;
 

@@ -1,5 +1,5 @@
-//! Validates the settings that tell the API server how to convert custom resources between the
-//! versions of a CRD.
+//! Validates a CRD's conversion settings. They tell the API server how to convert custom resources
+//! between the CRD's versions.
 
 use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
 use serde_json::Value;

@@ -166,8 +166,8 @@ fn set_default_service_port(service: &mut Map<String, Value>) {
     }
 }
 
-/// Removes each `items` field that is neither an object nor a list from the schema and its nested
-/// schemas. The Go decoder of Kubernetes does the same.
+/// Removes invalid `items` fields from the schema and its nested schemas. Such a field is neither
+/// an object nor a list. The Go decoder of Kubernetes does the same.
 fn remove_invalid_items_keywords(schema: &mut Value) {
     let Value::Object(schema) = schema else { return };
     schema.retain(|key, value| key != "items" || value.is_object() || value.is_array());

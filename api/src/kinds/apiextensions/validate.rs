@@ -425,8 +425,8 @@ impl ApiApprovalState {
     }
 }
 
-/// Validates the approval annotation. A CRD in an API group that belongs to Kubernetes needs either
-/// the URL of an approval or a reason why it has no approval.
+/// Validates the approval annotation. A CRD needs it if its API group belongs to Kubernetes. The
+/// annotation must give either the URL of an approval or a reason why there is no approval.
 fn validate_api_approval(object: &Value, old: Option<&Value>, errors: &mut Errors) {
     let annotation = meta::annotation(object, APPROVED).unwrap_or_default();
     let state = ApiApprovalState::from_annotation(annotation);

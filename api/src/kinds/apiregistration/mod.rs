@@ -63,8 +63,8 @@ fn mark_available_if_local(service: &mut APIService) {
 }
 
 impl Validate for APIService {
-    /// Names only have to be valid path segments, because the core group's APIService is named
-    /// `v1.`, which is not a valid domain name.
+    /// Names only have to be valid path segments. The reason is the core group's APIService: its
+    /// name `v1.` is not a valid domain name.
     const META: MetaRules = MetaRules::cluster(names::path_segment_name);
 
     fn validate(errors: &mut Errors, service: &Self) {

@@ -121,7 +121,7 @@ fn validate_spec(errors: &mut Errors, spec: &DaemonSetSpec) {
 }
 
 /// Validates the settings of a rolling update. Exactly one of `maxUnavailable` and `maxSurge` must
-/// be non-zero, so that a node either loses its old pod first or gets its new pod first.
+/// be non-zero. A node then either loses its old pod first, or gets its new pod first.
 fn validate_rolling_update(errors: &mut Errors, rolling: &RollingUpdateDaemonSet, path: &Path<'_>) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);

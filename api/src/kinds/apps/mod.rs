@@ -1,5 +1,5 @@
-//! The API group `apps`, which contains the workloads that keep pods running. This file has the
-//! validation rules that these workloads share for selectors, pod templates and replica counts.
+//! The API group `apps`, which contains the workloads that keep pods running. This file has their
+//! shared validation rules for selectors, pod templates and replica counts.
 
 mod controller_revision;
 pub(crate) mod daemon_set;

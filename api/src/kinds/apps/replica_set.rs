@@ -1,4 +1,5 @@
-//! The kind ReplicaSet, which keeps a fixed number of pods from one template running.
+//! The kind ReplicaSet, which keeps a fixed number of pods running. All pods come from one
+//! template.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};

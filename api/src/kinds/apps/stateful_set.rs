@@ -210,9 +210,9 @@ fn validate_update_strategy(
     }
 }
 
-/// Validates the pod template in the form in which the StatefulSet controller uses it. Each claim
-/// template replaces the volume with the same name. `hostname` and `subdomain` are ignored, because
-/// the controller sets them for each pod.
+/// Validates the pod template as the StatefulSet controller uses it. Each claim template replaces
+/// the volume with the same name. `hostname` and `subdomain` are ignored, because the controller
+/// sets them for each pod.
 fn validate_template_with_claims(errors: &mut Errors, spec: &StatefulSetSpec) {
     let mut template = spec.template.clone();
     if let Some(pod) = &mut template.spec {

@@ -42,8 +42,8 @@ fn set_defaults(cron_job: &mut CronJob) {
     spec::set_job_and_cron_job_defaults(spec.job_template.spec.get_or_insert_default());
 }
 
-/// The maximum length of a CronJob's name. It leaves room for the suffix of eleven characters that
-/// is added to form the name of each Job.
+/// The maximum length of a CronJob's name. Each Job's name adds a suffix of eleven characters, and
+/// this limit leaves room for it.
 const MAX_NAME_LENGTH: usize = 52;
 
 impl Validate for CronJob {

@@ -1,4 +1,4 @@
-//! The kind CertificateSigningRequest, with which a client requests a certificate. The object also
+//! The kind CertificateSigningRequest, which lets a client request a certificate. The object also
 //! records whether the request was approved.
 
 #[cfg(test)]
@@ -54,8 +54,8 @@ const ENTRY: Resource = Resource {
     ..Resource::BASE
 };
 
-/// Copies the stored `Approved` or `Denied` condition over the same condition in `new`, so that a
-/// signer that writes the status cannot change the condition's content.
+/// Copies the stored `Approved` or `Denied` condition over the same condition in `new`. A signer
+/// then cannot change the condition's content when it writes the status.
 pub(crate) fn preserve_approval_condition(new: &mut Value, old: &Value) {
     let new_conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     let is_decision =

@@ -1,4 +1,4 @@
-//! Validates objects of the kind Binding, with which a scheduler assigns a pod to a node.
+//! Validates objects of the kind Binding. A scheduler uses a Binding to assign a pod to a node.
 
 use k8s_openapi::api::core::v1::Binding;
 

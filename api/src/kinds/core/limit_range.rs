@@ -128,8 +128,8 @@ fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'
         amounts.as_ref()?.get(name).cloned()
     };
     for name in names {
-        // Each row compares a lower and an upper bound. The row's first entry is the field for
-        // which Kubernetes reports the error.
+        // Each row compares a lower and an upper bound. Kubernetes reports the error for the field
+        // in the row's first entry.
         for (field, low, low_name, high, high_name) in [
             ("min", &item.min, "min", &item.max, "max"),
             ("defaultRequest", &item.min, "min", &item.default_request, "default request"),
@@ -152,8 +152,8 @@ fn validate_limit_item(errors: &mut Errors, item: &LimitRangeItem, path: &Path<'
                     low.0, high.0
                 );
                 // The validation error names the LimitRange field `field`, and must show that
-                // field's value. Find out whether this value is the lower or the upper one of the
-                // two compared values.
+                // field's value. Find out whether that value is the lower or the upper bound of the
+                // comparison.
                 let field_is_lower_bound = field == low_name || low_name == "default request";
                 let value = if field_is_lower_bound { low.0 } else { high.0 };
                 errors.invalid(&path.child(field).key(name), value, detail);

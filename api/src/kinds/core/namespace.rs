@@ -50,7 +50,7 @@ fn set_defaults(namespace: &mut Namespace) {
     }
 }
 
-/// Adds the `kubernetes` finalizer, which delays the removal of a terminating Namespace until all
+/// Adds the `kubernetes` finalizer. It delays the removal of a terminating Namespace until all
 /// objects in the Namespace are deleted.
 fn add_kubernetes_finalizer(namespace: &mut Namespace) {
     let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();

@@ -92,8 +92,8 @@ impl Validate for PersistentVolume {
         }
     }
 
-    /// Checks an update of a PersistentVolume. The volume source is immutable, with one exception:
-    /// while a local volume is being transferred, its path and its node affinity may change.
+    /// Checks an update of a PersistentVolume. The volume source is immutable, with one exception.
+    /// While a local volume is being transferred, its path and its node affinity may change.
     fn validate_update(errors: &mut Errors, new: &Self, old: &Self, part: Part) {
         if part != Part::Main {
             return;
@@ -136,9 +136,9 @@ impl Validate for PersistentVolume {
 
 /// Whether the volume's local path ends in `/volumes/NAME`, like the paths that an agent creates.
 ///
-/// A volume's path is normally immutable. It may change only while an annotation says that the
-/// volume's data is being transferred, for example to another node. Without this check, a user who
-/// can set that annotation could point the volume at any directory of a node.
+/// A volume's path is normally immutable. It may change only while an annotation announces a
+/// transfer of the volume's data, for example to another node. Without this check, a user who can
+/// set that annotation could point the volume at any directory of a node.
 fn is_in_data_dir(volume: &PersistentVolume) -> bool {
     let suffix = format!("/volumes/{}", volume.metadata.name.as_deref().unwrap_or_default());
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -292,8 +292,8 @@ fn validate_volume_source(
     if let Some(source) = &spec.local {
         errors.check_not_empty(&source.path, &path.child("local.path"));
         // Reject `..` in the path, but only so that manifests also work on Kubernetes. Volumes that
-        // Skiff provisions skip this check, because their paths start with a node's data directory,
-        // which may contain `..`.
+        // Skiff provisions skip this check. Their paths start with a node's data directory, which
+        // may contain `..`.
         errors.check_portability_rules(|errors| {
             reject_parent_dir_components(errors, &source.path, &path.child("local.path"))
         });

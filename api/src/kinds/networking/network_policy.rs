@@ -14,8 +14,8 @@ use crate::validation::names;
 use crate::warnings;
 
 /// The maximum size of a NetworkPolicy, as counted by [`count_rules_ports_and_selectors`]. Each
-/// counted part becomes an nftables rule, and new pods of all namespaces must wait while a node
-/// loads these rules.
+/// counted part becomes an nftables rule. New pods of all namespaces must wait while a node loads
+/// these rules.
 const MAX_SIZE: usize = 5_000;
 
 pub(crate) const ENTRY: Resource = Resource {

@@ -62,8 +62,8 @@ impl Validate for ResourceSlice {
     }
 }
 
-/// Validates the fields that select the nodes from which the devices can be used. Exactly one of
-/// these fields must be set.
+/// Validates the fields that select which nodes can use the devices. Exactly one of these fields
+/// must be set.
 fn validate_node_selection(errors: &mut Errors, spec: &ResourceSliceSpec) {
     if let Some(name) = &spec.node_name {
         errors.check_format(&SPEC.child("nodeName"), name, names::dns1123_subdomain);

@@ -12,7 +12,7 @@ use crate::table::{self, AGE, Column, NAME, Printer};
 use crate::untyped::items;
 use crate::validation::{MetaRules, names};
 
-/// The maximum length in bytes of `nodeID`, the ID by which a CSI driver knows the node.
+/// The maximum length of `nodeID` in bytes. This is a CSI driver's ID for the node.
 const MAX_NODE_ID_BYTES: usize = 256;
 
 pub(crate) const ENTRY: Resource = Resource {

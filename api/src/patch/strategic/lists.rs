@@ -74,8 +74,7 @@ pub(super) fn apply_list_order_directives(
     Ok(())
 }
 
-/// Checks that each item that the patch writes also appears in the list's `$setElementOrder`
-/// directive.
+/// Checks that the list's `$setElementOrder` directive contains each item that the patch writes.
 fn check_items_are_in_order_list(
     patched: &[Value],
     order: &[Value],

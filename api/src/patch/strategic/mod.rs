@@ -146,9 +146,9 @@ fn apply_retain_keys(
     Ok(())
 }
 
-/// Prepares a value that a strategic merge patch adds to the object. Removes all `null` fields from
-/// the value, and all directives, which are special keys such as `$patch`. Both would have no
-/// effect, because there is no old value to change.
+/// Prepares a value that a strategic merge patch adds to the object. Removes all `null` fields and
+/// all directives from the value. Directives are special keys such as `$patch`. Neither would have
+/// any effect, because there is no old value to change.
 fn strip_directives(value: Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(without_directives(map)),

@@ -64,8 +64,8 @@ pub(super) fn check_app_armor(_: Version, pod: &Value) -> Option<Violation> {
     )
 }
 
-/// Finds the containers that add capabilities which are not in `allowed`. Returns the names of
-/// those containers and the violation's detail, or `None` if there are no such containers.
+/// Finds the containers that add capabilities outside `allowed`. Returns the names of those
+/// containers and the violation's detail, or `None` if there are no such containers.
 pub(super) fn find_forbidden_capabilities<'a>(
     pod: &'a Value,
     allowed: &[&str],

@@ -50,7 +50,7 @@ const RESTRICTED_CHECKS: [PodSecurityCheck; 7] = [
     restricted::check_seccomp_profile,
 ];
 
-/// Returns the checks of a policy, in the order in which their violations are reported.
+/// Returns the checks of a policy. Their violations are reported in this order.
 pub(super) fn checks_for_policy(policy: Policy) -> impl Iterator<Item = PodSecurityCheck> {
     let is_restricted = policy.level == Level::Restricted;
     let baseline_checks = BASELINE_CHECKS

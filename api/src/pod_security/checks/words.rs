@@ -1,4 +1,4 @@
-//! Helper functions with which the Pod Security checks read a pod and format their messages.
+//! Helper functions for the Pod Security checks. They read a pod and format the checks' messages.
 
 use serde_json::Value;
 
@@ -11,8 +11,7 @@ pub(super) fn all_containers(pod: &Value) -> impl Iterator<Item = &Value> {
     lists.into_iter().flat_map(|key| items(&pod["spec"][key]))
 }
 
-/// Calls `violates` with the security context of each container, and returns the names of the
-/// containers for which it returns `true`.
+/// Returns the names of the containers whose security context makes `violates` return `true`.
 pub(super) fn violating_container_names<'a>(
     pod: &'a Value,
     mut violates: impl FnMut(&'a Value) -> bool,

@@ -206,9 +206,9 @@ fn generated_pod_labels<'a>(name: &'a str, uid: &'a str) -> [(&'static str, &'a 
     ]
 }
 
-/// Checks that a Job's selector and pod labels match the Job's own name and UID, from which the API
-/// server generates them. Other values would select the pods of another Job. This happens if a user
-/// exports a Job and creates it again.
+/// Checks that a Job's selector and pod labels match the Job's own name and UID. The API server
+/// generates the selector and labels from these two values. Other values would select the pods of
+/// another Job. This happens if a user exports a Job and creates it again.
 fn validate_generated_selector(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     let Some(selector) = &spec.selector else { return };
     let Some(uid) = &job.metadata.uid else { return };

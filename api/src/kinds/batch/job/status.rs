@@ -4,7 +4,7 @@
 //! A change of the spec can make the stored status invalid. For example, after `completions` is
 //! lowered, `completedIndexes` can contain an index that is too high. This must not block the
 //! controller's later updates of the status. So a rule is checked only if an update changes one of
-//! the status fields that the rule covers.
+//! that rule's status fields.
 
 use std::collections::HashSet;
 

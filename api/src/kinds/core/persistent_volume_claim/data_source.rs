@@ -1,4 +1,5 @@
-//! Validation and preparation of the source from which a new volume copies its data.
+//! Validation and preparation of a new volume's data source. The volume copies its data from that
+//! source.
 //!
 //! A PersistentVolumeClaim shows this source in two fields: `dataSource` and the newer
 //! `dataSourceRef`.
@@ -12,7 +13,8 @@ use serde_json::Value;
 use crate::field::{Errors, Path, text};
 use crate::validation::names;
 
-/// Prepares the fields that name the source from which a PersistentVolumeClaim copies its data.
+/// Prepares the fields that name the data source of a PersistentVolumeClaim. The claim copies its
+/// data from that source.
 ///
 /// Kubernetes ignores two kinds of source, so this function removes them:
 /// - a `dataSourceRef` that specifies a namespace;

@@ -72,8 +72,8 @@ fn take_requested_size(spec: &mut PersistentVolumeClaimSpec) -> Option<Quantity>
     spec.resources.as_mut()?.requests.as_mut()?.remove("storage")
 }
 
-/// Rejects changes of a claim's storage class annotation, and returns whether the update validly
-/// sets `storageClassName` for the first time. Only such an update may remove the annotation.
+/// Rejects changes of a claim's storage class annotation. Returns whether the update validly sets
+/// `storageClassName` for the first time. Only such an update may remove the annotation.
 fn validate_storage_class_update(
     errors: &mut Errors,
     new: &PersistentVolumeClaim,

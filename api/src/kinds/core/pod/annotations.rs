@@ -1,6 +1,6 @@
 //! Validation of the annotations that have a special meaning in pods and pod templates.
 //!
-//! These are the mirror pod annotation, the deletion cost, and the annotations that are older
+//! These include the mirror pod annotation and the deletion cost. The other annotations are older
 //! alternatives to the fields for tolerations, seccomp and AppArmor.
 
 use std::collections::{BTreeSet, HashSet};

@@ -105,8 +105,8 @@ fn is_sidecar(container: &Value) -> bool {
     container["restartPolicy"] == "Always"
 }
 
-/// Adds the init containers to `summary`, and stops at the first container that has not finished.
-/// Returns `true` if there is such a container, which means that the pod is still initializing.
+/// Adds the init containers to `summary`, and stops at the first unfinished container. Returns
+/// `true` if there is such a container. The pod is then still initializing.
 fn summarize_init_containers<'a>(pod: &'a Value, summary: &mut PodSummary<'a>) -> bool {
     let specs = items(&pod["spec"]["initContainers"]);
     for (index, status) in items(&pod["status"]["initContainerStatuses"]).iter().enumerate() {

@@ -196,8 +196,8 @@ pub(super) fn to_regular_container(container: &EphemeralContainer) -> Container 
     }
 }
 
-/// Checks that each environment variable with a `fileKeyRef` refers to an `emptyDir` volume, where
-/// the pod's containers can write the file.
+/// Checks that each environment variable with a `fileKeyRef` refers to an `emptyDir` volume. The
+/// pod's containers can write the file there.
 fn validate_env_file_volumes(
     errors: &mut Errors,
     container: &Container,

@@ -1,7 +1,7 @@
 //! Validation of updates to a Pod that has scheduling gates.
 //!
-//! Such a pod is not scheduled yet, so an update may further restrict the nodes on which the pod
-//! can run. Queueing controllers make such updates before they remove their gate.
+//! Such a pod is not scheduled yet, so an update may further restrict which nodes the pod can run
+//! on. Queueing controllers make such updates before they remove their gate.
 
 use std::collections::HashSet;
 
@@ -35,8 +35,8 @@ pub(super) fn reject_added_scheduling_gates(
 /// the node affinity, but only so that no additional nodes match.
 ///
 /// `reverted` is a copy of the new spec. The caller later compares this copy with `old` to find
-/// forbidden changes. The two fields that are checked here must not appear in that comparison, so
-/// this function sets them to their old values in the copy.
+/// forbidden changes. The two fields checked here must not appear in that comparison. So this
+/// function resets them to their old values in the copy.
 pub(super) fn check_then_undo_node_selection_change(
     errors: &mut Errors,
     reverted: &mut PodSpec,

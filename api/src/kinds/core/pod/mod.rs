@@ -178,9 +178,9 @@ impl Validate for Pod {
             return status::validate(errors, &new, &old, old_spec);
         }
         // Check the whole pod even if its spec is unchanged. An update is rejected only for the
-        // errors that it introduces, which Kubernetes calls *validation ratcheting*. To find the
-        // errors that already exist, this function is also called with the stored pod as both `new`
-        // and `old`.
+        // errors that it introduces. Kubernetes calls this *validation ratcheting*. To find the
+        // existing errors, this function is also called with the stored pod as both `new` and
+        // `old`.
         validate_pod_spec_and_annotations(errors, new, new_spec);
         if new_spec == old_spec {
             return;

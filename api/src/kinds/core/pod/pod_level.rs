@@ -89,7 +89,8 @@ fn peak_container_usage(
     spec: &PodSpec,
     pick: fn(&ResourceRequirements) -> &Option<ResourceList>,
 ) -> ResourceList {
-    // Pair each container with whether it keeps running after the next container has started.
+    // Pair each container with a flag. The flag says whether the container keeps running after the
+    // next container has started.
     let init_containers = list(&spec.init_containers)
         .iter()
         .map(|container| (container, text(&container.restart_policy) == "Always"));

@@ -276,8 +276,8 @@ pub(super) fn validate_topology_spread(
 
 /// Checks `matchLabelKeys` and `mismatchLabelKeys`.
 ///
-/// Before validation, one expression for each of these keys is added to a pod's label selector. So
-/// a key conflicts with the selector only if the selector uses the key more than once.
+/// Before validation, a pod's label selector gets one expression for each of these keys. So a key
+/// conflicts with the selector only if the selector uses the key more than once.
 fn validate_match_label_keys(
     errors: &mut Errors,
     match_keys: &[String],

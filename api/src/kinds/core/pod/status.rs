@@ -162,7 +162,7 @@ fn validate_resource_claim_statuses(errors: &mut Errors, status: &PodStatus, spe
 /// Checks the user and group IDs in container statuses.
 ///
 /// Kubernetes accepts only IDs below 2^31. Skiff accepts every Linux ID, because an image may
-/// specify a larger ID, and the status of such a pod must still be stored.
+/// specify a larger ID. The status of such a pod must still be stored.
 fn validate_container_users(
     errors: &mut Errors,
     statuses: &[ContainerStatus],
@@ -185,8 +185,8 @@ fn validate_container_users(
     }
 }
 
-/// Rejects a status update in which a terminated container is no longer terminated, unless the
-/// container's restart policy or restart rules allow a restart.
+/// Rejects a status update that makes a terminated container no longer terminated. Such an update
+/// is accepted only if the container's restart policy or restart rules allow a restart.
 fn reject_forbidden_restarts(
     errors: &mut Errors,
     new: &[ContainerStatus],

@@ -110,8 +110,8 @@ fn validate_tolerations_only_added(
     }
 }
 
-/// Returns a diff of the top-level fields in which two pod specs differ. A line with `-` shows the
-/// old value, and a line with `+` shows the new value.
+/// Returns a diff of the top-level fields that differ between two pod specs. A line with `-` shows
+/// the old value, and a line with `+` shows the new value.
 fn format_spec_diff(new: &PodSpec, old: &PodSpec) -> String {
     let new = json(new);
     let old = json(old);
@@ -168,8 +168,8 @@ pub(crate) fn ignore_new_stop_signals(new: &mut Value, old: &Value) {
             }
         }
     }
-    // `metadata.generation` counts the changes of the spec. If the spec is unchanged now that the
-    // added `stopSignal` fields are removed, restore the old generation.
+    // `metadata.generation` counts the changes of the spec. Restore the old generation if the spec
+    // is unchanged without the added `stopSignal` fields.
     if ignored && new["spec"] == old["spec"] {
         new.put(&["metadata", "generation"], old["metadata"]["generation"].clone());
     }

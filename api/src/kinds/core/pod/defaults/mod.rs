@@ -1,8 +1,8 @@
 //! Default values for the spec of a pod or pod template.
 //!
-//! A template gets only the defaults of a `PodSpec`. A Pod has additional defaults: requests that
-//! are copied from limits, host ports and service links. These are set when a pod is created from
-//! the template. If they were set in the template, `kubectl diff` would show differences for
+//! A template gets only the defaults of a `PodSpec`. A Pod has additional defaults: host ports,
+//! service links, and requests that are copied from limits. These are set when a pod is created
+//! from the template. If they were set in the template, `kubectl diff` would show differences for
 //! unchanged objects.
 
 mod image;
