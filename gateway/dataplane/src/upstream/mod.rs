@@ -1,7 +1,7 @@
 //! Sends requests to backends, with load balancing, connection pooling and retries.
 //!
-//! For each attempt, `balance` picks an endpoint, `attempt` sends the request over a connection
-//! from `pool`, and `retry` decides whether another attempt follows.
+//! Each attempt has three steps. First, `balance` picks an endpoint. Then `attempt` sends the
+//! request over a connection from `pool`. Finally, `retry` decides whether another attempt follows.
 
 mod answered;
 mod attempt;
@@ -40,7 +40,8 @@ use crate::table::load::PoolPermit;
 use crate::table::traffic::ConnectionPool;
 use crate::table::{Address, Dialler, Endpoint, Endpoints, Timeouts, Upstream};
 
-/// The maximum size of a request body that is kept in memory so that a retry can send it again.
+/// A request body is kept in memory so that a retry can send it again. This is the maximum size of
+/// such a body.
 const MAX_REPLAY_BYTES: u64 = 64 << 10;
 const CLOSED_WITHOUT_RESPONSE: &str = "the backend closed the connection without a response";
 
@@ -61,16 +62,16 @@ pub(crate) struct UpstreamCall<'a> {
     /// gateway. If it is present, the request keeps its HTTP version and its hop-by-hop headers,
     /// such as `Connection`.
     pub(crate) origin: Option<&'a Arc<ProxiedClientState>>,
-    /// Whether the mesh proxy forwards the request to the Service or pod to which the client
-    /// connected, without any route choosing the backend.
+    /// Whether no route chooses the backend. The mesh proxy then forwards the request to the
+    /// Service or pod that the client connected to.
     pub(crate) is_unrouted: bool,
-    /// Whether a stream reset from the backend can be forwarded to the client. This requires a
-    /// client that speaks HTTP/2, and that receives the backend's response without conversion.
+    /// Whether a stream reset from the backend can be forwarded to the client. The client must
+    /// speak HTTP/2, and must receive the backend's response without conversion.
     pub(crate) passes_resets: bool,
 }
 
-/// Selects which request bodies are buffered before they are sent, so that an HTTP/1 backend
-/// receives a `Content-Length`.
+/// Selects which request bodies are buffered before they are sent. Buffering lets an HTTP/1 backend
+/// receive a `Content-Length`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum RequestBuffering {
     /// No body is buffered, not even to allow a failover to another endpoint.
@@ -86,8 +87,8 @@ pub(crate) enum RequestBuffering {
 /// The reason why one attempt did not produce a response.
 enum AttemptFailure {
     Unreachable(Body, io::Error),
-    /// The backend has not processed the request, so it is safe to send it again. If the request's
-    /// body was streamed and can still be sent from its start, this variant contains that body.
+    /// The backend has not processed the request, so it is safe to send it again. A streamed
+    /// request body is stored here if it can still be sent from its start.
     Refused(Option<Body>),
     Reset(Reason),
     Broken(NoResponseReason, String),
@@ -247,8 +248,8 @@ impl<'a> UpstreamCall<'a> {
                 && outcome == AttemptOutcome::Unreachable { timed_out: false };
             let retry_body = unsent.or_else(|| copy.map(Body::Full)).filter(|_| !is_final);
             let next_attempt = retry_body.and_then(|body| {
-                // Unless retries are configured, the mesh proxy repeats a request only if a stale
-                // connection from its own pool may have caused the failure.
+                // By default, the mesh proxy repeats a request only if a stale connection from its
+                // own pool may have caused the failure. Configured retries change this.
                 let is_tied =
                     self.origin.is_some_and(|origin| origin.has_own_server_connection(false));
                 let may_be_stale =
@@ -420,8 +421,8 @@ impl<'a> UpstreamCall<'a> {
     }
 
     /// Classifies the result of an attempt for the retry rules, and records it for the ejection of
-    /// failing endpoints. Returns an error if the request must end at once, because the client is
-    /// at fault or the queue is full.
+    /// failing endpoints. Returns an error if the client is at fault or the queue is full. The
+    /// request must then end at once.
     fn classify_and_record_attempt(
         &self,
         endpoint: &ChosenEndpoint,

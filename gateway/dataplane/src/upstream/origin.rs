@@ -15,11 +15,10 @@ use tokio_util::sync::CancellationToken;
 use super::OpenedStream;
 use crate::socket::TcpResetFlag;
 
-/// The state of one client's connection to the mesh proxy, as far as it is needed to forward the
-/// client's requests.
+/// The state that the mesh proxy needs to forward the requests of one client connection.
 ///
-/// No task has to be woken when one of the `AtomicBool` fields changes, because in HTTP/1 the same
-/// task reads from the client and forwards the request.
+/// In HTTP/1, the same task reads from the client and forwards the request. So no task has to be
+/// woken when an `AtomicBool` field changes.
 #[derive(Default)]
 pub(crate) struct ProxiedClientState {
     /// Whether the client has connected to one specific server, so that no other endpoint can
@@ -43,10 +42,9 @@ pub(crate) struct ProxiedClientState {
     /// - The connection was opened before the client sent anything.
     /// - The connection contains a response that the mesh proxy cannot parse.
     pub(crate) dedicated_connection: Mutex<Option<OpenedStream>>,
-    /// A handle that can reset the HTTP/1 connection to the server on which the current request is
-    /// being sent.
+    /// A handle that can reset the HTTP/1 server connection that carries the current request.
     pub(super) in_flight: Mutex<Option<TcpResetFlag>>,
-    /// The hash that identifies the endpoint to which this client's previous request was sent.
+    /// The hash that identifies the endpoint of this client's previous request.
     pub(crate) last_endpoint: AtomicU64,
 }
 
@@ -58,8 +56,8 @@ impl ProxiedClientState {
     /// Returns whether the connections to the server are *tied* to this client. A tied connection
     /// belongs to this client alone, and if one side closes, the other side is closed too.
     ///
-    /// This is never the case if the client is another mesh proxy that uses a pooled HTTP/1
-    /// connection. That pooled connection outlives the connections to the server, each of which may
+    /// The connections are never tied if the client is another mesh proxy that uses a pooled HTTP/1
+    /// connection. That pooled connection outlives the connections to the server, which may each
     /// close after one request.
     pub(crate) fn has_own_server_connection(&self, is_http2: bool) -> bool {
         self.is_direct && (is_http2 || !self.is_trunk.load(Relaxed))

@@ -23,9 +23,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// reasons. The application may serve only one connection at a time. It may also close an idle
 /// connection just when a request arrives.
 const HOP_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The age after which the mesh proxy stops reusing a connection to an application, and closes it
-/// between two requests. Some applications serve only one connection at a time, so their other
-/// clients must get a turn too.
+/// The maximum age of a connection from the mesh proxy to an application. The proxy does not reuse
+/// an older connection, and closes it between two requests. Some applications serve only one
+/// connection at a time, so their other clients must get a turn too.
 const HOP_TURN: Duration = Duration::from_millis(300);
 /// The mesh proxy closes connections to an application when they reach a maximum age (`HOP_TURN`).
 /// It closes at most this many connections to one server in each period of that length. Without
@@ -34,7 +34,8 @@ const MAX_CLOSES: u8 = 8;
 /// The pause after each cleanup of the connection pool, which removes closed and expired
 /// connections. A cleanup is expensive, because it checks every connection.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
-/// The longest time that a request waits for an HTTP/2 connection that another request is opening.
+/// A request may wait while another request opens an HTTP/2 connection. This is the timeout for
+/// that wait.
 const OPENING_PATIENCE: Duration = Duration::from_millis(250);
 const MAX_IDLE_PER_ENDPOINT: usize = 512;
 
@@ -125,7 +126,7 @@ pub(super) fn mark_http2_connection_as_opening(key: &PoolKey) -> DropGuard {
     opened.drop_guard()
 }
 
-/// Waits for an HTTP/2 connection that another request is opening, and returns it if it has room
+/// Waits while another request opens an HTTP/2 connection. Returns that connection if it has room
 /// for another stream. Returns `None` if no such connection becomes available in time.
 pub(super) async fn wait_for_opening_http2_connection(key: &PoolKey) -> Option<Connection> {
     let waiting = async {
@@ -140,8 +141,8 @@ pub(super) async fn wait_for_opening_http2_connection(key: &PoolKey) -> Option<C
     timeout(OPENING_PATIENCE, waiting).await.ok()?
 }
 
-/// Returns an idle HTTP/1 connection to the pool. If it is a connection from the mesh proxy to an
-/// application, and has reached its maximum age (`HOP_TURN`), it may be closed instead.
+/// Returns an idle HTTP/1 connection to the pool. A connection from the mesh proxy to an
+/// application may be closed instead, if it has reached its maximum age (`HOP_TURN`).
 pub(super) fn return_idle_connection(mut connection: Box<http1::Connection>) {
     let address = &connection.key.address;
     let is_over = |since: &Instant| since.elapsed() >= HOP_TURN;

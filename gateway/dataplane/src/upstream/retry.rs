@@ -52,7 +52,7 @@ pub(crate) struct RetryRules<'a> {
     pub(crate) failover: Option<&'a Failover>,
     pub(crate) budget: Option<RetryBudget<'a>>,
     /// Whether the retry rules support gRPC. If so, gRPC error codes are treated like HTTP
-    /// statuses. Also, the body of a gRPC call is copied while it is sent, so that the call can be
+    /// statuses. Also, the body of a gRPC call is copied while it is sent. The call can then be
     /// retried even though its body has no declared length.
     pub(crate) knows_grpc: bool,
     /// The longest time that a request waits for an endpoint that accepts connections.
@@ -145,10 +145,10 @@ impl AttemptCounts {
         may_retry.then_some(retry.backoff)
     }
 
-    /// Returns whether the next attempt may use a pooled connection. It may not after a broken
-    /// connection, because other pooled connections may be stale too. It also may not after
-    /// backends have refused to process the request twice. The request then gets a new connection,
-    /// on which it is the first request.
+    /// Returns whether the next attempt may use a pooled connection. This is not allowed after a
+    /// broken connection, because other pooled connections may be stale too. It is also not allowed
+    /// after backends have refused the request twice. The request is then the first one on a new
+    /// connection.
     pub(super) fn may_reuse_connection(&self) -> bool {
         self.breaks == 0 && self.refusals < 2
     }

@@ -48,9 +48,8 @@ pub(crate) async fn connect_to_upstream(
         ejection: settings.iter().find_map(|delivery| delivery.ejection.as_ref()),
     };
     let limit = settings.iter().find_map(|delivery| delivery.connect_timeout);
-    // If no policy sets a connect timeout, an endpoint may be tried again after connecting to it
-    // has timed out. The server may only be busy, with a full listen backlog, and may accept the
-    // connection later.
+    // If no policy sets a connect timeout, an endpoint may be tried again after a timeout. The
+    // server may only be busy, with a full listen backlog. It may accept the connection later.
     let is_slow = |error: &io::Error| limit.is_none() && error.kind() == io::ErrorKind::TimedOut;
     let mut failed = Vec::new();
     let mut error = None;
