@@ -1,10 +1,10 @@
 //! Completes the commands that messages recommend, so that the user can paste them into a shell.
 //!
-//! A message contains its command in backticks and in the shortest form, such as `skiff lab up`. At
-//! startup, the process declares which commands act on the same cluster, lab or lesson as its own
-//! command line (see the module `scope`). [`complete`] then adds sudo, the binary's path and the
-//! necessary flags to these commands. Other commands are left unchanged, because they are often
-//! meant for another machine.
+//! A message contains its command in backticks and in the shortest form, such as `skiff lab up`.
+//! Some commands act on the same cluster, lab or lesson as the running command. The process
+//! declares these commands at startup (see the module `scope`). [`complete`] then adds sudo, the
+//! binary's path and the necessary flags to them. Other commands are left unchanged, because they
+//! are often meant for another machine.
 //!
 //! This crate reads the process's arguments, environment variables and user. It runs no commands.
 

@@ -1,11 +1,12 @@
-//! Makes the commands that a message suggests ready to copy and run. It adds `sudo`, the binary's
-//! path, and flags such as `--data-dir` that select the same cluster as the running command.
+//! Messages often suggest a command. This module completes such a command, so that the user can
+//! copy and run it. It adds `sudo`, the binary's path, and flags such as `--data-dir`. The flags
+//! select the same cluster as the running command.
 
 use std::sync::OnceLock;
 
 use crate::shell::{as_root, as_user, needs_sudo, program};
 
-/// The system commands that messages recommend and that need root privileges.
+/// Messages recommend these system commands, which need root privileges.
 const SYSTEM_COMMANDS: Scope = Scope {
     commands: &[
         "systemctl",
@@ -23,9 +24,9 @@ const SYSTEM_COMMANDS: Scope = Scope {
 
 static DECLARED_SCOPES: OnceLock<Vec<Scope>> = OnceLock::new();
 
-/// Describes what to add to some commands when a message suggests them to the user: flags, and
-/// `sudo` if they need root. With these additions, a suggested command acts on the same cluster,
-/// lab or lesson as the running command.
+/// A rule that completes some of the commands that messages suggest. It adds flags, and `sudo` if
+/// the commands need root. A suggested command then acts on the same cluster, lab or lesson as the
+/// running command.
 #[derive(Debug)]
 pub struct Scope {
     commands: &'static [&'static str],
@@ -67,15 +68,14 @@ impl Scope {
     }
 }
 
-/// Registers which flags this process must add to the commands that its messages suggest, and which
-/// of these commands need root. [`complete`] uses this information. Only the first call has an
-/// effect.
+/// Registers the flags that this process must add to suggested commands. Also registers which of
+/// these commands need root. [`complete`] uses this information. Only the first call has an effect.
 pub fn declare(scopes: Vec<Scope>) {
     let _ = DECLARED_SCOPES.set(scopes);
 }
 
-/// Makes the commands that `message` suggests in backticks ready to copy and run. It adds `sudo`,
-/// the binary's path and missing flags, as registered with [`declare`].
+/// Completes the commands in backticks in `message`, so that the user can copy and run them. It
+/// adds `sudo`, the binary's path and missing flags, as registered with [`declare`].
 pub fn complete(message: &str) -> String {
     let Some(declared) = DECLARED_SCOPES.get() else { return message.to_owned() };
     complete_quoted_commands(message, declared, command_prefix)
@@ -98,9 +98,8 @@ fn command_prefix(name: &str, needs_root: bool) -> String {
     }
 }
 
-/// Rewrites each `skiffctl` command in `remedy` that is not in backticks, so that it uses the same
-/// cluster as the running command. The flags for this come from the entry of `scopes` that applies
-/// to `skiffctl`.
+/// Completes the `skiffctl` commands in `remedy` that are not in backticks. They then use the same
+/// cluster as the running command. The flags come from the `skiffctl` entry of `scopes`.
 ///
 /// The end of such a command is unknown, so the flags are inserted directly after `skiffctl`. The
 /// flag `-n` is left out, because the command already specifies its namespace.

@@ -133,8 +133,8 @@ pub fn repeat_with_sudo(further: &[&str]) -> String {
 
 /// Returns the user's command-line arguments in the form in which a message may show them.
 ///
-/// Output that is not sent to a terminal may end up in a log or a report. In that case, the word
-/// TOKEN replaces the value of `--token`, and the secret in `skiff token create ID.SECRET`.
+/// If the output is not a terminal, it may end up in a log or a report. The word TOKEN then
+/// replaces the value of `--token`, and also the secret in `skiff token create ID.SECRET`.
 pub fn shown_arguments(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     match io::stdout().is_terminal() && io::stderr().is_terminal() {
         true => arguments.into_iter().collect(),

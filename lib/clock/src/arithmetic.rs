@@ -1,8 +1,8 @@
 //! Adds and subtracts times without overflowing (saturating arithmetic).
 //!
-//! The operator `+` on a time panics on overflow, and API objects may contain any number as a grace
-//! period, deadline or period. The functions here return the latest or earliest possible time
-//! instead. Wherever numbers come from objects or requests, the lint
+//! The operator `+` on a time panics on overflow. API objects may contain any number as a grace
+//! period, deadline or period. So the functions here return the latest or earliest possible time
+//! instead of panicking. Wherever numbers come from objects or requests, the lint
 //! `clippy::arithmetic_side_effects` rejects the plain operators.
 
 use std::ops::Add;

@@ -19,8 +19,8 @@ use crate::{ClockWatch, later, left};
 /// The start of 2026-01-01. If a machine's clock shows an earlier time, the clock has not been set.
 pub const EARLIEST_PLAUSIBLE: Timestamp = Timestamp::constant(1_767_225_600, 0);
 
-/// The interval at which the wall clock is compared with the monotonic clock, to detect jumps that
-/// the kernel does not report.
+/// The interval between two comparisons of the wall clock with the monotonic clock. The comparison
+/// detects jumps that the kernel does not report.
 const COMPARE_PERIOD: Duration = Duration::from_secs(20);
 /// The smallest change of the wall clock that wakes the timers. Smaller corrections are ignored
 /// until they add up to this amount.
@@ -47,9 +47,9 @@ pub fn move_clock(by: SignedDuration) {
     CLOCK_JUMPED.notify_waiters();
 }
 
-/// A timer that fires at a deadline, or earlier if the wall clock has jumped since the timer was
-/// started. Start the timer before you read the current time to calculate the deadline, so that no
-/// jump is missed.
+/// A timer that fires at a deadline. It fires earlier if the wall clock has jumped since the timer
+/// was started. To miss no jump, start the timer first, and only then read the current time to
+/// calculate the deadline.
 #[derive(Debug, Clone, Copy)]
 pub struct WallTimer {
     total_jump_at_start: SignedDuration,
@@ -101,8 +101,9 @@ fn total_clock_jump() -> SignedDuration {
         .saturating_add(MOVED.get())
 }
 
-/// Compares the wall clock with the monotonic clock for as long as the process runs, and wakes the
-/// timers after a jump. `baseline` contains the readings of both clocks at the same moment.
+/// Wakes the timers after each jump of the wall clock. To detect a jump, it compares the wall clock
+/// with the monotonic clock for as long as the process runs. `baseline` contains the readings of
+/// both clocks at the same moment.
 fn watch_for_clock_jumps(mut baseline: (Timestamp, Instant)) -> std::io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let kernel_watch = ClockWatch::new().ok();

@@ -13,8 +13,8 @@ use rustix::time::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// Detects when the machine's clock is set. It uses a kernel timer that never expires, and that the
-/// kernel cancels when the clock is set. See `TFD_TIMER_CANCEL_ON_SET` in timerfd_create(2).
+/// Detects when the machine's clock is set. It uses a kernel timer that never expires. The kernel
+/// cancels this timer when the clock is set. See `TFD_TIMER_CANCEL_ON_SET` in timerfd_create(2).
 #[derive(Debug)]
 pub struct ClockWatch(AsyncFd<OwnedFd>);
 

@@ -96,9 +96,9 @@ pub fn entries(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// The lock file is deleted last, so that a data directory can still be recognized after an
 /// interrupted purge.
 ///
-/// If the store is behind a symbolic link or a mount, the store is kept. The lock file is then kept
-/// too, and so are the files that a master needs to start with this store, such as its private keys
-/// and `cluster.json`.
+/// If the store is behind a symbolic link or a mount, the store and the lock file are kept. A
+/// master needs further files to start with this store, such as its private keys and
+/// `cluster.json`. These files are kept too.
 pub fn purge(data_dir: &Path) -> io::Result<()> {
     let (needed_by_store, others): (Vec<_>, Vec<_>) =
         entries(data_dir)?.into_iter().partition(|entry| {

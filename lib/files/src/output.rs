@@ -77,8 +77,8 @@ impl Output {
     }
 }
 
-/// Returns the path at which the finished temporary file `part` can be read. It first changes the
-/// file's lock to a shared lock, because SMB rejects reads of an exclusively locked file.
+/// Returns a path for reading the finished temporary file `part`. It first changes the file's lock
+/// to a shared lock, because SMB rejects reads of an exclusively locked file.
 pub fn readable(part: &NamedTempFile) -> &Path {
     let _ = part.as_file().unlock().map(|()| part.as_file().try_lock_shared());
     part.path()

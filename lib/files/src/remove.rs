@@ -4,8 +4,8 @@
 //! Pods mount volumes and host directories below Skiff's directories, so a deletion that enters a
 //! mount would erase other people's data. A path cannot show reliably whether a directory is a
 //! mount, because of symbolic links. A device number cannot show it either, because a bind mount
-//! has the same device number as its source. So this module requests the mount ID of every
-//! directory from the kernel, after it opens the directory and before it reads the directory.
+//! has the same device number as its source. So this module opens each directory, asks the kernel
+//! for its mount ID, and only then reads the directory.
 
 use std::ffi::CStr;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Stops a large write before the disk is so full that a node would evict its pods.
 //!
-//! A threshold is the free space that a disk must keep. Only the disks that a node or a store uses
-//! have a threshold. A write may fill any other disk completely, and it may fill a tmpfs as long as
-//! enough memory is available.
+//! A threshold is the free space that a disk must keep. A disk has a threshold only if a node or a
+//! store uses it. A write may fill any other disk completely. It may fill a tmpfs as long as enough
+//! memory is available.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -17,7 +17,7 @@ const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 /// A node evicts pods when a disk's free space falls below a threshold. A large write stops a
 /// little earlier, to leave a safety margin. This is the largest margin, in bytes.
 ///
-/// If the free space is already below the threshold, this is also the most that one write may use.
+/// If the free space is already below the threshold, one write may use at most this many bytes.
 const MAX_MARGIN_BYTES: u64 = 256 << 20;
 /// The memory that a write to a tmpfs must leave available. It is twice the default eviction
 /// threshold for memory.
@@ -88,15 +88,15 @@ impl Thresholds {
     }
 }
 
-/// Limits how much disk space the writing of a large file, such as a backup, may use, so that the
-/// disk does not become too full.
+/// Limits the disk space for writing a large file, such as a backup. This keeps the disk from
+/// becoming too full.
 #[derive(Debug)]
 pub struct Room {
     disk: File,
     /// The number of bytes that must remain free on the disk.
     floor: u64,
-    /// The number of bytes that were written to the disk, as reported to `take`, since the disk's
-    /// free space was last checked.
+    /// The number of bytes written since the last check of the disk's free space, as reported to
+    /// `take`.
     unchecked_bytes: u64,
 }
 
@@ -113,8 +113,8 @@ impl Room {
     pub fn check(&self, bytes: u64) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(&self.disk)?;
         let free = disk.f_bavail * disk.f_frsize;
-        // Allow the write if it is small or if it fits. Also allow it if the disk's total size is
-        // 0, which some network file systems report, because the free space is then unknown.
+        // Allow the write if it is small or if it fits. Also allow it if the free space is unknown:
+        // some network file systems report a total size of 0.
         if bytes < CHECK_INTERVAL_BYTES
             || disk.f_blocks == 0
             || free.saturating_sub(self.floor) >= bytes
@@ -217,9 +217,9 @@ impl DiskSpace {
         Ok(Self { handle, device, total, free })
     }
 
-    /// Returns true if both values describe the same disk. Subvolumes, datasets and overlays have
-    /// separate device numbers but share their free space, so nearly equal free space also counts
-    /// as the same disk.
+    /// Returns true if both values describe the same disk. Nearly equal free space also counts as
+    /// the same disk. The reason is that subvolumes, datasets and overlays share their free space
+    /// but have separate device numbers.
     fn shares_space_with(&self, other: &Self) -> bool {
         self.device == other.device || self.free.abs_diff(other.free) <= self.free >> 14
     }

@@ -1,10 +1,9 @@
 //! Walks directory trees that containers have created.
 //!
-//! A container can nest directories so deeply that a recursive walk would overflow the stack, run
-//! out of file descriptors or exceed the maximum path length. The walk is therefore a loop that
+//! A container can nest directories very deeply. A recursive walk would then overflow the stack,
+//! run out of file descriptors or exceed the maximum path length. The walk is therefore a loop that
 //! keeps only the current directory open. It descends into a directory by name, and never through a
-//! symbolic link. It returns to the parent through `..`, and checks that this is the directory that
-//! it came from.
+//! symbolic link. It returns to the parent through `..`, and checks that it came from there.
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
@@ -37,9 +36,9 @@ impl Entry<'_> {
 struct AncestorDir {
     /// The directory's device number and inode number.
     id: (u64, u64),
-    /// The name of this directory's subdirectory that is currently being traversed.
+    /// The name of the subdirectory that the walk is currently in.
     entered_child: CString,
-    /// The names of this directory's subdirectories that still have to be traversed.
+    /// The names of the subdirectories that the walk still has to visit.
     unvisited: Vec<CString>,
 }
 

@@ -11,9 +11,9 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, Sig
 use crate::x509::chain::{self, CertificatePurpose};
 use crate::x509::{PROVIDER, handshake, signature_algorithms};
 
-/// A verifier that requests a client certificate from one of the listed certificate authorities,
-/// but accepts any certificate, or none. The handshake only proves that the client has the
-/// certificate's private key.
+/// A verifier that accepts any client certificate, or none. It still asks the client for a
+/// certificate from one of the listed certificate authorities. The handshake only proves that the
+/// client has the certificate's private key.
 #[derive(Debug)]
 pub struct AnyClient(pub Vec<DistinguishedName>);
 

@@ -21,7 +21,7 @@ pub use tonic::{Code, Request, Status};
 
 use crate::Http2Sender;
 
-/// The header that this module adds to a gRPC status that the server has sent. It is needed because
+/// This module adds this header to each gRPC status from the server. The header is needed because
 /// `tonic` reports its own errors with the same `Status` type.
 const FROM_SERVER_HEADER: &str = "skiff-from-server";
 
@@ -192,8 +192,8 @@ impl Decoder for RawCodec {
         Ok(Some(message.copy_to_bytes(message.remaining())))
     }
 
-    /// Makes the decoding buffer allocate no spare capacity, because decoded values may share the
-    /// buffer and keep it alive after the call.
+    /// Makes the decoding buffer allocate no spare capacity. Decoded values may share the buffer,
+    /// and so keep it alive after the call.
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(0, 0)
     }

@@ -5,8 +5,8 @@
 //! open for reuse. [`Trust`] lists the ways in which a client can verify a server. [`grpc`] makes
 //! gRPC calls on an HTTP/2 connection. A server accepts connections from [`Listeners`].
 //!
-//! The callers are responsible for opening connections, for timeouts, and for the wording of
-//! errors, which often imitates a Go client.
+//! The callers must open connections, handle timeouts and word the errors. Their wording often
+//! imitates a Go client.
 
 mod tls;
 mod trust;

@@ -29,20 +29,20 @@ pub enum Trust {
     /// use a single self-signed certificate that is marked as a certificate authority, and Go
     /// accepts such a certificate.
     Bundle(Arc<RootCertStore>, Vec<CertificateDer<'static>>),
-    /// Like `Roots`, but the trusted certificate authority is the certificate in the server's chain
-    /// that the predicate accepts. That authority must have signed the server's certificate
-    /// directly.
+    /// Like `Roots`, but the trusted certificate authority comes from the server's chain. It is the
+    /// certificate that the predicate accepts. That authority must have signed the server's
+    /// certificate directly.
     Pinned(CertificatePredicate),
     /// Any certificate is accepted, if the server proves that it has the certificate's private key.
     AnyCertificate,
     /// The server is not verified at all. It does not even have to prove that it has its
-    /// certificate's private key, so this also works with key types that the cryptography library
-    /// `ring` does not support. This is meant for servers in pods, whose names and certificate
-    /// authorities are unknown.
+    /// certificate's private key. So this variant also works with key types that the cryptography
+    /// library `ring` does not support. It is meant for servers in pods, whose names and
+    /// certificate authorities are unknown.
     Unchecked,
 }
 
-/// Reads the certificate authorities that the operating system trusts from disk.
+/// Reads the operating system's trusted certificate authorities from disk.
 pub fn system_certificates() -> Vec<CertificateDer<'static>> {
     rustls_native_certs::load_native_certs().certs
 }

@@ -65,8 +65,9 @@ impl Family {
         self.pick(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into())
     }
 
-    /// Returns the private address at which a machine serves DNS, the API server and the agent to
-    /// itself and to its pods. The address works on any network, and also without a network.
+    /// Returns the machine's private address. The machine and its pods use this address to reach
+    /// the machine's DNS, API server and agent. The address works on any network, and also without
+    /// a network.
     ///
     /// The IPv4 address is in 127.0.0.0/8, because host firewalls allow pods to reach that range.
     /// It is not 127.0.0.1, because WSL redirects that address to Windows. The IPv6 loopback
@@ -120,8 +121,8 @@ impl<T: Copy + Into<IpNet>> PerFamily<T> {
         Some(Self::from(values.next()?).with(values))
     }
 
-    /// Returns a copy that has a value for both IPv4 and IPv6, if possible. If `self` has a value
-    /// for only one IP family, the first of `values` that belongs to the other family is added.
+    /// Returns a copy that has a value for both IPv4 and IPv6, if possible. If `self` lacks one IP
+    /// family, the copy gets the first value of that family from `values`.
     #[must_use]
     pub fn with(self, values: impl IntoIterator<Item = T>) -> Self {
         let of_other_family =

@@ -22,7 +22,7 @@ use serde_json::{Deserializer, Result, Value};
 pub use binary::{base64, bytes};
 pub use unicode::{lossy, well_formed};
 
-/// Parses JSON for which Kubernetes has no Go struct, such as a custom resource or a manifest in
+/// Parses JSON that has no Go struct in Kubernetes, such as a custom resource or a manifest in
 /// `kubectl`. As in Kubernetes, a number such as `3.0` becomes the integer 3.
 pub fn read(json: &[u8]) -> Result<Value> {
     parse_repairing_unicode(json).map(with_whole_floats_as_integers)

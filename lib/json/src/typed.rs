@@ -1,7 +1,7 @@
 //! Handles repeated JSON keys in objects of built-in kinds.
 //!
-//! If a key occurs twice with an object as its value, Go decodes the second object into the struct
-//! or map that already contains the first object. The two objects are therefore merged.
+//! A key may occur twice, each time with an object as its value. Go then merges the two objects: it
+//! decodes the second into the struct or map that already contains the first.
 
 use std::fmt;
 

@@ -18,8 +18,8 @@ pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
         .collect()
 }
 
-/// Returns the JSON text with U+FFFD in place of invalid UTF-8 and of escapes for unpaired UTF-16
-/// surrogates.
+/// Replaces invalid Unicode in a JSON text by U+FFFD. This covers invalid UTF-8, and escapes for
+/// unpaired UTF-16 surrogates.
 pub fn well_formed(json: &[u8]) -> Cow<'_, [u8]> {
     let mut json = match lossy(json) {
         Cow::Borrowed(_) => Cow::Borrowed(json),

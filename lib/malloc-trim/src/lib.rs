@@ -17,8 +17,8 @@ pub use compat::{Allocator, with_thread_cache};
 /// bytes, a background thread starts. It waits until the process is quiet again, and may then
 /// return freed memory to the operating system.
 const BURST_START_BYTES: u64 = 1 << 20;
-/// Freed memory is returned to the operating system only after callers have reported this many
-/// bytes of short-lived allocations since the last time.
+/// Callers must report this many bytes of short-lived allocations before freed memory is returned
+/// to the operating system again.
 const TRIM_AFTER_BYTES: u64 = 16 << 20;
 
 /// Freed memory is returned to the operating system only when the process is quiet. It counts as

@@ -1,9 +1,9 @@
 //! Writes metrics in Prometheus' text format.
 //!
-//! Counters that a component maintains belong in a registry of the `prometheus` crate, and
-//! [`registered`] writes them. Values that are computed during a scrape, such as the values for
-//! every pod, belong in a [`Family`]. A `Family` stores only the finished text, which saves memory.
-//! The `prometheus` crate would keep two strings for each label of each sample until the page is
+//! A component's own counters belong in a registry of the `prometheus` crate, and [`registered`]
+//! writes them. Other values, such as those for every pod, are computed during a scrape. These
+//! belong in a [`Family`]. A `Family` stores only the finished text, which saves memory. The
+//! `prometheus` crate would keep two strings for each label of each sample until the page is
 //! complete.
 
 mod process;

@@ -1,5 +1,5 @@
-//! Collects the Prometheus metrics that a master or an agent reports about its own process, such as
-//! its memory use, CPU time and version.
+//! Collects the Prometheus metrics of a master's or an agent's own process. Examples are its memory
+//! use, CPU time and version.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Provides the panic boundaries, which catch panics, and the panic hook, which aborts the process
-//! after a panic outside a boundary.
+//! Provides the panic boundaries and the panic hook. A boundary catches panics. The hook aborts the
+//! process after a panic outside a boundary.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -12,8 +12,8 @@ use crate::report::Work;
 
 /// Whether a test has ever injected a panic. While it is false, there is no need to lock `PLANTED`.
 static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
-/// The panics that tests have requested, and that have not happened yet. Each entry is a pair such
-/// as `("pod", "shop/web")`. The first text names a variant of `Work`, and the second must occur in
+/// The requested panics that have not happened yet. Tests add each entry as a pair such as
+/// `("pod", "shop/web")`. The first text names a variant of `Work`. The second text must occur in
 /// the name of the object that is being processed.
 static PLANTED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
 

@@ -1,8 +1,8 @@
-//! Writes WebSocket frames so that two frames never share a TLS record, and shuts the connection
+//! Writes WebSocket frames so that two frames never share a TLS record. Also shuts the connection
 //! down after the close frame.
 //!
-//! Python's client before version 37, which Ansible uses, reads only one frame each time that its
-//! socket becomes readable. A second frame in the same TLS record would wait unnoticed in the
+//! Before version 37, Python's client reads only one frame each time its socket becomes readable.
+//! Ansible uses this client. A second frame in the same TLS record would wait unnoticed in the
 //! client's TLS library.
 
 use std::io;
@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const CLOSE_FRAME_FIRST_BYTE: u8 = 0x88;
 
-/// A connection to a WebSocket client on which a single write never contains parts of two frames.
-/// After a close frame, the next flush shuts the connection down for writing.
+/// A connection to a WebSocket client. A single write never contains parts of two frames. After a
+/// close frame, the next flush shuts the connection down for writing.
 pub struct Framed<S> {
     connection: S,
     position: FramePosition,

@@ -69,7 +69,7 @@ impl Socket {
                 Some(Err(reason)) => (CloseCode::Protocol, (*reason).into()),
                 _ => (CloseCode::Normal, "".into()),
             };
-            // Keep reading while the close frame is sent, so that messages in transit are still
+            // Keep reading while the close frame is sent. Messages in transit are then still
             // delivered, even if the client has disconnected.
             let close = sink.send(Message::Close(Some(CloseFrame { code, reason })));
             if timeout(LINGER, join(close, read)).await.is_err() {
@@ -93,9 +93,8 @@ impl Socket {
     }
 }
 
-/// Reads and discards input until the peer disconnects, for at most [`LINGER`]. If input arrived at
-/// a closed socket, the connection would be reset, and the peer would lose the output that it has
-/// not read yet.
+/// Reads and discards input until the peer disconnects, for at most [`LINGER`]. Input that arrives
+/// at a closed socket would reset the connection. The peer would then lose its unread output.
 pub async fn linger(mut peer: impl AsyncRead + Unpin) {
     let discard = async { while let Ok(1..) = peer.read(&mut [0; 1024]).await {} };
     let _ = timeout(LINGER, discard).await;

@@ -1,9 +1,9 @@
 //! Writes Skiff's configuration files, such as kubeconfigs, with `serde_yaml`.
 //!
 //! `serde_yaml` decides which strings to quote by the rules of YAML 1.2. But kubectl and PyYAML
-//! follow YAML 1.1, in which an unquoted `no`, `1_000` or `12:30` is not a string. `serde_yaml` has
-//! no option to force quotes, but it always uses double quotes for a string that contains a NUL
-//! character. So this module appends a NUL to every string that could be misread, and then removes
+//! follow YAML 1.1, where an unquoted `no`, `1_000` or `12:30` is not a string. `serde_yaml` has no
+//! option to force quotes. However, it always uses double quotes for a string that contains a NUL
+//! character. So this module appends a NUL to every string that could be misread. Then it removes
 //! the NUL's escape sequence from the output.
 
 use serde::de::Error as _;
@@ -38,8 +38,8 @@ fn with_quotes_forced(value: &Value) -> Value {
     }
 }
 
-/// Returns true if the text is a name, a path, a URL or base64 that no YAML parser reads as another
-/// type than a string.
+/// Returns true if the text is a name, a path, a URL or base64, and every YAML parser reads it as a
+/// string.
 fn is_safe_without_quotes(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+=[]".contains(c))

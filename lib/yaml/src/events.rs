@@ -1,9 +1,8 @@
 //! Parses YAML into a sequence of events, such as the start of a list or a scalar.
 //!
-//! The parser is libyaml, from which Kubernetes' parser is derived. Strict YAML 1.2 parsers are not
-//! suitable, because they reject texts that Kubernetes accepts, such as `args: [-f, -]`.
-//! `serde_yaml` also uses libyaml, but it parses the whole text before its caller can enforce a
-//! limit.
+//! The parser is libyaml. Kubernetes' parser is derived from it. Strict YAML 1.2 parsers are not
+//! suitable. They reject some texts that Kubernetes accepts, such as `args: [-f, -]`. `serde_yaml`
+//! also uses libyaml, but it parses the whole text before its caller can enforce a limit.
 
 use std::ffi::CStr;
 use std::mem::MaybeUninit;
@@ -39,9 +38,8 @@ pub(crate) enum EventKind {
     Alias(String),
 }
 
-/// Parses the YAML `text`, and calls `handle_event` for each element that the parser finds, such as
-/// a value or the start of a list. Parsing stops early if there is a syntax error, or if
-/// `handle_event` returns an error.
+/// Parses the YAML `text`, and calls `handle_event` for each element, such as a value or the start
+/// of a list. Parsing stops early at a syntax error, or if `handle_event` returns an error.
 pub(crate) fn for_each_event(
     text: &str,
     mut handle_event: impl FnMut(Event) -> Result<(), Error>,

@@ -1,4 +1,5 @@
-//! Reads YAML in the same way as Kubernetes, and writes YAML that is read back as the same value.
+//! Reads YAML in the same way as Kubernetes. Also writes YAML so that reading it again gives the
+//! same value.
 //!
 //! Kubernetes converts YAML to JSON with the library go-yaml, which follows YAML 1.1 with some
 //! changes. For example, `0440` is an octal number, `yes` is a boolean, `<<` merges objects, and
@@ -157,9 +158,9 @@ fn looks_like_json_object(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
-/// Rejects a YAML text that would take very long to parse, because it has too many `%TAG`
-/// directives or too much white space in a row. The normal size limits cannot prevent this, because
-/// they are checked only after the parser has returned the next value.
+/// Rejects a YAML text that would take very long to parse. Such a text has too many `%TAG`
+/// directives, or too much white space in a row. The normal size limits do not help, because they
+/// are checked only after the parser has returned the next value.
 fn reject_slow_to_parse_text(text: &str) -> Result<(), Error> {
     let lines = text.trim_start_matches('\u{feff}');
     let lines = lines.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);

@@ -5,9 +5,9 @@
 //! every occurrence with a marker character before parsing, and removes the markers from the parsed
 //! scalars. The markers are Unicode noncharacters, which are reserved for internal use.
 
-/// libyaml rejects a colon that is directly followed by `,`, `]` or `}`, as in `{a:}`, but
-/// Kubernetes accepts it. This placeholder character is inserted after such a colon so that libyaml
-/// accepts it too, and is removed after parsing.
+/// A placeholder character for syntax such as `{a:}`. libyaml rejects a colon that is directly
+/// followed by `,`, `]` or `}`, but Kubernetes accepts it. The placeholder is inserted after such a
+/// colon, so that libyaml accepts it too. It is removed after parsing.
 const AFTER_COLON_MARKER: char = '\u{fdd0}';
 
 /// libyaml rejects the escape sequence `\'` in double quotes, but Kubernetes accepts it. This
@@ -15,9 +15,9 @@ const AFTER_COLON_MARKER: char = '\u{fdd0}';
 /// sequence.
 const BACKSLASH_MARKER: char = '\u{fdd1}';
 
-/// Rewrites YAML that Kubernetes accepts but libyaml rejects, such as `{a:}`, by inserting
-/// placeholder characters that make it valid for libyaml. Returns `None` if nothing needs to be
-/// rewritten, or if the text may already contain these characters.
+/// Inserts placeholder characters so that libyaml accepts syntax such as `{a:}`, as Kubernetes
+/// does. Returns `None` if nothing needs to be rewritten, or if the text may already contain these
+/// characters.
 pub(crate) fn insert_libyaml_workaround_chars(text: &str) -> Option<String> {
     let lower = text.to_ascii_lowercase();
     if text.contains([AFTER_COLON_MARKER, BACKSLASH_MARKER])
@@ -39,7 +39,7 @@ pub(crate) fn insert_libyaml_workaround_chars(text: &str) -> Option<String> {
     (masked.len() > text.len()).then_some(masked)
 }
 
-/// Restores the intended text of a parsed YAML value. It removes the placeholder characters that
+/// Restores the intended text of a parsed YAML value by removing the placeholder characters. They
 /// were inserted before parsing, so that libyaml would accept syntax such as `{a:}`.
 pub(crate) fn remove_libyaml_workaround_chars(scalar: &str, double_quoted: bool) -> String {
     scalar

@@ -29,9 +29,10 @@ pub(crate) struct TreeSize {
 }
 
 impl TreeSize {
-    /// Returns the maximum number of values and bytes to which a user's own YAML file may expand. A
-    /// YAML alias (`*name`) repeats another part of the file. The limit is so high that a file can
-    /// reach it only if the repeated parts contain further aliases.
+    /// Returns the size limit for a user's own YAML file, as a number of values and bytes. The
+    /// limit applies after aliases are expanded. A YAML alias (`*name`) repeats another part of the
+    /// file. The limit is very high: a file can reach it only if the repeated parts contain further
+    /// aliases.
     pub(crate) fn size_limit_for_user_file(text: &str) -> Self {
         Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
@@ -105,9 +106,8 @@ impl ParsedYaml {
     }
 }
 
-/// A YAML value (a scalar, a list or an object) that has been parsed to its end. `size` is its
-/// total size, and `height` is the number of nested levels in it. Both include everything that its
-/// aliases repeat.
+/// A completely parsed YAML value: a scalar, a list or an object. `size` is its total size, and
+/// `height` is the number of nested levels in it. Both include everything that its aliases repeat.
 #[derive(Clone)]
 struct ParsedNodeWithSize {
     node: Rc<Node>,
@@ -120,8 +120,8 @@ struct UnfinishedListOrObject {
     line: usize,
     is_list: bool,
     anchor: Option<usize>,
-    /// The total size of the YAML values that had been parsed when this list or object began. It is
-    /// needed to compute the size of this list or object at its end.
+    /// The total size of all parsed YAML values when this list or object began. It is needed to
+    /// compute the size of this list or object at its end.
     size_before: TreeSize,
     height: usize,
     /// The items of a list, or the alternating keys and values of an object.
@@ -130,8 +130,8 @@ struct UnfinishedListOrObject {
 
 struct ChildNode {
     node: Rc<Node>,
-    /// The line of the YAML text on which this list item, key or value is written. For an alias
-    /// (`*name`), this is the line of the alias, not the line of the value that it repeats.
+    /// The line of this list item, key or value in the YAML text. For an alias (`*name`), this is
+    /// the line of the alias, not the line of the repeated value.
     line: usize,
     is_merge_key: bool,
 }
@@ -215,8 +215,8 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// Returns true if Kustomize treats the next scalar, which is written as `text`, as a string
-    /// regardless of its usual type.
+    /// Returns true if Kustomize treats the next scalar as a string, regardless of its usual type.
+    /// `text` is the scalar as it is written.
     fn kustomize_reads_value_as_string(&self, text: &str) -> bool {
         let is_in_field = |open: &UnfinishedListOrObject, key: &str| {
             let last = open.children.last().map(|child| &child.node.content);
@@ -388,8 +388,8 @@ impl TreeBuilder {
     }
 }
 
-/// Returns true if the scalar `<<` is the merge key when it is written with this style and tag.
-/// `plain` means that it has no quotes.
+/// Returns true if the scalar `<<` counts as the merge key with this style and tag. `plain` means
+/// that the scalar has no quotes.
 fn is_unquoted_or_tagged_as_merge(plain: bool, tag: Option<&str>) -> bool {
     tag.map_or(plain, |tag| tag == "!" || tag.strip_prefix(STANDARD_TAG_PREFIX) == Some("merge"))
 }

@@ -151,8 +151,8 @@ pub(crate) fn check_server_name(
     if has_name { Ok(()) } else { Err(refusal) }
 }
 
-/// Returns true if `issuer` is a certificate authority that may sign a chain with
-/// `intermediates_below` intermediate certificates between itself and the leaf.
+/// Returns true if `issuer` is a certificate authority that may sign this chain. The chain has
+/// `intermediates_below` intermediate certificates between `issuer` and the leaf.
 pub(crate) fn may_sign_certificates(
     issuer: &X509Certificate<'_>,
     intermediates_below: u32,

@@ -1,5 +1,5 @@
-//! Reads and checks X.509 certificates by the same rules as Go, because users create their
-//! certificates for Kubernetes, which is written in Go.
+//! Reads and checks X.509 certificates by the same rules as Go. Users create their certificates for
+//! Kubernetes, which is written in Go.
 //!
 //! rustls follows the stricter rules of browsers. It rejects version 1 certificates, which
 //! `openssl x509 -req` creates. It also rejects peers whose certificate is marked as a certificate

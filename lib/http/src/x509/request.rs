@@ -25,7 +25,7 @@ pub struct SigningRequest {
     pub public_key: Vec<u8>,
 }
 
-/// A subject alternative name of one of the types that Kubernetes puts into certificates.
+/// A subject alternative name. Only the types that Kubernetes puts into certificates are included.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AltName {
     /// A host name.

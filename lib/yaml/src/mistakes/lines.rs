@@ -15,7 +15,8 @@ const NO_SPACE_AFTER_COLON: &str = "found no space after the colon; write `key: 
 const PASTED_SHELL_TEXT: &str = "found a shell prompt, command or heredoc marker that was pasted along; \
     delete it, so that only the YAML is left";
 
-/// The prefixes that show that a line is not YAML, each with the message that explains the mistake.
+/// A line with one of these prefixes is not YAML. Each prefix comes with the message that explains
+/// the mistake.
 const NON_YAML_PREFIXES: [(&str, &str); 4] = [
     ("```", MARKDOWN_FENCE),
     ("~~~", MARKDOWN_FENCE),

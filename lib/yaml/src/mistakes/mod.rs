@@ -43,8 +43,8 @@ pub fn in_text(text: &str) -> Option<Error> {
     let mut mistake = lines::first_yaml_syntax_mistake(&all_lines, 1..=error_line)
         .or_else(|| explain_tab_or_helm_template_error(&all_lines, error_line, error.column))
         .or_else(|| find_confusable_char_by_reparsing(&all_lines, error_line))?;
-    // If the mistake that was found is more than one line above the line where parsing failed, it
-    // may not be the reason for that failure. So add the parser's own error as a hint.
+    // The mistake may be more than one line above the line where parsing failed. Then it may not be
+    // the reason for the failure, so add the parser's own error as a hint.
     if mistake.line < Some(error_line - 1) {
         let parser_note = format!("reading stopped at {}", error.without_column_and_hint());
         mistake.hint = Some(match mistake.hint.take() {
@@ -110,9 +110,9 @@ fn find_confusable_char_by_reparsing(lines: &[String], stopped_at: usize) -> Opt
         |index, line: &str| replacing_line_fixes_parse_error(lines, index, line, stopped_at);
     let (index, line) = suspects
         .find(|(index, line)| helps(*index, &characters::replace_confusable_characters(line)))?;
-    // Replacing all typographic characters in this line fixes the error, but some of them may be
-    // intentional, like the dash in `"a – b”`. A character is harmless if replacing only the other
-    // characters also fixes the error.
+    // Replacing all typographic characters in this line fixes the error. But some of them may be
+    // intentional, like the dash in `"a – b”`. A character is harmless if the error can be fixed by
+    // replacing only the other characters.
     let is_harmless = |letter: char| {
         let pieces =
             Vec::from_iter(line.split(letter).map(characters::replace_confusable_characters));

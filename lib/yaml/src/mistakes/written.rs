@@ -40,8 +40,8 @@ const TYPE_DESCRIPTIONS: [(&str, &str); 14] = [
 const KUSTOMIZE_LISTS: [&str; 6] =
     ["resources", "bases", "components", "patches", "configMapGenerator", "secretGenerator"];
 
-/// An object together with the YAML text in which it is written, so that errors can refer to lines.
-/// In the methods, a field's `path` has the form `spec.containers[0].image` or `data[key]`.
+/// An object together with its YAML text, so that errors can refer to lines. In the methods, a
+/// field's `path` has the form `spec.containers[0].image` or `data[key]`.
 #[derive(Debug)]
 pub struct Written {
     /// All lines of the text. The text is split only once and shared, because each object in it may
@@ -98,8 +98,8 @@ impl Written {
         self.find_node_and_line(path).map_or(self.node.line, |(_, line)| line)
     }
 
-    /// Creates an error that points at the line of the YAML text where the field `path` is written
-    /// (see [`line`](Self::line)). `why` is the error's message.
+    /// Creates an error with the message `why`. The error points at the [`line`](Self::line) of the
+    /// field `path` in the YAML text.
     pub fn at(&self, path: &str, why: &str) -> Error {
         Error::new(self.line(path), why)
     }
@@ -143,9 +143,8 @@ impl Written {
         })
     }
 
-    /// Looks for an invisible or typographic character, or an unrendered template, in the rejected
-    /// field at `path`. It checks the value if the field is a scalar, and the keys if the field is
-    /// a mapping.
+    /// Checks the rejected field at `path` for an invisible or typographic character, or an
+    /// unrendered template. For a scalar, it checks the value. For a mapping, it checks the keys.
     pub fn in_field(&self, path: &str) -> Option<Error> {
         let (node, line) = self.find_node_and_line(path)?;
         match &node.content {
@@ -221,8 +220,8 @@ impl Written {
         Some((node, line))
     }
 
-    /// Returns the line on which `key` is written. A node stores only its own line, and a mapping
-    /// or a list may begin on a line below its key, so the text is searched for the key.
+    /// Returns the line of `key` by searching the text. A node stores only its own line, and a
+    /// mapping or a list may begin on a line below its key.
     fn key_line(&self, parent: &Node, key: &str, value: &Node) -> usize {
         if key.is_empty() || matches!(value.content, Content::Scalar(..)) {
             return value.line;
@@ -325,8 +324,8 @@ fn find_mistake_in_mappings(
     }
 }
 
-/// Looks for an unrendered template or an invisible or typographic character in a scalar. A text
-/// with several lines is not checked, because it is prose or a file in which any character may be
+/// Checks a scalar for an unrendered template, or an invisible or typographic character. A text
+/// with several lines is not checked. Such a text is prose or a file, so any character in it may be
 /// intentional.
 fn find_mistake_in_scalar(line: usize, name: &str, text: &str) -> Option<Error> {
     if text.contains('\n') {
