@@ -28,7 +28,7 @@ pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
     Ok(advertised)
 }
 
-/// Returns the command with which a new machine joins the cluster through this machine's master.
+/// Returns the command that joins a new machine to the cluster through this machine's master.
 /// Advice about the address in the command may follow.
 pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
     let command = match purpose {
@@ -55,9 +55,9 @@ pub fn warn_if_useless(ip: IpAddr) {
     }
 }
 
-/// Whether `ip` is useless as an address at which other machines reach this machine. That is the
-/// case if other machines may have the same address: the placeholder address of an offline machine,
-/// or the address that a hypervisor's NAT gives to every virtual machine.
+/// Whether other machines cannot use `ip` to reach this machine, because they may have the same
+/// address. There are two such addresses. One is the placeholder address of an offline machine. The
+/// other is the address that a hypervisor's NAT gives to every virtual machine.
 pub fn is_useless(ip: IpAddr) -> bool {
     skiff_ip::is_offline(ip) || address::is_shared(ip)
 }

@@ -16,13 +16,14 @@ use skiff_apiserver::pki::{CertificateAuthority, Leaf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// The time for which a master that does not know the other masters listens on its own port, to
-/// learn their address when they connect. This is enough, because a Raft leader connects several
-/// times a second, and a candidate connects within two election timeouts.
+/// A master that does not know the other masters listens on its own port for this long. It learns
+/// their address when they connect. The time is enough: a Raft leader connects several times a
+/// second, and a candidate connects within two election timeouts.
 const LISTEN_TIME: Duration = Duration::from_millis(2500);
 
-/// The maximum number of incoming connections that are checked at the same time, to see whether
-/// they come from another master. Many of them may come from nodes, which connect to the same port.
+/// Each incoming connection is checked to see whether it comes from another master. This is the
+/// maximum number of checks at the same time. Many connections may come from nodes, which connect
+/// to the same port.
 const MAX_CONNECTIONS: usize = 64;
 
 /// Listens on `own_address` for a short time. If a master with a certificate from `ca` connects,

@@ -21,7 +21,7 @@ use crate::disk::{self, RESTORING, former, keys, record, store_dir};
 /// The default port of a master's API server.
 pub(crate) const DEFAULT_PORT: u16 = 6443;
 
-/// For this long, a rejected join request is repeated, because the other master may still be
+/// A rejected join request is repeated for this long, because the other master may still be
 /// starting.
 const RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// The pause between two attempts to send a join request.
@@ -84,9 +84,9 @@ pub(crate) async fn try_each_master<T>(
     Err(NotJoined(refusals))
 }
 
-/// Sends a join request to a master, and repeats it for a short time if it is rejected. A master
-/// that has just started, or that lags behind, rejects the request until it knows the token, the
-/// token's permissions and a leader.
+/// Sends a join request to a master. If the request is rejected, repeats it for a short time. The
+/// master may have just started, or may lag behind. It then rejects the request until it knows the
+/// token, the token's permissions and a leader.
 pub(crate) async fn send_join_request(
     client: &Client,
     request: &MasterJoin,

@@ -108,8 +108,8 @@ impl Leader {
         work.await.map(drop)
     }
 
-    /// Runs the controllers. If Skiff does not hold the controller manager's Lease, this runs only
-    /// the controllers that Kubernetes' kube-controller-manager does not have.
+    /// Runs the controllers. If Skiff does not hold the controller manager's Lease, this skips all
+    /// controllers that Kubernetes' kube-controller-manager also has.
     async fn run_controllers(
         &self,
         term: u64,
@@ -122,9 +122,9 @@ impl Leader {
         options.issue =
             Some(Arc::new(move |account, secret| Ok(secret_token::issue(&pki, account, secret)?)));
         options.dns = Some(dns);
-        // The controllers measure how long ago a node's last heartbeat was written. Limit that age
-        // to the time since this master became ready, because the node of a `skiff up` cannot send
-        // heartbeats before then.
+        // The controllers measure the age of a node's last heartbeat. Limit that age to the time
+        // since this master became ready. The node of a `skiff up` cannot send heartbeats before
+        // then.
         let ages = self.store.ages();
         let longest = self.ready_at.elapsed();
         options.watched = Watched::new(move |revision| ages.of(Revision(revision)).min(longest));

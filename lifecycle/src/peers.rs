@@ -40,7 +40,7 @@ pub(crate) struct PeerResponse {
     /// cluster yet, or runs a version of Skiff that is too old to report these values.
     pub(crate) stamp: Option<Stamp>,
     /// The members and the quorum of the master's Raft group. `None` if the query did not ask for
-    /// them, which is the case if `is_thorough` was false or if a join token was used.
+    /// them. A query does not ask if `is_thorough` is false, or if it uses a join token.
     pub(crate) status: Option<GroupStatus>,
     /// Whether the user has given this master's URL on the command line.
     pub(crate) is_given_by_user: bool,
@@ -146,9 +146,9 @@ pub(crate) async fn query_master_with_token(
 }
 
 impl PeerResponse {
-    /// Asks the master at `url` for its cluster ID, Raft group and revision, which it sends in the
-    /// headers of its `/livez` response. Returns `None` if the request fails, or if the master
-    /// rejects the credentials.
+    /// Asks the master at `url` for its cluster ID, Raft group and revision. The master sends them
+    /// in the headers of its `/livez` response. Returns `None` if the request fails, or if the
+    /// master rejects the credentials.
     async fn query_cluster_identity(url: &str, client: Client) -> Option<Self> {
         let request = http::Request::get("/livez").header(cluster_id::HEADER, cluster_id::ANY);
         let response = client.send(request.body(Body::empty()).ok()?).await.ok()?;
@@ -241,7 +241,7 @@ impl PeerResponse {
         match &self.stamp {
             // The responding master is in another Raft group. If it has the same cluster ID and a
             // higher revision, its group has replaced the local master's group. Such a group comes
-            // from a restore or a recovery, which both move the revision far ahead.
+            // from a restore or a recovery. Both move the revision far ahead.
             Some(stamp) if !own_record.matches_raft_group(stamp) => {
                 let is_same_cluster = own_record.matches_cluster(stamp);
                 let is_later = own_record.cluster.is_some()
@@ -272,9 +272,9 @@ impl PeerResponse {
     }
 }
 
-/// Whether the Raft log that ends at `position` is more up to date than the log that ends at
-/// `other`. As in a Raft election, the term is compared first, and then the index. If a term is
-/// unknown, only the indexes are compared.
+/// Whether one Raft log is more up to date than another. The first log ends at `position`, and the
+/// second at `other`. As in a Raft election, the term is compared first, and then the index. If a
+/// term is unknown, only the indexes are compared.
 fn is_log_ahead(position: (Option<u64>, u64), other: (Option<u64>, u64)) -> bool {
     let (term, index) = position;
     let (other_term, other_index) = other;

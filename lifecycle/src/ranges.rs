@@ -1,8 +1,7 @@
 //! Chooses the IP address ranges of pods and Services.
 //!
-//! A range that is given in a flag takes precedence. Without a flag, an existing cluster keeps the
-//! ranges in its store, and a new cluster gets the first candidate ranges that its machine does not
-//! use.
+//! A range from a flag takes precedence. Without a flag, an existing cluster keeps the ranges in
+//! its store. A new cluster gets the first candidate ranges that its machine does not use.
 //!
 //! One flag is enough to select the IP families for both ranges. A cluster can gain a second IP
 //! family, but it never loses a family.
@@ -24,9 +23,9 @@ pub struct Wanted {
     pub service_cidr: Option<Cidrs>,
 }
 
-/// Returns the address ranges from which a new cluster chooses its pod range, with the default
-/// first. Most IPv4 candidates are inside 10.0.0.0/8. The last three are outside it, in case the
-/// machine already uses that whole network.
+/// Returns the candidates for the pod range of a new cluster, with the default first. Most IPv4
+/// candidates are inside 10.0.0.0/8. The last three are outside it, in case the machine already
+/// uses that whole network.
 fn pod_range_candidates(family: Family) -> Vec<IpNet> {
     let v4 = (244..=254).map(|second| [10, second]).chain([[172, 28], [172, 26], [198, 18]]);
     let v6 = (0x244..=0x254).map(|third| ipv6_range(third, 56));

@@ -1,5 +1,5 @@
-//! Finds out the state of a master before it is started or repaired, for example whether its store
-//! is intact and whether the other masters have a quorum.
+//! Finds out the state of a master before it is started or repaired. For example, it checks whether
+//! the store is intact, and whether the other masters have a quorum.
 //!
 //! The information comes from the data directory, from the store and from the other masters.
 
@@ -35,8 +35,9 @@ pub(crate) struct ObservedMasterState<'a> {
     /// The addresses or URLs at which other masters may be listening.
     pub(crate) peer_addresses: BTreeSet<String>,
     pub(crate) responses: Vec<PeerResponse>,
-    /// The response of another master that decides the state in `facts.peers`. If several masters
-    /// respond, it is the response that ranks highest, for example one from a newer Raft group.
+    /// The response that decides the state in `facts.peers`. It comes from another master. If
+    /// several masters respond, it is the highest-ranking response, for example one from a newer
+    /// Raft group.
     pub(crate) decisive_response: Option<PeerResponse>,
     /// Whether this master's store exists and can be opened. If so, the store's state in
     /// `facts.store` is only a placeholder until [`Self::examine_store`] has been called.
@@ -222,8 +223,8 @@ impl<'a> ObservedMasterState<'a> {
         Some(())
     }
 
-    /// Whether this master is a clone of a master that is still running. That is the case if this
-    /// master has a new `address`, but a member with the same id still responds at the old address.
+    /// Whether this master is a clone of a running master. A clone has a new `address`, while a
+    /// member with the same id still responds at the old address.
     pub(crate) async fn is_clone_of_running_master(&self, address: SocketAddr) -> bool {
         let old = self
             .own_record
@@ -287,8 +288,8 @@ impl<'a> ObservedMasterState<'a> {
         self.add_responses(peers::query_masters(keys, &(&listed - &queried), is_thorough).await);
     }
 
-    /// Returns the address on which this master listened last. If this machine has none of the
-    /// recorded IP addresses, the result has the unspecified address, such as `0.0.0.0`.
+    /// Returns this master's last listening address. If this machine has none of the recorded IP
+    /// addresses, the result has the unspecified address, such as `0.0.0.0`.
     pub(crate) fn listening_address(&self) -> SocketAddr {
         let url = disk::read_trimmed(&self.data_dir.join(pki::URL_FILE))
             .ok()
@@ -296,8 +297,8 @@ impl<'a> ObservedMasterState<'a> {
             .unwrap_or_default();
         let bound = url.trim_start_matches("https://").parse::<SocketAddr>().ok();
         // The master's last address comes from its Raft membership, or from the URL saved in the
-        // data directory. Do not take 127.0.0.1 from that URL, because the URL has this address if
-        // the master listens on all addresses.
+        // data directory. Do not take 127.0.0.1 from that URL. The URL has this address if the
+        // master listens on all addresses.
         let known = [
             self.own_record.address(),
             bound.filter(|address| address.ip() != Ipv4Addr::LOCALHOST),

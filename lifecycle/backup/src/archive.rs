@@ -55,8 +55,8 @@ pub fn has_volumes(file: &Path) -> bool {
 pub(crate) struct Archive {
     pub(crate) volumes: BTreeMap<String, TarMember>,
     objects: Option<TarMember>,
-    /// The tar entries that used to contain volumes, which have since been removed from this
-    /// backup. They all have the name [`REMOVED_MEMBER`].
+    /// The tar entries of the volumes that have been removed from this backup. They all have the
+    /// name [`REMOVED_MEMBER`].
     pub(crate) removed: Vec<TarMember>,
     /// Whether a tar header is damaged, so that a member may be missing from this list.
     pub(crate) has_gap: bool,
@@ -136,7 +136,7 @@ impl Archive {
     }
 }
 
-/// Returns a path under which this process can open `file` again, even if the file has no name.
+/// Returns a path that lets this process open `file` again, even if the file has no name.
 pub(crate) fn proc_fd_path(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

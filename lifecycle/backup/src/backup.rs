@@ -1,8 +1,8 @@
 //! Writes and verifies one backup file.
 //!
 //! The file gets the requested name only if the backup is complete. Writing stops before the disk
-//! reaches the eviction threshold. If the new backup replaces a file that contains the last copy of
-//! a volume, the old file is kept under another name.
+//! reaches the eviction threshold. The new backup may replace an old file. If the old file contains
+//! the last copy of a volume, it is kept under another name.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Seek, Write};
@@ -40,8 +40,8 @@ pub struct Backup {
     /// The temporary tar file, and the names of the volumes to skip. `None` if the backup contains
     /// only objects.
     volumes: Option<(NamedTempFile, Vec<String>)>,
-    /// For a scheduled backup, the number of backup files that are still missing until the
-    /// configured number is reached. `None` for a backup that a user has started.
+    /// For a scheduled backup, how many more backup files are needed to reach the configured
+    /// number. `None` for a backup that a user has started.
     missing_generations: Option<u64>,
     messages: Messages,
 }
@@ -155,8 +155,8 @@ impl Backup {
             rotation,
             self.messages,
         );
-        // Save the volumes before the objects, so that the objects show the moves and deletions of
-        // volumes that happen in the meantime.
+        // Save the volumes before the objects. Volumes may be moved or deleted in the meantime, and
+        // the objects then show these changes.
         if !writer.add_volumes().await?.is_empty() {
             writer.wait_for_restore().await?;
         }
@@ -251,7 +251,8 @@ pub(crate) fn io_error_kind(error: &anyhow::Error) -> ErrorKind {
     error.downcast_ref().map_or(ErrorKind::Other, io::Error::kind)
 }
 
-/// The format of the timestamp in `FILE.TIME`, the name under which a replaced backup is kept.
+/// A replaced backup is kept under the name `FILE.TIME`. This is the format of the timestamp in
+/// that name.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Lists the volumes whose files are in the old backup `file`, but not in the `new` backup.
@@ -290,8 +291,8 @@ fn list_volumes_only_in_old_backup(
     Ok(lost)
 }
 
-/// Returns the earlier backups that were kept as `FILE.TIME` when `file` was replaced, oldest
-/// first.
+/// Lists the earlier versions of the backup `file`, oldest first. Each was kept as `FILE.TIME` when
+/// it was replaced.
 fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let file = std::path::absolute(file)?;
     let is_kept = |path: &PathBuf| {
@@ -306,9 +307,9 @@ fn list_kept_backups(file: &Path) -> io::Result<BTreeSet<PathBuf>> {
 /// Keeps the old backup `file` as `FILE.TIME` if it contains files of volumes that the `new` backup
 /// lacks.
 ///
-/// This can happen regularly, for example if an application empties its volume every night. To keep
-/// such files from piling up, only the oldest and the newest of the backups that were kept for the
-/// same claims remain.
+/// This can happen regularly, for example if an application empties its volume every night. Such
+/// files must not pile up. So if several backups were kept for the same claims, only the oldest and
+/// the newest remain.
 fn keep_old_backup_if_needed(
     file: &Path,
     new: &Archive,

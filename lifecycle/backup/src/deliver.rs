@@ -29,17 +29,16 @@ use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, argument, home_among, relocate, unmark, update};
 
 /// After a cluster restore, the master sends the saved files of each volume to its node. It first
-/// waits for this long, so that nodes that joined after the backup can register again. They may
-/// have newer files.
+/// waits for this long, because nodes that joined after the backup need time to register again.
+/// These nodes may have newer files.
 const REGISTRATION_DELAY: Duration = Duration::from_secs(10);
-/// Before a volume is restored, all ready nodes except the volume's own node are asked whether they
-/// have newer files of it. After this time, the restore stops waiting for those that do not
-/// respond.
+/// Before a volume is restored, the restore asks all ready nodes, except the volume's own node,
+/// whether they have newer files. This is the timeout for nodes that do not respond.
 const SILENT_NODE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// At the first start after a restore, adds a transfer annotation to each PersistentVolume whose
-/// files still have to be sent to its node. The annotation keeps pods from starting on the volume.
-/// This also cancels the volume transfers that were running when the backup was made.
+/// Adds a transfer annotation to each PersistentVolume that still waits for its files. This runs at
+/// the first start after a restore. The annotation keeps pods from starting on the volume. The
+/// function also cancels the volume transfers that were running when the backup was made.
 pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     let [unmarked_dir, marked_dir] = staging_dirs(data_dir);
     if store.is_etcd() && skiff_apiserver::backup::is_just_restored(store) {
@@ -65,14 +64,14 @@ pub async fn hold(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
     Ok(skiff_files::data_dir::remove_if_empty(&marked_dir)?)
 }
 
-/// Whether a restore has left files of volumes in the data directory that [`run`] still has to send
-/// to their nodes.
+/// Whether a restore has left files of volumes in the data directory. If so, [`run`] still has to
+/// send them to their nodes.
 pub fn is_due(data_dir: &Path) -> bool {
     staging_dirs(data_dir)[1].exists()
 }
 
-/// Sends the saved files of each volume, which a restore has put into the data directory, to the
-/// volume's node.
+/// Sends the saved files of each volume to the volume's node. A restore has put these files into
+/// the data directory.
 ///
 /// The client `objects` must bypass webhooks, because the pods of a webhook may be waiting for
 /// these volumes. The client `tunnels` must use real network connections, because an import needs
@@ -104,11 +103,12 @@ struct ArchiveSender {
     tunnels: Client,
     events: Recorder,
     start: Instant,
-    /// Limits the number of volumes for which nodes are queried at the same time.
+    /// Nodes are queried for several volumes at the same time. This limits the number of these
+    /// volumes.
     node_query_permits: Semaphore,
-    /// Volume archives are grouped by the number of digits in their size in bytes, and each group
-    /// has one lock. So archives of a similar size are sent one at a time, but a small archive
-    /// never waits for a much larger archive.
+    /// One lock for each group of volume archives. Archives are in the same group if their sizes in
+    /// bytes have the same number of digits. So archives of a similar size are sent one at a time,
+    /// but a small archive never waits for a much larger archive.
     size_class_locks: [Mutex<()>; 20],
 }
 
@@ -137,9 +137,9 @@ impl ArchiveSender {
         }
     }
 
-    /// Sends the archive with a volume's saved files from the master's data directory to the
-    /// volume's node, and then deletes the archive. If the volume was deleted or no longer waits
-    /// for a restore, the archive is only deleted.
+    /// Sends a volume's archive from the master's data directory to the volume's node. Then deletes
+    /// the archive. If the volume was deleted or no longer waits for a restore, the archive is only
+    /// deleted.
     async fn restore_volume(&self, name: &str) -> anyhow::Result<()> {
         let volume = Api::<PersistentVolume>::all(self.objects.clone()).get_opt(name).await?;
         if let Some(volume) =
@@ -189,8 +189,8 @@ impl ArchiveSender {
             volume_has_files: has_files,
             overwrite: false,
             // Stopping a pod can cause its volume to be deleted, but a cluster restore stops no
-            // pods. Also, if the backup shows a claim as deleted, its volume got the reclaim policy
-            // `Retain` before the master began to serve.
+            // pods. Also, the backup may show a claim as deleted. The volume of such a claim got
+            // the reclaim policy `Retain` before the master began to serve.
             stopping_pods_erases_files: false,
         };
         let mut is_imported = false;

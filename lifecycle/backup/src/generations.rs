@@ -42,13 +42,13 @@ pub struct Generations {
     data_dir: PathBuf,
     keep: u16,
     start: Instant,
-    /// An old backup is not deleted while it is still needed, for example for the last copy of a
-    /// volume. This list explains the reason to the user, with one sentence for each such backup.
+    /// One sentence for each old backup that is still needed, to tell the user why it is not
+    /// deleted. For example, the backup may have the last copy of a volume.
     last_copies: Arc<Mutex<Vec<String>>>,
 }
 
 impl Generations {
-    /// Sets up the scheduled backups of a master. `keep` is the number of recent backups to keep
+    /// Sets up the scheduled backups of a master. The master keeps the `keep` most recent backups
     /// that include the files of volumes. If `keep` is zero, the master saves only the API objects.
     pub fn new(client: Client, data_dir: PathBuf, keep: u16) -> Self {
         Self { client, data_dir, keep, start: Instant::now(), last_copies: Arc::default() }
@@ -191,7 +191,7 @@ impl GenerationJob {
     }
 }
 
-/// An error context which shows that a backup failed before it copied any volume.
+/// An error context. It shows that the backup failed before it copied any volume.
 #[derive(Debug)]
 struct BackupNotStarted;
 
@@ -212,9 +212,9 @@ fn explain_failure(error: anyhow::Error) -> io::Error {
     io::Error::new(kind, message)
 }
 
-/// Returns the backup file from which a restore still has to read volumes, if there is one. If the
-/// disk has no room for copies of the volumes, a restore puts symbolic links to its backup file
-/// into the directory `staged` instead.
+/// Returns the backup file that a restore still needs for its volumes, if any. The disk may have no
+/// room for copies of the volumes. The restore then puts symbolic links to its backup file into the
+/// directory `staged` instead.
 fn backup_used_by_restore(staged: &Path) -> Option<PathBuf> {
     let mut entries = staged.read_dir().ok()?.flatten();
     entries.find_map(|entry| entry.path().read_link().ok())

@@ -35,13 +35,13 @@ pub use catalog::{Catalog, Row};
 pub use generations::Generations;
 pub use stage::Verified;
 
-/// The callbacks through which a long operation, such as a backup, prints messages for the user.
+/// The callbacks that a long operation, such as a backup, uses to print messages for the user.
 #[derive(Clone, Copy)]
 pub struct Messages {
     /// Prints a message that reports a finished step.
     pub say: fn(&str),
-    /// Prints a warning, for example that a backup or a restore lacks some of the data that the
-    /// user may expect.
+    /// Prints a warning. For example, a backup or a restore may lack some data that the user
+    /// expects.
     pub warn: fn(&str),
     /// Whether a user is watching at a terminal. If so, the progress of transfers is shown.
     pub shows_progress: bool,

@@ -34,9 +34,9 @@ impl OldBackupPruner<'_> {
     /// Deletes the old backups in `files`, which is sorted newest first. Afterwards, `files` lists
     /// the backups that remain.
     ///
-    /// An old backup is not deleted if it has the newest intact copy of a volume that is still
-    /// needed. Instead, the other volumes are removed from that backup. A volume is needed if it
-    /// exists, or if it vanished because the cluster was restored to a state without it.
+    /// An old backup is not deleted if it has the newest intact copy of a needed volume. Instead,
+    /// the other volumes are removed from that backup. A volume is needed if it exists. It is also
+    /// needed if it vanished because the cluster was restored to a state without it.
     ///
     /// Returns one sentence for each old backup that is kept for this reason.
     pub(crate) fn prune_backups(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
@@ -45,8 +45,8 @@ impl OldBackupPruner<'_> {
             return Vec::new();
         }
 
-        // The volumes and claims that have no copy in any of the newer backups that the loop has
-        // checked so far.
+        // The volumes and claims that still need a copy. The loop has found none in the newer
+        // backups so far.
         let mut unsaved = self.existing.clone();
         let mut restores = ClusterRestoreDetector::new(self.verified.is_some());
         let mut notes = Vec::new();
@@ -116,9 +116,9 @@ impl OldBackupPruner<'_> {
         let archive = Archive::open(path)?;
         let mut last_copies = BTreeSet::new();
         for volume in archive.volumes.keys() {
-            // Look for both the volume's name and its claim's name among those that still need a
-            // copy. A restored claim gets a new volume with another name, but the old volume's copy
-            // is still a backup of that claim.
+            // Check whether the volume's name or its claim's name still needs a copy. A restored
+            // claim gets a new volume with another name. The old volume's copy is still a backup of
+            // that claim.
             let claim = volume_name_for_restore_command(volume, catalog);
             if !unsaved.contains(volume) && !unsaved.contains(&claim) {
                 continue;

@@ -107,8 +107,8 @@ impl Verified {
         &self.objects
     }
 
-    /// Checks that the disk has room for the restored store. The volumes are not counted, because
-    /// their files can be read directly from the backup file if there is no room to copy them.
+    /// Checks that the disk has room for the restored store. The volumes are not counted. If there
+    /// is no room to copy them, their files can be read directly from the backup file.
     pub fn check_room(&self, data_dir: &Path, thresholds: &Thresholds) -> anyhow::Result<()> {
         let dir = data_dir.join("store");
         let bytes = self.objects.metadata()?.len();
@@ -174,8 +174,8 @@ impl Verified {
     }
 }
 
-/// Returns the warning that a backup without volumes restores no files for these claims, or `None`
-/// if there are no claims.
+/// Returns a warning for a backup without volumes: it restores no files for these claims. Returns
+/// `None` if there are no claims.
 fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     if claims.is_empty() {
         return None;
@@ -189,8 +189,8 @@ fn warning_about_plain_backup(claims: &[String]) -> Option<String> {
     ))
 }
 
-/// Removes the volume archives that an earlier restore has put into the data directory and has not
-/// sent to their nodes.
+/// Removes the volume archives that an earlier restore has left in the data directory. That restore
+/// has not sent them to their nodes.
 fn remove_staged_volumes(data_dir: &Path) -> io::Result<()> {
     staging_dirs(data_dir).iter().try_for_each(|dir| skiff_files::remove_tree(dir))
 }
@@ -202,8 +202,8 @@ pub(crate) fn staging_dirs(data_dir: &Path) -> [PathBuf; 2] {
     ["store/volumes.new", "store/volumes"].map(|name| data_dir.join(name))
 }
 
-/// Returns the names of the volumes for which a restore has put a file into `dir`, to be sent to
-/// their nodes later.
+/// Returns the names of the volumes that have a file in `dir`. A restore has put these files there,
+/// to be sent to their nodes later.
 pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     let files = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
     let name = |file: &std::fs::DirEntry| {
@@ -213,9 +213,9 @@ pub(crate) fn staged_volume_names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(files.iter().filter_map(name).collect())
 }
 
-/// Finds the archive of the volume `name` in `dir`, where a restore keeps the archives until they
+/// Finds the archive of the volume `name` in `dir`. A restore keeps the archives there until they
 /// are sent to their nodes. `dir` contains either a copy of the archive, or a symbolic link to the
-/// backup file that contains the archive.
+/// backup file with the archive.
 pub(crate) fn find_staged_archive(dir: &Path, name: &str) -> anyhow::Result<TarMember> {
     let [path, link, damaged] = SUFFIXES.map(|suffix| dir.join(format!("{name}{suffix}")));
     ensure!(!damaged.exists(), "the volume's files are damaged in the backup");

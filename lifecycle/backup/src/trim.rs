@@ -29,9 +29,9 @@ pub(crate) fn trim_backup(
     kept: &BTreeSet<String>,
     thresholds: &Thresholds,
 ) -> io::Result<()> {
-    // Stop if the backup has nothing left to remove. If an earlier run had no room to copy the
-    // file, it has only erased the data of the unneeded volumes, and left their tar entries. Such a
-    // file is processed again, so that it becomes compact as soon as there is room.
+    // Stop if the backup has nothing left to remove. An earlier run may have had no room to copy
+    // the file. It then only erased the data of the unneeded volumes, and left their tar entries.
+    // Such a file is processed again, so that it becomes compact as soon as there is room.
     let archive = Archive::open(path)?;
     let has_only_kept_volumes = archive.volumes.keys().all(|volume| kept.contains(volume));
     if has_only_kept_volumes && archive.removed.is_empty() {
@@ -49,9 +49,9 @@ pub(crate) fn trim_backup(
 
     let archive = Archive::open(path)?;
     match replace_backup_with_smaller_copy(path, &archive, kept, thresholds) {
-        // The disk may have no room for a smaller copy of the backup, because the volume that must
-        // be kept is often very large. In that case, free the space of the other volumes inside the
-        // existing file.
+        // The disk may have no room for a smaller copy of the backup, because the needed volume is
+        // often very large. In that case, free the space of the other volumes inside the existing
+        // file.
         Err(error) if is_out_of_room(&error) => {
             erase_unneeded_volumes_without_copying(path, &archive, kept)
         }

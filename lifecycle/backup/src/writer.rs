@@ -33,9 +33,9 @@ use crate::volumes::{self, Agent, argument, home_among, shown};
 /// The maximum number of attempts to save a volume whose PersistentVolume changes during each
 /// attempt.
 const MAX_ATTEMPTS: usize = 4;
-/// The longest time that a backup waits for a running cluster restore. This is enough time for the
-/// restore to finish with the volumes that still have their files on their nodes, and so need no
-/// copying.
+/// The longest time that a backup waits for a running cluster restore. Some volumes need no
+/// copying, because their nodes still have their files. This time is enough for the restore to
+/// finish with those volumes.
 const RESTORE_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a write has failed because of a full disk, a quota, or a limit on the size of a file.
@@ -51,8 +51,8 @@ pub(crate) fn is_out_of_room(error: &io::Error) -> bool {
 pub(crate) struct SpaceForFutureBackups {
     /// The free space that backups may use on their disk.
     pub(crate) room: Room,
-    /// The number of backups that are still missing until the configured number of backups exists.
-    /// No old backup is deleted before then, so each of them needs additional disk space.
+    /// The number of further backups that are needed to reach the configured number. No old backup
+    /// is deleted before then, so each further backup needs additional disk space.
     pub(crate) missing_generations: u64,
 }
 
@@ -74,8 +74,8 @@ pub(crate) struct BackupTarWriter<'a> {
     /// One error for each volume that did not fit on the backup disk.
     too_large: Vec<anyhow::Error>,
     /// The disk space that must be left for future backups. It is `Some` only for a scheduled
-    /// backup, which skips a volume that does not fit. Any other backup fails completely in that
-    /// case.
+    /// backup. If a volume does not fit, a scheduled backup skips it, but any other backup fails
+    /// completely.
     rotation: Option<SpaceForFutureBackups>,
     nodes: Vec<Node>,
     messages: Messages,
@@ -190,9 +190,9 @@ impl<'a> BackupTarWriter<'a> {
         result.or_else(|error| self.remove_last_volume_if_disk_is_full(error).map(|()| None))
     }
 
-    /// Checks that the volume that was just added leaves enough disk space for future backups. This
-    /// volume begins at the offset `start`. The smaller volumes before that offset must also fit
-    /// into each future backup.
+    /// Checks that the newly added volume leaves enough disk space for future backups. This volume
+    /// begins at the offset `start`. The smaller volumes before that offset must also fit into each
+    /// future backup.
     fn check_room_for_future_backups(&mut self, start: u64) -> io::Result<()> {
         let Some(rotation) = &self.rotation else { return Ok(()) };
         // Sync first, because a network file system may report an exceeded quota only during a
@@ -207,8 +207,8 @@ impl<'a> BackupTarWriter<'a> {
     }
 
     /// Handles a failed write. If a scheduled backup has run out of disk space, this removes the
-    /// volume that was added last, which is normally the largest volume. In any other case, this
-    /// returns `error`.
+    /// last added volume. That is normally the largest volume. In any other case, this returns
+    /// `error`.
     pub(crate) fn remove_last_volume_if_disk_is_full(
         &mut self,
         error: anyhow::Error,
@@ -235,8 +235,8 @@ impl<'a> BackupTarWriter<'a> {
         self.part.seek(SeekFrom::Start(length)).map(drop)
     }
 
-    /// Waits for a short time until no volume is waiting for a cluster restore, because such a
-    /// volume cannot be backed up. A restore that has just begun needs this time to finish with the
+    /// Waits briefly until a cluster restore has finished with all volumes. A volume cannot be
+    /// backed up while it waits for a restore. A new restore needs this time to finish with the
     /// volumes that still have their files.
     pub(crate) async fn wait_for_restore(&self) -> anyhow::Result<()> {
         let awaits_restore =

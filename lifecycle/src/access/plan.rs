@@ -1,12 +1,12 @@
-//! Decides which users and join tokens a restore must remove from a backup's data, because they
-//! were revoked after the backup was made.
+//! Decides which users and join tokens a restore must remove from a backup's data. These are the
+//! ones that were revoked after the backup was made.
 //!
 //! In this file, the *earlier* state is the data that is being restored, and the *later* state is
 //! the data that it replaces.
 //!
-//! A revocation applies if the earlier state contains the very object that was revoked, or if the
-//! earlier state does not list the revocation yet. So if a user or token was revoked and then
-//! created again before the backup, the new one is not affected.
+//! A revocation applies in two cases: the earlier state contains exactly the revoked object, or it
+//! does not list the revocation yet. Suppose that a user or token was revoked and then created
+//! again before the backup. The new user or token is then not affected.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -21,9 +21,9 @@ use super::record::{self, Action, Record, Revocation, secret_field};
 use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 
-/// What a restore knows about the time after the backup was made: the list of revoked users and
-/// tokens, and possibly the cluster's complete newer data. The default value means that nothing is
-/// known.
+/// The knowledge that a restore has about the time after the backup. It consists of the list of
+/// revoked users and tokens, and possibly the cluster's complete newer data. The default value
+/// means that nothing is known.
 #[derive(Debug, Default)]
 pub struct Later {
     record: Record,
@@ -51,9 +51,9 @@ impl Later {
         read_object(self.state.as_ref()?, key)
     }
 
-    /// Whether a command that revokes a user or token was interrupted. Such a command has added
-    /// `revocation` to the list of revoked credentials, but has not deleted the ServiceAccount or
-    /// the token's Secret.
+    /// Whether a command was interrupted while it revoked a user or token. Such a command has added
+    /// `revocation` to the list of revoked credentials. But it has not deleted the ServiceAccount
+    /// or the token's Secret.
     fn is_unfinished(&self, revocation: &Revocation) -> bool {
         let Some(object) = self.get_object(&Credential::from_revocation(revocation).store_key())
         else {
@@ -85,7 +85,7 @@ impl Credential {
         if revocation.revokes_token() { Self::Token(name) } else { Self::User(name) }
     }
 
-    /// Returns the key under which the store keeps the user's ServiceAccount or the token's Secret.
+    /// Returns the store key of the user's ServiceAccount or of the token's Secret.
     fn store_key(&self) -> String {
         match self {
             Self::User(name) => object_keys::object("", "serviceaccounts", ACCOUNTS, name),
@@ -123,9 +123,9 @@ pub(super) struct RemovedSubject {
     pub(super) edit_command: Option<String>,
 }
 
-/// The changes to a backup's data that remove the users and join tokens which were revoked after
-/// the backup was made. Also contains the lists of revoked and valid credentials that the restore
-/// shows to the user.
+/// The changes that remove revoked users and join tokens from a backup's data. They cover the
+/// revocations after the backup was made. The plan also lists the revoked and the valid
+/// credentials, which the restore shows to the user.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The changed objects by their store keys. The value `None` deletes the object.
@@ -226,8 +226,8 @@ impl Plan {
                 let binding = Binding::of(&object);
                 let is_lost = |subject: &&Subject| {
                     users.iter().any(|user| {
-                        // Keep the subject in the binding if the user was removed, but was later
-                        // added again and given this role again.
+                        // Keep the subject in the binding if the removed user was later added again
+                        // and got this role back.
                         let is_granted_again =
                             user.has_successor && later.binding_has_subject(&key, subject);
                         user.removes_subject(&binding, subject) && !is_granted_again
@@ -290,7 +290,8 @@ impl Plan {
     }
 }
 
-/// A user who was removed after the backup that is being restored was made.
+/// A user who was removed after the backup was made. This refers to the backup that is being
+/// restored.
 struct RemovedUser {
     name: String,
     is_purged: bool,
@@ -317,8 +318,8 @@ fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
 }
 
 /// Returns the accounts and tokens in the backup's data (`earlier`) that `record` lists as revoked.
-/// If one name was revoked several times, the result has the action that removes the most, for
-/// example a purge instead of a plain removal.
+/// One name may have been revoked several times. The result then has the action that removes the
+/// most, such as a purge instead of a plain removal.
 fn find_revoked_credentials_in_backup(
     earlier: &Snapshot,
     earlier_record: &Record,
@@ -377,7 +378,7 @@ fn find_recreated_credential(
     Some(object)
 }
 
-/// Returns a new, empty Secret for the list of revoked users and join tokens, with the metadata
+/// Returns a new, empty Secret for the list of revoked users and join tokens. It has the metadata
 /// that the API server would give it.
 fn new_revocation_list_secret() -> Value {
     let mut secret = record::empty_secret();

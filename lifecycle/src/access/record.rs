@@ -23,17 +23,17 @@ pub(super) const NAMESPACE: &str = "kube-system";
 pub(super) const NAME: &str = "skiff-revocations";
 const DATA_KEY: &str = "revocations";
 
-/// The placeholder that a revocation has instead of a UID, if the user's ServiceAccount or the
-/// token's Secret no longer existed at that time.
+/// A placeholder for the UID in a revocation. It is used if the user's ServiceAccount or the
+/// token's Secret was already gone at that time.
 const NO_UID: &str = "-";
 
-/// The maximum number of revocations that the record keeps for users, and separately for join
-/// tokens. So a script that deletes many tokens cannot displace the revocations of users. A full
-/// record fits into the 1 MiB that a Secret can contain.
+/// The maximum number of revocations that the record keeps. Users and join tokens are counted
+/// separately, so a script that deletes many tokens cannot displace the revocations of users. A
+/// full record fits into a Secret's limit of 1 MiB.
 pub(super) const MAX_ENTRIES: usize = 3000;
 
-/// The maximum number of attempts to update the Secret with the list of revoked users and tokens,
-/// if other commands update it at the same time.
+/// The maximum number of attempts to update the Secret that lists the revoked users and tokens. An
+/// attempt is repeated if other commands update the Secret at the same time.
 const WRITE_ATTEMPTS: usize = 20;
 
 /// The command with which a user or a join token was revoked. The order of the three variants for
@@ -69,8 +69,8 @@ impl Action {
 /// One revocation of a user's access or of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Revocation {
-    /// The time at which the user or token was revoked. `None` if an older version of Skiff, which
-    /// saved no time, has recorded the revocation.
+    /// The time when the user or token was revoked. `None` if an older version of Skiff recorded
+    /// the revocation, because those versions saved no time.
     pub(super) time: Option<Timestamp>,
     /// The UID of the revoked object. For a user, this object is the user's ServiceAccount. For a
     /// join token, it is the token's Secret.
@@ -141,8 +141,8 @@ impl Record {
         });
     }
 
-    /// Records in a running cluster that users or join tokens have been revoked, by adding them to
-    /// the list in the Secret `kube-system/skiff-revocations`.
+    /// Records revocations of users or join tokens in a running cluster. It adds them to the list
+    /// in the Secret `kube-system/skiff-revocations`.
     pub async fn add_in_cluster(client: &Client, revocations: &[Revocation]) -> kube::Result<()> {
         let secrets = Api::<Value>::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE);
         let params = PostParams::default();

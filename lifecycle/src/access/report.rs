@@ -37,8 +37,8 @@ impl Plan {
         list_credentials_with_revoke_commands(heading, returned.map(|valid| &valid.access), dir)
     }
 
-    /// Returns lines that list all accounts and tokens that work after the restore. This is used if
-    /// Skiff cannot know what was revoked since the backup, so that the user can check the list.
+    /// Returns lines that list all working accounts and tokens after the restore. They are shown if
+    /// Skiff cannot know what was revoked since the backup. The user can then check the list.
     /// `reason` explains why Skiff cannot know it.
     pub(crate) fn report_all_valid_credentials(&self, dir: &Path, reason: &str) -> Vec<String> {
         let heading = format!(

@@ -1,8 +1,8 @@
 //! Finds a user among the subjects of RoleBindings and ClusterRoleBindings.
 //!
-//! RBAC binds a role to a name, not to a UID. So a binding that remains after a user is removed
-//! also applies to the next user with that name, and to the ServiceAccounts in that user's new
-//! namespace.
+//! RBAC binds a role to a name, not to a UID. If a binding remains after a user is removed, it also
+//! applies to the next user with that name. It applies to the ServiceAccounts in that user's new
+//! namespace too.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,7 +22,7 @@ pub struct Binding {
     pub name: String,
     /// The binding's namespace. It is empty for a ClusterRoleBinding.
     pub namespace: String,
-    /// The users, groups and ServiceAccounts to which the binding grants its role.
+    /// The users, groups and ServiceAccounts that get the binding's role.
     pub subjects: Vec<Subject>,
     role: String,
 }
@@ -117,8 +117,8 @@ impl Binding {
         }
     }
 
-    /// Returns the namespace and the name of the ServiceAccount that a subject refers to, or `None`
-    /// if the subject is not a ServiceAccount.
+    /// If the subject is a ServiceAccount, returns its namespace and name. Otherwise returns
+    /// `None`.
     fn service_account<'a>(&'a self, subject: &'a Subject) -> Option<(&'a str, &'a str)> {
         let name = subject.name.as_str();
         match (subject.kind.as_str(), subject.namespace.as_deref()) {

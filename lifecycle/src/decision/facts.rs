@@ -1,5 +1,5 @@
-//! Defines the inputs from which Skiff decides whether a master may start or be repaired, and which
-//! store it then uses.
+//! Defines the inputs for deciding whether a master may start or be repaired, and which store it
+//! then uses.
 //!
 //! Each input has only a few possible values, so that a test can try all combinations.
 
@@ -39,8 +39,8 @@ pub enum Join {
     No,
     /// `--join` is given, but `--token` is not.
     WithoutToken,
-    /// `--join` and `--token` are both given, but they are left over from the join that this master
-    /// has already made.
+    /// `--join` and `--token` are both given, but they are left over from this master's earlier
+    /// join.
     Leftover,
     /// `--join` and `--token` are both given, and this master has not joined with this token
     /// before.
@@ -68,8 +68,8 @@ pub struct Facts {
     pub peers: Peers,
 }
 
-/// Says whether a master has so far kept its data in Skiff's built-in store or in etcd, according
-/// to the files in its data directory.
+/// The store that a master has used so far: Skiff's built-in store or etcd. This information comes
+/// from the files in its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Recorded {
     /// The master has never had a cluster.
@@ -138,7 +138,7 @@ pub enum Peers {
     Quorum,
     /// The master whose URL the user has given belongs to another cluster or Raft group.
     Foreign,
-    /// A restore or a recovery on another master has created a newer Raft group for this cluster,
-    /// which replaces this master's group.
+    /// A newer Raft group of this cluster replaces this master's group. A restore or a recovery on
+    /// another master has created the newer group.
     Successor,
 }

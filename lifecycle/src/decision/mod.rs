@@ -1,12 +1,12 @@
 //! Decides whether a master bootstraps a new cluster, joins a cluster, resumes with its store, or
 //! refuses to start. The same rules decide whether a repair may run.
 //!
-//! A master that starts with the wrong store makes the nodes remove their pods, or votes twice in a
-//! Raft election. So it is an error if a store that existed before is missing now, and only a
-//! repair may replace a store.
+//! If a master starts with the wrong store, the nodes remove their pods, or the master votes twice
+//! in a Raft election. So it is an error if an earlier store is now missing. Only a repair may
+//! replace a store.
 //!
-//! Other masters that do not respond never prevent a start, because the cluster must be able to run
-//! after they are lost.
+//! A master may start even if other masters do not respond. The cluster must be able to run after
+//! those masters are lost.
 
 mod facts;
 mod refusal;
@@ -17,8 +17,8 @@ pub use facts::{Facts, Flags, Intent, Join, Peers, Recorded, Store};
 pub(crate) use refusal::MessageContext;
 pub use refusal::{Advice, Problem, Refusal, Refused};
 
-/// The way in which a master gets its store when it is started, or when a command such as
-/// `skiff restore` or `skiff member rejoin` is run.
+/// Says how a master gets its store. This applies to a start, and to commands such as
+/// `skiff restore` or `skiff member rejoin`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
     /// Bootstrap a new cluster: create a built-in store, or use an etcd for the first time.
@@ -34,8 +34,9 @@ pub enum Plan {
     Restore,
 }
 
-/// Decides what the user's command does with this master's store, for example resume with it, or
-/// replace it by joining a cluster. If the command must be refused, returns the problem and advice.
+/// Decides what the user's command does with this master's store. For example, it may resume with
+/// the store, or replace it by joining a cluster. If the command must be refused, returns the
+/// problem and advice.
 pub fn decide(intent: Intent, facts: Facts) -> Result<Plan, Refusal> {
     let plan = match intent {
         Intent::Start(flags) => plan_start(flags, facts),
@@ -65,8 +66,8 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
     match (recorded, store) {
         (Recorded::Etcd, _) if !flags.uses_etcd => return Err(Problem::InEtcd),
         (Recorded::BuiltIn, _) if flags.uses_etcd => return Err(Problem::NotInEtcd),
-        // This master has begun to join a cluster, but the leader has never sent it any data,
-        // perhaps because the join had a wrong address. So join again if there is a token.
+        // This master has begun to join a cluster, but the leader has never sent it any data.
+        // Perhaps the join had a wrong address. So join again if there is a token.
         (_, Store::Joining) => return Ok(if has_token { Plan::Join } else { Plan::Resume }),
         (Recorded::Nothing, Store::Absent) => {
             return match facts {

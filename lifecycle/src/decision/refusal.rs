@@ -74,8 +74,8 @@ pub struct Refused {
     text: String,
 }
 
-/// The values, such as paths and addresses, for the error message that explains why a master cannot
-/// be started or repaired.
+/// Values such as paths and addresses for an error message. The message explains why a master
+/// cannot be started or repaired.
 pub(crate) struct MessageContext<'a> {
     pub(crate) data_dir: &'a Path,
     pub(crate) uses_etcd: bool,

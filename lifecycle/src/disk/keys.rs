@@ -64,9 +64,9 @@ pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
 pub(crate) fn install_keys(dir: &Path, files: &KeyFiles) -> anyhow::Result<()> {
     pki::files::ensure_dir(dir)?;
     // Skiff treats a `pki` directory as complete only if it has the file `sealing.key`. So write
-    // that file last, and remove it first if the new key files belong to another cluster. If they
-    // belong to the same cluster, the existing files stay, so that an interrupted command can be
-    // repeated.
+    // that file last. If the new key files belong to another cluster, also remove that file first.
+    // If they belong to the same cluster, the existing files stay, so that an interrupted command
+    // can be repeated.
     let is_other_cluster = std::fs::read(dir.join("ca.key")).ok().as_ref() != files.get("ca.key");
     let mut stale =
         SECRET_FILES.iter().filter(|name| is_other_cluster || !files.contains_key(**name));

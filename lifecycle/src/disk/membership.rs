@@ -21,10 +21,10 @@ pub(crate) struct Membership {
     pub(crate) id: u64,
     pub(crate) cluster_cidr: Cidrs,
     pub(crate) service_cidr: Cidrs,
-    /// The hash of the token with which this master has joined. Earlier releases did not save it.
+    /// The hash of the token that this master used to join. Earlier releases did not save it.
     pub(crate) token_hash: Option<String>,
-    /// The URL of the master through which this master has joined. It is needed until the store
-    /// knows the members of its Raft group.
+    /// The URL of the master that this master contacted to join. It is needed until the store knows
+    /// the members of its Raft group.
     pub(crate) url: Option<String>,
 }
 

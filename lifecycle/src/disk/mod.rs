@@ -19,7 +19,7 @@ use skiff_ip::Family;
 /// A marker file that exists while a repair is replacing the store. No release of Skiff opens the
 /// store while this file exists.
 pub(crate) const RESTORING: &str = "store/RESTORING";
-/// A marker file which says that this store is outdated, because a restore or a recovery has
+/// A marker file for an outdated store. A store is outdated when a restore or a recovery has
 /// created a newer Raft group. The file contains the address of a master in that group.
 pub(crate) const REPLACED: &str = "store/REPLACED";
 /// A marker file that exists from a start with `--force-new-group` until the next start without
@@ -60,9 +60,9 @@ pub fn has_joined(data_dir: &Path) -> bool {
     may_exist(&data_dir.join(membership::FILE))
 }
 
-/// Whether the data directory contains a normal cluster, as opposed to a test cluster from
-/// `--api-only`. The two must not be mixed up, because tests create and delete objects freely, and
-/// a test cluster admits pods without a ServiceAccount.
+/// Whether the data directory contains a normal cluster, not a test cluster from `--api-only`. The
+/// two must not be mixed up. Tests create and delete objects freely, and a test cluster admits pods
+/// without a ServiceAccount.
 pub fn has_real_cluster(data_dir: &Path) -> bool {
     has_cluster(data_dir) && !data_dir.join(API_ONLY).exists()
 }

@@ -27,8 +27,8 @@ pub(crate) enum Backend {
     Etcd,
 }
 
-/// The content of the file `store.json`, in which a master records which store, Raft group and
-/// cluster it belongs to. Older versions of Skiff write only some of the fields.
+/// The content of the file `store.json`. A master records its store, Raft group and cluster in this
+/// file. Older versions of Skiff write only some of the fields.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -57,8 +57,8 @@ impl Record {
     /// Reads `store.json` from the data directory. Returns `None` if this master has never had a
     /// cluster.
     ///
-    /// If the file is unreadable, or if there is a store but no such file, the master did have a
-    /// cluster. In that case, the result has default values.
+    /// The master did have a cluster if the file is unreadable, or if a store exists without the
+    /// file. The result then has default values.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         if has_cluster(data_dir) {
             let text = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
@@ -144,8 +144,8 @@ impl Record {
         self.group == format!("{:016x}", stamp.group()) && self.matches_cluster(stamp)
     }
 
-    /// Whether the cluster ID that another master has sent (in `stamp`) equals the cluster ID in
-    /// `store.json`. This is also true if the file has no cluster ID.
+    /// Whether another master's cluster ID in `stamp` equals the cluster ID in `store.json`. This
+    /// is also true if the file has no cluster ID.
     pub(crate) fn matches_cluster(&self, stamp: &Stamp) -> bool {
         self.cluster.as_ref().is_none_or(|recorded| *recorded == stamp.cluster)
     }
@@ -161,8 +161,8 @@ impl Record {
         others.chain(&self.moved).map(|(_, address)| address.clone())
     }
 
-    /// Whether `data_dir` is a copy of another data directory. That is the case if its `store.json`
-    /// contains the path of a different directory, and that directory still has a cluster.
+    /// Whether `data_dir` is a copy of another data directory. In a copy, `store.json` contains the
+    /// path of a different directory, and that directory still has a cluster.
     pub(crate) fn is_copy_of_other_data_dir(&self, data_dir: &Path) -> bool {
         let original = self.path.as_ref().map(PathBuf::from);
         original.is_some_and(|original| {

@@ -80,9 +80,9 @@ pub async fn leave(master: Master<'_>) -> anyhow::Result<Outcome> {
     if survey.facts.is_copy || survey.facts.peers == Peers::Successor {
         return Ok(NOTHING_TO_DO);
     }
-    // Select the responding masters that are in this master's Raft group. If this master never
-    // finished joining, it does not know its group, but it cannot be a voter there. In that case,
-    // select every master that does not list this master's id as a voter.
+    // Select the responding masters in this master's Raft group. If this master never finished
+    // joining, it does not know its group. But it cannot be a voter there. So in that case, select
+    // every master that does not list this master's id as a voter.
     let is_in_own_group = |response: &&PeerResponse| {
         if is_joining {
             !response.has_voter(id)
@@ -149,8 +149,8 @@ async fn remove_master_from_raft_group(
     removed
 }
 
-/// Requests the removal of the member `id` from each remaining master in turn, until one of them no
-/// longer lists that member.
+/// Asks the remaining masters in turn to remove the member `id`. Stops when one of them no longer
+/// lists that member.
 async fn request_removal(survivors: &[&Client], id: u64) -> anyhow::Result<()> {
     let mut last_error = anyhow!("no answer from the other masters");
     let attempts = async {

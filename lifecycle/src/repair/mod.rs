@@ -60,8 +60,7 @@ pub fn need_master(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the line that tells the user in which directory a repair has kept the master's old store
-/// or old keys.
+/// Returns the line that tells the user where a repair has kept the master's old store or old keys.
 fn old_data_location_message(former: Option<PathBuf>) -> Option<String> {
     former.map(|dir| {
         let kept = if crate::disk::has_store(&dir) { "state is" } else { "keys are" };

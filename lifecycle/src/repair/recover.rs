@@ -1,4 +1,4 @@
-//! Implements `skiff member recover`, with which a surviving master continues alone after the
+//! Implements `skiff member recover`. This command lets a surviving master continue alone after the
 //! quorum is lost.
 
 use anyhow::Context;
@@ -28,8 +28,8 @@ pub async fn recover(Master { data_dir, is_running }: Master<'_>) -> anyhow::Res
     let keys = survey.keys.context("this master's keys are missing")?;
     let store = keys.open_store(&store_dir(data_dir), true).await?;
     // Reset the revision that is saved in `store.json`. The recovered store derives its new
-    // revision from the clock, so that revision may be lower than the saved one if the clock is
-    // behind.
+    // revision from the clock. If the clock is behind, the new revision may be lower than the saved
+    // one.
     Record { revision: 0, ..survey.own_record }.save(data_dir)?;
     Record::update_on_disk(data_dir, &store, None)?;
     store.close().await?;

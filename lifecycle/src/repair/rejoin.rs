@@ -1,4 +1,4 @@
-//! Implements `skiff member rejoin`, with which a master replaces its store by a new copy of the
+//! Implements `skiff member rejoin`. This command replaces a master's store by a new copy of the
 //! other masters' data. The old store is kept in the directory `former`.
 //!
 //! The master joins with a new member id, because the record of its earlier Raft votes may be lost.
@@ -24,8 +24,8 @@ use crate::{disk, join};
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Rejoin {
-    /// The URLs of other masters, separated by commas. Without URLs, the masters that the data
-    /// directory records are queried.
+    /// The URLs of other masters, separated by commas. Without URLs, the command queries the
+    /// masters that are recorded in the data directory.
     pub urls: Option<String>,
     /// A join token for masters. Without a token, this master authenticates with its own keys.
     pub token: Option<String>,
@@ -134,9 +134,9 @@ impl Rejoin {
         peers::query_master_with_token(url, token, true).await
     }
 
-    /// Chooses the address on which this master will listen at its next start, and checks that
-    /// nothing listens there now. This check also proves that, if the Raft group lists a member at
-    /// this address, that member is not running.
+    /// Chooses this master's listening address for its next start, and checks that nothing listens
+    /// there now. The Raft group may list a member at this address. The check then also proves that
+    /// this member is not running.
     fn choose_free_address(
         &self,
         survey: &ObservedMasterState,
@@ -153,9 +153,8 @@ impl Rejoin {
             .and_then(|member| member.address.parse::<SocketAddr>().ok())
             .filter(|_| target.is_in_same_raft_group(&survey.own_record));
 
-        // Prefer the configured IP address. Otherwise take the address on which this master
-        // listened last, or the address that the Raft group lists for it, if this machine still has
-        // that address.
+        // Prefer the configured IP address. Otherwise take this master's last listening address, or
+        // its address in the Raft group. This machine must still have that address.
         let mut known = [last].into_iter().chain(listed).map(|address| address.ip());
         let ip =
             match (self.ip.or(known.find(|ip| is_local_address(*ip))), target.address().parse()) {

@@ -32,8 +32,8 @@ pub async fn open(settings: &Settings) -> anyhow::Result<Opened> {
     let flags = start_flags_from_settings(settings);
 
     // Check the condition of the store, to decide whether this master may start. This check cannot
-    // rely on a quorum, because the other masters reach the store only through the API server,
-    // which is not running yet.
+    // rely on a quorum. The other masters reach the store only through the API server, which is not
+    // running yet.
     let mut survey = ObservedMasterState::from_files(data_dir, flags.uses_etcd);
     if survey.facts.recorded == Recorded::Etcd && !disk::has_cluster(data_dir) {
         // An old version of Skiff did not write `store.json`, so write that file now. If that
@@ -88,8 +88,9 @@ pub fn record(data_dir: &Path, store: &Store) -> anyhow::Result<()> {
 
 /// Updates the file `store.json` whenever the members of the Raft group change.
 ///
-/// Returns only with an error that must stop the master. Either the store has failed, or the leader
-/// has found out that a restore or a recovery has replaced this Raft group by a newer group.
+/// Returns only with an error that must stop the master. There are two causes. The store may have
+/// failed. Or the leader has found out that a newer Raft group, from a restore or a recovery, has
+/// replaced this group.
 pub async fn watch(
     data_dir: PathBuf,
     store: Store,

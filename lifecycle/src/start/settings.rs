@@ -1,5 +1,4 @@
-//! Defines the settings with which a master starts, and opens the master's keys and store with
-//! these settings.
+//! Defines a master's start settings, and uses them to open the master's keys and store.
 //!
 //! Settings that belong to the whole cluster, such as the address ranges, are completed from the
 //! store.
@@ -60,7 +59,7 @@ pub struct Settings {
     pub election_timeout: Duration,
 }
 
-/// The settings, keys and open store with which the API server can start.
+/// The settings, keys and open store that the API server needs to start.
 #[non_exhaustive]
 pub struct Opened {
     /// The API server's settings, including the cluster's address ranges.

@@ -49,16 +49,16 @@ pub async fn restore(
     messages: Messages,
 ) -> anyhow::Result<()> {
     // If the claim is being deleted, its files are erased as soon as its pods stop. So protect
-    // these files before anything else. This must not wait until a large archive is verified, and
-    // must also work if the archive is damaged. Besides, the error messages of later checks may
-    // tell the user to stop a pod.
+    // these files before anything else. The protection must not wait until a large archive is
+    // verified. It must also work if the archive is damaged. Besides, the error messages of later
+    // checks may tell the user to stop a pod.
     let endangered = match find_volume_in_cluster(client, name).await? {
         Some(volume) => Endangered::find(client, &volume).await?,
         None => Endangered::default(),
     };
     let mut facts = Facts {
-        // The archive and the nodes have not been read yet. So assume the case in which a restore
-        // would lose the most data: the archive is empty, and the volume has files.
+        // The archive and the nodes have not been read yet. So assume that the archive is empty and
+        // the volume has files. A restore would lose the most data in this case.
         archive_has_files: false,
         volume_has_files: true,
         overwrite,
@@ -117,8 +117,9 @@ pub async fn restore(
         pods::replace_pods_blocking_restore(client, &objects.volume, &place, messages).await?;
         let switch_to_target_node = |current: &mut PersistentVolume| {
             unmark(&mut current.clone(), &transfer)?;
-            // Annotate the volume as one whose directory has already been created. Then no pod can
-            // start on it as a new, empty volume, even if somebody cancels this restore.
+            // Add the annotation that says that the volume's directory has already been created.
+            // Then no pod can start with a new, empty volume, even if somebody cancels this
+            // restore.
             current.annotations_mut().entry(CREATED.into()).or_insert("true".into());
             current.annotations_mut().remove(COPIES);
             // If the volume moves to another node, its old files stay on the previous node for now.
@@ -200,8 +201,8 @@ async fn find_volume_in_cluster(
     Ok(all_volumes.into_iter().find(is_named))
 }
 
-/// Returns the message that explains that a node already has files of the volume, and that the
-/// restore does not replace them.
+/// Returns the message for a node that already has files of the volume. It explains that the
+/// restore does not replace these files.
 fn node_has_files_message(node: &str, facts: Facts) -> String {
     format!(
         "node {node} has files of this volume; {}",

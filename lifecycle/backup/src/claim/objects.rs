@@ -1,9 +1,9 @@
-//! Finds the volume into which a claim's files are restored, and creates the deleted API objects
+//! Finds the volume that receives a claim's restored files. Also creates the deleted API objects
 //! again.
 //!
-//! A new volume is created before its claim. From the start, it has an annotation which says that
-//! files are being transferred, and which keeps pods from starting. If the provisioner created the
-//! volume instead, the claim's waiting pods would start before the files are there.
+//! A new volume is created before its claim. From the start, an annotation on the volume says that
+//! files are being transferred. This annotation keeps pods from starting. If the provisioner
+//! created the volume instead, the claim's waiting pods would start before the files are there.
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
@@ -25,7 +25,8 @@ use crate::catalog::{Catalog, namespaced_claim_name, volume_name_of_claim};
 use crate::volumes::replacement::Facts;
 use crate::volumes::{reclaim_policy, relocate, update, was_kept_after_claim_deletion};
 
-/// The error message for a claim whose volume Skiff does not store on a node, such as a CSI volume.
+/// The error message if Skiff does not store the claim's volume on a node. A CSI volume is an
+/// example.
 const UNSUPPORTED_VOLUME_ERROR: &str = "Skiff does not keep the claim's present volume on a node, so it cannot restore files into \
      that volume. If you delete the claim, this command creates it again from the backup. \
      Deleting a claim can erase its files, so save them first";
@@ -38,8 +39,9 @@ pub(super) struct ClaimObjects {
     pub(super) volume: PersistentVolume,
     /// Whether the volume already existed in the cluster when the restore began.
     pub(super) existed: bool,
-    /// The name of a volume whose files Skiff kept ("rescued") when an earlier claim of the same
-    /// name was deleted. It is set only if the current claim has a different volume.
+    /// When an earlier claim of the same name was deleted, Skiff may have kept ("rescued") its
+    /// files. This is the name of the volume with those files. It is set only if the current claim
+    /// has a different volume.
     rescued: Option<String>,
 }
 
@@ -159,9 +161,10 @@ impl ClaimObjects {
         Ok(())
     }
 
-    /// Warns or fails if Skiff has kept the files of a deleted claim of the same name, which are
-    /// newer than the backup. A user can easily overlook these files. For example, a StatefulSet
-    /// creates a new, empty claim as soon as the old claim is deleted.
+    /// Skiff may have kept the files of a deleted claim of the same name. This function warns or
+    /// fails if such files exist, because they are newer than the backup. A user can easily
+    /// overlook these files. For example, a StatefulSet creates a new, empty claim as soon as the
+    /// old claim is deleted.
     pub(super) fn check_no_newer_files(
         &self,
         facts: Facts,
@@ -195,8 +198,8 @@ impl ClaimObjects {
         )
     }
 
-    /// Whether the volume and its claim are usable as they are. This means that both exist, and
-    /// that no unfinished move, import or restore keeps pods from using the volume.
+    /// Whether the volume and its claim are usable as they are. Both must exist, and no unfinished
+    /// move, import or restore may keep pods from using the volume.
     pub(super) fn are_volume_and_claim_usable(&self) -> bool {
         self.existed
             && blocked(&self.volume).is_none()
@@ -345,7 +348,7 @@ fn claim_for_recreation(saved: &PersistentVolumeClaim) -> PersistentVolumeClaim 
     }
 }
 
-/// Returns the metadata with which a saved object is created again.
+/// Returns the metadata for creating a saved object again.
 ///
 /// The annotations of bindings and transfers are removed, because they describe a temporary state.
 /// The owner references are removed too, because the garbage collector would delete an object whose

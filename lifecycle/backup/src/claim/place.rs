@@ -1,4 +1,4 @@
-//! Chooses the node on which a volume is restored, and checks that this choice loses no files.
+//! Chooses the node for restoring a volume, and checks that this choice loses no files.
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -15,7 +15,7 @@ use crate::Messages;
 use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{self, Agent, home_among, node_named, pods_of, relocate, update};
 
-/// The node on which a volume is restored, and what the restore will do with the volume's files.
+/// The target node of a volume's restore, and what the restore will do with the volume's files.
 pub(super) struct VolumePlacement {
     pub(super) node: Node,
     /// The nodes that are ready.
@@ -110,9 +110,9 @@ impl VolumePlacement {
             Err(_) if overwrite => false,
             Err(error) => return Err(error),
         };
-        // Decide whether the backup may replace the volume's files. Treat the volume as having
-        // files if either the target node or its current node has any, because a restore onto
-        // another node deletes the files on the current node.
+        // Decide whether the backup may replace the volume's files. The volume counts as having
+        // files if the target node or the volume's current node has any. The reason is that a
+        // restore onto another node deletes the files on the current node.
         let plan =
             plan_replacement(Facts { volume_has_files: !is_empty || home_has_files, ..facts });
         let keeps_files = plan == Plan::Keep && !is_empty && (stays_on_home || !objects.existed);
@@ -182,8 +182,8 @@ impl VolumePlacement {
         Ok(())
     }
 
-    /// After a restore has moved a volume to another node, deletes the volume's directory on its
-    /// previous node. That directory is either empty, or the user has asked to overwrite its files.
+    /// Deletes the volume's directory on its previous node, after a restore has moved the volume.
+    /// Either that directory is empty, or the user has asked to overwrite its files.
     pub(super) async fn remove_copy_on_former_node(
         &self,
         client: &Client,

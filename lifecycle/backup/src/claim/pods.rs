@@ -44,9 +44,9 @@ pub(super) async fn find_pods_blocking_restore(
             "pod {name} uses the volume, and no controller would create that pod again; delete \
              it with `skiffctl delete pod {name} -n {namespace}`, and repeat this command"
         );
-        // Replace the pod, with one exception: the pod has not started, it is on the target node,
-        // and the volume's directory is missing there. Such a pod simply starts when the volume is
-        // restored.
+        // Replace the pod, unless it can simply start when the volume is restored. That requires
+        // three things: the pod has not started, it is on the target node, and the volume's
+        // directory is missing there.
         if has_started || !is_lost || node != place.node.name_any() {
             blocking.push((pod, is_alive));
         }

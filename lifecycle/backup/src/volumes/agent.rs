@@ -126,8 +126,8 @@ impl Agent {
             _ => return Err(self.connection_lost_error()),
         }
         // The agent's final status report has been removed from the data. The bytes before it are
-        // either the end of the tar file, which ends with zeros, or a list of files that changed
-        // during the export, which ends with spaces.
+        // either the end of the tar file, or a list of files that changed during the export. The
+        // tar file ends with zeros, and the list ends with spaces.
         if last.ends_with(b" ") {
             let changes = String::from_utf8_lossy(last.trim_ascii_end()).into_owned();
             return Ok(Exported { bytes: written, changes: Some(changes) });

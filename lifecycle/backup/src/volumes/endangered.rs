@@ -114,9 +114,9 @@ impl Endangered {
         )
     }
 
-    /// Keeps the files of these volumes from being erased, by setting their reclaim policy to
-    /// `Retain`. Always returns an error, with which the command must exit. The error tells the
-    /// user how to continue, or why the policy could not be set.
+    /// Protects the files of these volumes by setting their reclaim policy to `Retain`. Always
+    /// returns an error, and the command must exit with it. The error tells the user how to
+    /// continue, or why the policy could not be set.
     pub async fn rescue(&self, client: &Client) -> anyhow::Error {
         let retain = |volume: &mut PersistentVolume| {
             let spec = volume.spec.get_or_insert_default();
@@ -167,8 +167,7 @@ async fn is_namespace_deleted(client: &Client, namespace: &str) -> anyhow::Resul
     Ok(found.is_some_and(|found| found.metadata.deletion_timestamp.is_some()))
 }
 
-/// Returns the StatefulSets that own one of `pods` and that delete their claims when they are
-/// scaled down.
+/// Returns the StatefulSets that own one of `pods` and delete their claims on a scale-down.
 async fn stateful_sets_that_delete_claims(
     client: &Client,
     namespace: &str,

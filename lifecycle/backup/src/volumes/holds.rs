@@ -19,8 +19,8 @@ const REMOVED_PODS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits until no leftover container can write to the volume. After a cluster restore, pods that
 /// are newer than the backup no longer exist in the API, but their containers may still be running.
 ///
-/// This does not wait for the node that stores the volume if that node does not respond, because
-/// the volume may have to be moved away from that node.
+/// If the volume's own node does not respond, this function does not wait for it. The volume may
+/// have to be moved away from that node.
 pub async fn wait_for_removed_pods(
     client: &Client,
     volume: &PersistentVolume,

@@ -42,8 +42,8 @@ pub async fn names(client: &Client, node: &Node) -> Option<Vec<String>> {
     serde_json::from_str(&get_text_with_timeout(client, path).await?).ok()
 }
 
-/// Asks each ready node whether it has files of the volume, except for the node on which the
-/// PersistentVolume says that it is stored. Returns each node's name with its response.
+/// Asks each ready node whether it has files of the volume. Skips the node that stores the volume
+/// according to the PersistentVolume. Returns each node's name with its response.
 pub(crate) async fn query_other_nodes_for_files(
     client: &Client,
     volume: &PersistentVolume,

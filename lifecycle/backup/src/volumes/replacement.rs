@@ -4,8 +4,8 @@
 //! `skiff restore --volume` and `skiffctl volume import`. A wrong decision destroys a user's files,
 //! so all three collect the same [`Facts`] and ask [`plan_replacement`].
 //!
-//! The volume's node makes the final decision. While it holds a lock, it checks again that it
-//! replaces no files unless the user has requested that.
+//! The volume's node makes the final decision. It takes a lock and checks again, so that it
+//! replaces files only at the user's request.
 
 use std::io::Read;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::Messages;
 /// command in this time.
 const TIME_TO_CANCEL: Duration = Duration::from_secs(10);
 
-/// The state of a volume and of an archive, from which a command decides whether the archive may
+/// The state of a volume and of an archive. A command uses it to decide whether the archive may
 /// replace the volume's files. The command collects this state before it stops a pod or changes a
 /// file.
 #[derive(Debug, Clone, Copy)]
@@ -66,10 +66,9 @@ pub fn plan_replacement(facts: Facts) -> Plan {
 }
 
 impl Facts {
-    /// Returns advice for the user after an archive was not written because the volume already has
-    /// files. The advice suggests `overwrite`, which is the flag or the command that replaces these
-    /// files. For an empty archive, `overwrite` is not suggested, because it would only erase
-    /// files.
+    /// Returns advice for the user when an archive was not written because the volume already has
+    /// files. The advice suggests `overwrite`, the flag or command that replaces these files. For
+    /// an empty archive, `overwrite` is not suggested, because it would only erase files.
     pub fn advice_about_kept_files(&self, overwrite: &str) -> String {
         if self.archive_has_files {
             format!("{overwrite} deletes these files and replaces them with those of the archive")

@@ -1,4 +1,4 @@
-//! Chooses the node to which volumes are moved or restored.
+//! Chooses the target node for moving or restoring volumes.
 //!
 //! The choice depends on the StorageClasses of the volumes, and on the free disk space of the
 //! nodes.
@@ -17,9 +17,9 @@ use skiff_files::progress::size;
 
 use super::nodes::{accepts_volumes_and_pods, get_text_with_timeout};
 
-/// Returns the nodes that accept `pods` and that all StorageClasses in `classes` allow. The node
-/// with the most free disk space comes first. An older agent does not report its free space, so the
-/// size of its whole disk is used instead.
+/// Returns the nodes that accept `pods` and are allowed by all StorageClasses in `classes`. The
+/// node with the most free disk space comes first. An older agent does not report its free space,
+/// so the size of its whole disk is used instead.
 pub async fn targets<'a>(
     client: &Client,
     nodes: &'a [Node],

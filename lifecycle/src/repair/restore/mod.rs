@@ -45,8 +45,8 @@ pub struct Restore {
 
 impl Restore {
     /// Verifies the data to restore, and finds the keys that decrypt it. `file` is a backup file,
-    /// or a directory in which an earlier repair has kept an old store (see [`former`]). This
-    /// changes nothing on disk.
+    /// or a directory with an old store from an earlier repair (see [`former`]). This changes
+    /// nothing on disk.
     pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
         let aside = data_dir.join(file);
         let file = if !file.exists() && file.starts_with("former") { &aside } else { file };
@@ -182,13 +182,13 @@ impl Restore {
                 .unwrap_or(survey);
         }
         // If the local master is running but does not respond, its member id is unknown. Do not
-        // query the other masters in that case, because a response from the local master could be
-        // mistaken for a response from another master.
+        // query the other masters in that case. A response from the local master could be mistaken
+        // for one from another master.
         if is_running && survey.own_response.is_none() && disk::has_cluster(data_dir) {
             return survey;
         }
-        // This master may have joined another cluster, and now restore the old store that was kept
-        // from before that join. It then leaves its current cluster. That cluster continues to run
+        // This master may have joined another cluster, and may now be restoring its old store from
+        // before that join. It then leaves its current cluster. That cluster continues to run
         // without it, so the masters of that cluster must not block the restore.
         let returns_to_former_cluster = changes_cluster && self.source.scratch.is_some();
         survey.own_record.cluster =
@@ -210,9 +210,9 @@ impl Restore {
         self.source.cluster.iter().flat_map(|cluster| &cluster.masters).map(ToString::to_string)
     }
 
-    /// Saves the backup's recovery key as this master's recovery key. If the master has a different
-    /// key by now and `replaces` is false, the master keeps its key, and this returns a note for
-    /// the user.
+    /// Saves the backup's recovery key as this master's recovery key. The master may have a
+    /// different key by now. If `replaces` is false, the master then keeps its key, and the
+    /// function returns a note for the user.
     fn restore_recovery_key(
         &self,
         data_dir: &Path,
@@ -277,8 +277,8 @@ impl Restore {
         }
         let last = skiff_agent::name::last(data_dir).context("cannot read the node's name")?;
         let Some(last) = last else { return Ok(None) };
-        // `skiff down` has removed this machine's node. Reuse the name that the node had only if
-        // something still refers to it: volumes on this machine, or a Node object in the backup.
+        // `skiff down` has removed this machine's node. Reuse the node's name only if something
+        // still refers to it: volumes on this machine, or a Node object in the backup.
         let has_volumes = !skiff_agent::volume::claims::on_disk(data_dir).is_empty();
         let is_needed = has_volumes || self.source.has_node(&last)?;
         Ok(is_needed.then_some(last))

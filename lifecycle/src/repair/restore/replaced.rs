@@ -30,12 +30,12 @@ pub(super) struct ReplacedState {
 }
 
 impl ReplacedState {
-    /// Finds the newest readable store of the backup's cluster, among the old stores that repairs
-    /// have kept in the directory `former`.
+    /// Finds the newest readable store of the backup's cluster. It searches the old stores that
+    /// repairs have kept in the directory `former`.
     ///
-    /// `aside` is the directory to which this restore has just moved the master's store.
-    /// `condition` says whether that store was intact, outdated or damaged, for example. This
-    /// function never fails, because a broken store is the usual reason for a restore.
+    /// This restore has just moved the master's store to the directory `aside`. `condition`
+    /// describes that store, for example as intact, outdated or damaged. This function never fails,
+    /// because a broken store is the usual reason for a restore.
     pub(super) async fn find_newest_old_store(
         data_dir: &Path,
         source: &RestoreSource,

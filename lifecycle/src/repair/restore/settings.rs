@@ -1,4 +1,4 @@
-//! Adapts the master's settings that are saved in a backup to the machine that restores the backup.
+//! Adapts the master's settings from a backup to the machine that restores the backup.
 
 use std::path::Path;
 
@@ -9,12 +9,12 @@ use crate::disk;
 /// store.
 pub const ETCD_FLAGS: [&str; 4] = ["store", "etcd-cafile", "etcd-certfile", "etcd-keyfile"];
 
-/// The file in the data directory to which a restore writes the audit policy from the backup.
+/// A restore writes the backup's audit policy to this file in the data directory.
 const AUDIT_POLICY: &str = "audit-policy.yaml.restored";
 
 impl Restore {
-    /// Returns the subcommand with which the backed-up master was started: `server` or `up`. The
-    /// result is `up` if the subcommand is unknown.
+    /// Returns the subcommand that started the backed-up master: `server` or `up`. The result is
+    /// `up` if the subcommand is unknown.
     pub fn command(&self) -> &'static str {
         if self.source.settings.as_ref().is_some_and(|settings| settings.command == "server") {
             "server"
@@ -34,9 +34,9 @@ impl Restore {
             let name = variable.trim_start_matches("SKIFF_").to_lowercase().replace('_', "-");
             let mut value = value.clone();
             match (name.as_str(), &settings.audit_policy) {
-                // Do not take over the backup's etcd flags or its `--node-name`. A restore creates
-                // a built-in store, and the node's name is saved in the data directory, where it
-                // remains even after `skiff down`.
+                // Do not take over the backup's etcd flags, because a restore creates a built-in
+                // store. Do not take over its `--node-name` either. The node's name is saved in the
+                // data directory, and remains there even after `skiff down`.
                 (name, _) if name == "node-name" || ETCD_FLAGS.contains(&name) => continue,
                 ("audit-policy-file", Some(policy)) if !Path::new(&value).exists() => {
                     disk::write_atomically(&data_dir.join(AUDIT_POLICY), policy.as_bytes())?;

@@ -43,14 +43,14 @@ pub(super) struct RestoreSource {
     pub(super) settings: Option<recovery::Settings>,
     pub(super) cluster_id: Option<String>,
     pub(super) cluster: Option<ClusterSettings>,
-    /// If the user restores an old store that a repair has kept, this temporary directory contains
-    /// a backup that was made from that store. `None` if the user has given a backup file.
+    /// A temporary directory with a backup of an old store. It is used when the user restores a
+    /// store that a repair has kept. `None` if the user has given a backup file.
     pub(super) scratch: Option<TempDir>,
 }
 
 impl RestoreSource {
-    /// Opens and verifies `file`. It is either a backup file, or a directory in which an earlier
-    /// repair has kept an old store (see [`former`]).
+    /// Opens and verifies `file`. It is either a backup file, or a directory with an old store from
+    /// an earlier repair (see [`former`]).
     pub(super) async fn open(
         file: &Path,
         source: KeySource<'_>,
@@ -129,8 +129,8 @@ impl RestoreSource {
     }
 }
 
-/// Merges the keys that were given for the restore with the keys in the data directory, if both
-/// belong to the same cluster.
+/// Merges the keys given for the restore with the keys in the data directory. The keys are merged
+/// only if both sets belong to the same cluster.
 ///
 /// The newer set of keys is preferred, so that a restore does not undo a key rotation. The older
 /// set supplies files that are missing or truncated. The result can decrypt everything that either
