@@ -36,8 +36,8 @@ const LOOPBACK_INDEX: u32 = 1;
 /// sysctls that the pod itself sets.
 const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
     // A packet without a conntrack entry is not redirected, so it would leave the pod unencrypted.
-    // By default, a packet has no entry if it is outside the expected TCP window, or if one side
-    // closed the connection over a minute ago. The next two settings prevent both cases.
+    // By default, a packet has no entry in two cases: it is outside the expected TCP window, or one
+    // side closed the connection over a minute ago. The next two settings prevent both cases.
     ("be_liberal", "1"),
     ("timeout_close_wait", "432000"),
     // While a connection is closing, its conntrack entry must outlast the longest pause between two
@@ -56,8 +56,8 @@ const CONNTRACK_SYSCTLS: [(&str, &str); 6] = [
 pub(crate) enum TableState {
     Absent,
     Capturing,
-    /// The table no longer redirects new connections to the mesh proxy. It remains only so that the
-    /// connections which were redirected earlier keep working.
+    /// The table no longer redirects new connections to the mesh proxy. It remains only to keep the
+    /// already redirected connections working.
     Draining,
 }
 
@@ -73,8 +73,8 @@ pub(crate) async fn observe_table_state() -> io::Result<TableState> {
 }
 
 /// Prepares a pod's network namespace before the mesh's nftables table is first loaded there. Sets
-/// the conntrack sysctls. Also makes sure that the mesh proxy's connections do not clash with the
-/// ports of connections that the pod had before.
+/// the conntrack sysctls. Also keeps the mesh proxy's connections from clashing with the ports of
+/// the pod's earlier connections.
 pub(crate) async fn prepare_pod_network_namespace(pod_addresses: Vec<IpAddr>) -> io::Result<()> {
     if !fs::exists("/proc/sys/net/netfilter/nf_conntrack_max")? {
         // The conntrack sysctls exist only after an nftables rule has loaded the kernel module.

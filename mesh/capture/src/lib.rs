@@ -1,8 +1,9 @@
 //! Captures the TCP connections of mesh members, which means redirecting them to the mesh proxy.
 //!
-//! In each member's network namespace, this crate owns the nftables table `inet skiff-mesh`, the
-//! routing rule and routing table 117, and three listeners for each IP family. It owns nothing in
-//! the node's network namespace, so everything is removed together with the pod's sandbox.
+//! In each member's network namespace, this crate owns three things. They are the nftables table
+//! `inet skiff-mesh`, the routing rule and routing table 117, and three listeners for each IP
+//! family. The crate owns nothing in the node's network namespace, so everything is removed
+//! together with the pod's sandbox.
 //!
 //! Read the modules in this order:
 //!

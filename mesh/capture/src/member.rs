@@ -27,7 +27,8 @@ use crate::kernel::{self, TableState};
 use crate::rules::{ProxyRedirectSettings, TABLE};
 use crate::{Guarded, Hub, Namespace, Pod, PodInfo, Sockets};
 
-/// The time that all clients get to learn that the pod is no longer a mesh member.
+/// When a pod leaves the mesh, all clients get this much time to learn that it is no longer a
+/// member.
 const LEAVE_NOTICE_PERIOD: Duration = Duration::from_secs(3);
 /// When a pod leaves the mesh, its connections stop being redirected to the mesh proxy. The pod's
 /// listening sockets stay open for this long afterwards, so that the proxy can accept the last
@@ -284,8 +285,9 @@ impl Member {
         Ok(())
     }
 
-    /// Returns the pod's listening sockets that the agent has already shared with the mesh proxies.
-    /// Returns `None` if there are none, or if they belong to an earlier sandbox of the pod.
+    /// Returns the pod's listening sockets, if the agent has already shared them with the mesh
+    /// proxies. Returns `None` if there are none, or if they belong to an earlier sandbox of the
+    /// pod.
     fn sockets_shared_with_proxies(&self, info: &PodInfo) -> Option<Arc<Sockets>> {
         let sockets = self.hub.state_tx.borrow().pods.get(&info.uid)?.sockets.clone();
         sockets.namespace.is_same_as(&self.namespace).then_some(sockets)

@@ -39,14 +39,14 @@ pub struct Report {
     /// the cluster's pod address ranges to them.
     pub scope: Scope,
     /// The pods that the proxy serves. The key is the pod's [`crate::Sockets::id`]. The value lists
-    /// the pod's ports on which access rules limit who may connect.
+    /// the pod's ports that access rules restrict.
     pub served: BTreeMap<u64, Guarded>,
     /// For the pods that the proxy cannot serve, the reason why. The key is [`crate::Sockets::id`].
     pub failures: BTreeMap<u64, String>,
 }
 
-/// Decides by destination what happens when a pod in the mesh opens a connection: it is redirected
-/// to the mesh proxy, left alone, or refused.
+/// Decides what happens when a pod in the mesh opens a connection. Depending on its destination,
+/// the connection is redirected to the mesh proxy, left alone, or refused.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scope {
@@ -71,8 +71,8 @@ pub struct Guarded {
     /// Whether the mesh's access rules limit who may connect to the pod's ports. The value applies
     /// to every port that `except` does not list.
     pub by_default: bool,
-    /// The ports for which the opposite of `by_default` is true. If access rules restrict all other
-    /// ports, these ports are unrestricted, and the other way round.
+    /// The exceptions to `by_default`. If access rules restrict all other ports, these ports are
+    /// unrestricted, and the other way round.
     pub except: BTreeSet<u16>,
 }
 

@@ -31,9 +31,9 @@ impl Namespace {
         Ok(Self(Arc::new(File::open(path)?)))
     }
 
-    /// Creates a socket with which the mesh proxy connects to `to` on behalf of the pod. The socket
-    /// has a packet mark, so that the pod's nftables rules do not redirect its connection back to
-    /// the proxy.
+    /// Creates a socket that the mesh proxy uses to connect to `to` on behalf of the pod. The
+    /// socket has a packet mark, so that the pod's nftables rules do not redirect its connection
+    /// back to the proxy.
     ///
     /// If `is_mutual` is true, the socket gets a special IP time to live, which tells the
     /// destination to expect a TLS ClientHello.
@@ -48,7 +48,7 @@ impl Namespace {
         Ok(TcpSocket::from_std_stream(socket.into()))
     }
 
-    /// Creates a socket with which the mesh proxy connects to the pod's application. The
+    /// Creates a socket that the mesh proxy uses to connect to the pod's application. The
     /// application sees `client` as the source address.
     pub fn inbound(&self, client: IpAddr) -> io::Result<TcpSocket> {
         let from = SocketAddr::new(client.to_canonical(), 0);

@@ -10,9 +10,9 @@ use skiff_hostnet::flows;
 use skiff_ip::Family;
 
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
-/// The maximum number of ports in the sysctl `ip_local_reserved_ports`, which the kernel never
-/// picks as source ports. The sysctl's text must fit into one memory page. For comparison, there
-/// are about 28,000 ephemeral ports.
+/// The maximum number of ports in the sysctl `ip_local_reserved_ports`. The kernel never picks
+/// these ports as source ports. The sysctl's text must fit into one memory page. For comparison,
+/// there are about 28,000 ephemeral ports.
 const MAX_RESERVED_PORTS: usize = 512;
 /// The prefix of the names of the abstract Unix sockets that [`crate::Namespace::hold`] creates.
 pub(crate) const HOLD_SOCKET_PREFIX: &str = "skiff-mesh-hold-";
@@ -76,8 +76,8 @@ pub(crate) fn has_unsent_bytes() -> io::Result<bool> {
 /// Whether the pod's data is still waiting to be sent to a slow receiver. The data may be in the
 /// mesh proxy's memory or in a socket.
 ///
-/// A socket does not count if it has retransmitted its data four times (about 3 s) without a
-/// response, because the receiver probably no longer exists.
+/// A socket does not count if it has retransmitted its data four times without a response. That
+/// takes about 3 s, and the receiver probably no longer exists.
 pub(crate) fn has_slow_peer() -> io::Result<bool> {
     let is_waiting_for_peer = |line: &str| {
         let hex_field = |index| {
@@ -93,8 +93,8 @@ pub(crate) fn has_slow_peer() -> io::Result<bool> {
     Ok(proxy_has_bytes || read_tcp_socket_table()?.lines().any(is_waiting_for_peer))
 }
 
-/// Whether the pod has a TCP connection whose other side may not know yet that it has ended. That
-/// is the case for a socket in any state other than `FIN_WAIT2`, `TIME_WAIT` or `LISTEN`.
+/// Whether the pod has a TCP connection that may still look open to the other side. This applies to
+/// a socket in any state other than `FIN_WAIT2`, `TIME_WAIT` or `LISTEN`.
 pub(crate) fn has_open_connections() -> io::Result<bool> {
     let is_open = |state| matches!(state, "01" | "02" | "03" | "04" | "08" | "09" | "0B");
     Ok(read_tcp_socket_table()?

@@ -1,4 +1,5 @@
-//! The mesh proxy's view of the cluster, with which it chooses between mutual TLS and plaintext.
+//! The mesh proxy's view of the cluster. The proxy uses it to choose between mutual TLS and
+//! plaintext.
 //!
 //! The view includes all Services, so the proxy's memory use and the duration of an update grow
 //! with the number of Services.
@@ -55,9 +56,9 @@ impl Cluster {
         self.table_rx.borrow().clone().ok_or(PodNotServedError::PoliciesNotLoaded)
     }
 
-    /// Returns two inputs for the agent's nftables rules: the destinations whose connections must
-    /// be redirected to the mesh proxy, and all addresses and ports of Services. Returns `None`
-    /// until the routing table and the Service address ranges have been loaded.
+    /// Returns two inputs for the agent's nftables rules. The first has the destinations that must
+    /// be redirected to the mesh proxy. The second has all addresses and ports of Services. Returns
+    /// `None` until the routing table and the Service address ranges have been loaded.
     pub(crate) fn destinations_to_redirect(&self) -> Option<(Scope, BTreeSet<SocketAddr>)> {
         let table = self.routing_table().ok()?;
         let ranges = self.ranges_rx.borrow().clone()?;

@@ -30,8 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct Members {
     cluster: Arc<Cluster>,
     proxy: Arc<Proxy>,
-    /// The mesh's pods on this node whose connections this proxy accepts or is about to accept, by
-    /// `Sockets::id`.
+    /// The mesh pods on this node, by `Sockets::id`. This proxy accepts their connections, or is
+    /// about to accept them.
     members: BTreeMap<u64, LocalMeshMember>,
     /// The pods on this node that are in the mesh or still have open connections through this
     /// proxy, by UID. A connection can stay open after its pod has left the mesh. If the pod joins
@@ -114,8 +114,8 @@ impl Members {
     }
 
     /// Starts to accept and forward the connections of each pod whose certificate has been issued.
-    /// Returns a report for the agent. It lists the pods for which this works, and the reasons why
-    /// it fails for other pods.
+    /// Returns a report for the agent. It lists the served pods, and says why the other pods cannot
+    /// be served.
     pub(crate) fn ensure_pods_served(&mut self) -> Report {
         let mut report = Report::default();
         let Ok(table) = self.cluster.routing_table() else { return report };
@@ -135,8 +135,9 @@ impl Members {
         report
     }
 
-    /// Waits until the proxy should try again to accept connections for pods for which it does not
-    /// yet do so. That is when a missing certificate arrives, or when the retry delay has passed.
+    /// Waits until the proxy should try again to serve the pods whose connections it does not
+    /// accept yet. The wait ends when a missing certificate arrives, or when the retry delay has
+    /// passed.
     pub(crate) async fn wait_for_retry(&self) {
         let waiting = self.members.values().filter(|member| !member.is_issued);
         let mut issued =

@@ -20,8 +20,8 @@ use tokio::net::TcpSocket;
 use crate::cluster::Cluster;
 use crate::pod::LocalPod;
 
-/// The maximum number of server ServiceAccounts for which a pod caches TLS settings. When the cache
-/// is full, a new entry replaces the oldest entry.
+/// A pod caches TLS settings for at most this many server ServiceAccounts. When the cache is full,
+/// a new entry replaces the oldest entry.
 const MAX_CACHED_TLS_SETTINGS: usize = 8;
 
 /// The client's side of the mesh proxy for one pod. It handles the connections from the pod's
@@ -48,7 +48,7 @@ impl Hop for OutboundConnectionHandler {
     /// Returns the destination of a connection.
     ///
     /// This method is also called again for open connections, and an error would close them. So an
-    /// unknown address is not an error here, which lets open connections survive the deletion of
+    /// unknown address is not an error here. Open connections can then survive the deletion of
     /// their Service. A new connection to such an address fails later, when the proxy connects to
     /// it.
     fn destination(&self, peer: &Peer) -> Result<Arc<Destination>, String> {

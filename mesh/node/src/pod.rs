@@ -65,8 +65,8 @@ impl LocalPod {
     /// Returns the pod's description, or an error if the pod has terminated.
     ///
     /// The error makes the proxy close the pod's connections. They must close while the pod still
-    /// has a network, and they would otherwise keep the pod's network namespace and private key in
-    /// memory.
+    /// has a network. Open connections would also keep the pod's network namespace and private key
+    /// in memory.
     pub(crate) fn running_workload(&self) -> Result<Arc<Workload>, PodNotServedError> {
         let state = self.0.read();
         if state.has_ended { Err(PodNotServedError::PodEnded) } else { Ok(state.workload.clone()) }
@@ -79,9 +79,8 @@ impl LocalPod {
         if pod.is_member { table.guards(&pod, port) } else { Vec::new() }
     }
 
-    /// Returns the pod's ports on which access rules limit who may connect. The agent resets
-    /// connections to these ports that were opened before the pod joined the mesh, because those
-    /// connections bypass the rules.
+    /// Returns the pod's ports that access rules restrict. Connections from before the pod joined
+    /// the mesh bypass these rules. So the agent resets such connections to these ports.
     pub(crate) fn ports_with_access_rules(&self, table: &Table) -> Guarded {
         let restricts = |port| Guards(&self.policies_for_port(table, port)).restricts();
         // Find out whether access rules apply to the ports that no policy mentions. Use port 0 as
@@ -93,8 +92,8 @@ impl LocalPod {
     }
 }
 
-/// Converts the agent's description of a pod into a `Workload`, with the fields by which routes and
-/// policies select the pod.
+/// Converts the agent's description of a pod into a `Workload`. The result has the fields that
+/// routes and policies use to select the pod.
 fn workload_from_info(info: &PodInfo) -> Workload {
     let PodInfo { uid, namespace, name, account, labels, mut ports, addresses, .. } = info.clone();
     ports.retain(|(name, _)| !name.is_empty());

@@ -70,8 +70,8 @@ pub async fn run(client: Client, config: Config, stop: BoxFuture<'static, ()>) -
     let serve_and_drain = async {
         tokio::select! {
             () = reconcile_until(&cluster, &mut members, &proxy, &config, retired.boxed()) => {}
-            // This future never completes. It is dropped when this proxy shuts down, which frees
-            // the metrics port and the admin port for the proxy that replaces it during a rollout.
+            // This future never completes. It is dropped when this proxy shuts down. That frees the
+            // metrics port and the admin port for the next proxy during a rollout.
             () = telemetry_server => {}
         }
         info!("waiting for open connections to finish before stopping");
@@ -165,8 +165,8 @@ async fn reconcile_until(
     let mut table_rx = cluster.table_rx.clone();
     let mut ranges_rx = cluster.ranges_rx.clone();
     loop {
-        // Update the list of this node's mesh pods even before the watches have listed everything,
-        // so that the pods' certificates are requested early.
+        // Update the list of this node's mesh pods even before the watches have listed everything.
+        // The pods' certificates are then requested early.
         let (pods, ended) = {
             // Check which pods have terminated while `pods_rx` is still borrowed, which keeps the
             // list of pods from changing. Otherwise a pod could be removed in between, and
@@ -203,8 +203,8 @@ async fn trim_heap_when_idle() {
     std::future::pending().await
 }
 
-/// Tells this proxy the admin addresses of all mesh proxies, with which it shares the counters of
-/// rate limits.
+/// Tells this proxy the admin addresses of all mesh proxies. The proxies share the counters of rate
+/// limits.
 fn set_rate_limit_peers(proxy: &Proxy, mesh_proxies: &[Process], node: &str) {
     let admin_address = |process: &Process| SocketAddr::new(process.addresses[0], mesh::ADMIN_PORT);
     if let Some(local_proxy) = mesh_proxies.iter().find(|process| process.node == node) {

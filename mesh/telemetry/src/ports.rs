@@ -60,8 +60,8 @@ enum Caller {
     MeshProxy,
 }
 
-/// A rendered page of Prometheus metrics. A page can take megabytes, so each page holds a semaphore
-/// permit that limits how many pages exist at the same time.
+/// A rendered page of Prometheus metrics. A page can take megabytes. So each page holds a semaphore
+/// permit, which limits the number of pages that exist at the same time.
 struct MetricsPage {
     text: String,
     _permit: SemaphorePermit<'static>,
@@ -141,8 +141,8 @@ impl PortServer {
     }
 
     /// On the metrics port, serves the whole connection and returns `None`. On the admin port,
-    /// performs the TLS handshake, and returns the stream and the caller if the caller is a master
-    /// or a mesh proxy.
+    /// performs the TLS handshake. If the caller is a master or a mesh proxy, it then returns the
+    /// stream and the caller.
     async fn serve_or_authenticate(self, stream: TcpStream) -> Option<(Box<dyn Stream>, Caller)> {
         stream.set_nodelay(true).ok()?;
         let Some(tls) = self.tls.clone() else {

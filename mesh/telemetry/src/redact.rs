@@ -1,5 +1,5 @@
-//! Removes credentials from the descriptions of HTTP requests, before these appear in distributed
-//! traces or in the live view of a pod's traffic.
+//! Removes credentials from the descriptions of HTTP requests. This happens before a description
+//! appears in a distributed trace or in the live view of a pod's traffic.
 //!
 //! Any header or query parameter may contain a secret, so each value is hidden unless it is known
 //! to be harmless.
@@ -45,8 +45,8 @@ pub(crate) fn header_lines(headers: &HeaderMap) -> Vec<String> {
 /// Hides possible secrets in the text of an error.
 ///
 /// A parser's error can quote the request, so everything from the first quotation mark on is
-/// hidden. A URL, such as the URL of a key server, can contain credentials, so its user name,
-/// password and query values are hidden too.
+/// hidden. A URL, such as that of a key server, can contain credentials. So its user name, password
+/// and query values are hidden too.
 pub(crate) fn error_text(text: &str) -> String {
     let first_quote = ["\"", "`", " '"].into_iter().filter_map(|mark| text.find(mark)).min();
     let before_quote = &text[..first_quote.unwrap_or(text.len())];

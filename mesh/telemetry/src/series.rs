@@ -1,7 +1,7 @@
 //! Counts the mesh's traffic. Each combination of labels has its own *series* of counters.
 //!
-//! A series has totals for Prometheus, and counts for the last minute from which rates are
-//! computed. The last minute is divided into time slots.
+//! A series has totals for Prometheus. It also has counts for the last minute, which are used to
+//! compute rates. The last minute is divided into time slots.
 //!
 //! This module needs no timer. New traffic starts a new time slot when necessary. Series that have
 //! been idle for a long time are removed when the counters are read, or when a series is added.
@@ -21,11 +21,11 @@ use crate::sighting::{SeriesKey, TrafficOutcome};
 /// The upper bounds of the buckets of the latency histogram, in seconds.
 pub(crate) const LATENCY_BUCKET_BOUNDS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
-/// The maximum number of metric time series, that is, of label combinations that have their own
+/// The maximum number of metric time series. A series is a combination of labels with its own
 /// traffic counters. One namespace may use at most half of this number.
 pub(crate) const MAX_SERIES: usize = 4000;
-/// The maximum number of different HTTP and gRPC status codes that are counted separately for one
-/// combination of metric labels. Responses with further codes are counted under status 0.
+/// One combination of metric labels has separate counts for at most this many HTTP and gRPC status
+/// codes. Responses with further codes are counted under status 0.
 const MAX_STATUSES: usize = 24;
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
 const SLOT_DURATION: Duration = Duration::from_secs(5);
@@ -100,9 +100,9 @@ impl SeriesTable {
         entry.bytes.clone()
     }
 
-    /// Returns the traffic statistics for each pair of client and server of which at least one is
-    /// in `namespace`. The statistics include the counts for the most recent period of length
-    /// `window`.
+    /// Returns the traffic statistics for each pair of client and server, if at least one of the
+    /// two is in `namespace`. The statistics include the counts for the most recent period of
+    /// length `window`.
     pub(crate) fn recent_traffic_statistics(
         &self,
         namespace: &str,
@@ -215,10 +215,10 @@ impl TrafficMetricSeries {
                 recent.add(counts);
                 covered_seconds = age.as_secs_f64();
             } else if age < window + SLOT_DURATION && covered_seconds > 0.0 {
-                // Requests are counted in five-second intervals, and this interval lies only partly
-                // inside the requested period. So count a matching share of its requests. The rates
-                // of all metrics then cover the same period and can be added up, although their
-                // intervals begin at different times.
+                // Requests are counted in five-second intervals. This interval lies only partly
+                // inside the requested period, so count a matching share of its requests. The
+                // intervals of different metrics begin at different times. With this correction,
+                // all their rates cover the same period and can be added up.
                 let share = (window + SLOT_DURATION - age).div_duration_f64(SLOT_DURATION);
                 earlier_requests = share * counts.requests() as f64;
                 covered_seconds = window.as_secs_f64();

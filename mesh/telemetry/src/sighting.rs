@@ -125,7 +125,7 @@ pub(crate) fn destination_address(flow: Flow<'_>) -> Option<SocketAddr> {
 }
 
 impl<'a> SeriesKey<'a> {
-    /// Creates the key under which traffic between two workloads is counted in the metrics.
+    /// Creates the key for counting the traffic between two workloads in the metrics.
     ///
     /// The key includes the ServiceAccounts only for mutual TLS, because only certificates prove
     /// them. The key must contain only data that also appears in the metric's labels. Otherwise two
@@ -162,15 +162,15 @@ impl<'a> SeriesKey<'a> {
         }
     }
 
-    /// Traffic is measured once for the client pod and once for the server pod. Returns the
-    /// namespace of the pod for which this key measures it.
+    /// Traffic is measured once for the client pod and once for the server pod. This key belongs to
+    /// one of the two measurements. Returns the namespace of the measured pod.
     pub(crate) fn measured_pod_namespace(&self) -> &'a str {
         self.ends[usize::from(self.reporter == Side::Destination)].name[0]
     }
 
-    /// Returns a fallback key in which both the client and the server are named "other". When the
-    /// metrics have too many label combinations, a namespace's traffic with new labels is counted
-    /// under this key.
+    /// Returns a fallback key that names both the client and the server "other". It is used when
+    /// the metrics have too many label combinations. A namespace's traffic with new labels is then
+    /// counted under this key.
     pub(crate) fn overflow_key(&self) -> Self {
         let other =
             TrafficParticipant { name: [self.measured_pod_namespace(), "", "other"], account: "" };

@@ -21,8 +21,8 @@ use tracing::{info, warn};
 use super::wire::{Message, MessageReader, ProcessState, send_message, send_pod, socket_path_in};
 use crate::{Guarded, Pod, Pods, Scope, ports};
 
-/// The maximum number of pods whose mesh rules are loaded at the same time. Loading in parallel
-/// helps because one change can affect every pod in the mesh, and `nft` spends most of its time
+/// The maximum number of pods whose mesh rules are loaded at the same time. One change can affect
+/// every pod in the mesh. Loading in parallel then helps, because `nft` spends most of its time
 /// waiting.
 const MAX_CONCURRENT_LOADS: usize = 8;
 /// How often the agent checks whether a terminated pod's sockets have sent all their data. Polling
@@ -86,8 +86,8 @@ impl Hub {
         self.withdraw_pod_from_proxies(uid);
     }
 
-    /// After the containers of a pod in the mesh have terminated, waits until the pod has sent all
-    /// data that they wrote. This may never happen, so the caller needs a timeout.
+    /// Waits until a mesh pod with terminated containers has sent all data that those containers
+    /// wrote. This may never happen, so the caller needs a timeout.
     ///
     /// The wait is needed because an application can connect, write and exit before the mesh proxy
     /// has even connected to the destination.
@@ -163,13 +163,14 @@ impl Hub {
         !self.state_tx.borrow().proxies.is_empty()
     }
 
-    /// Returns the data for the mesh's nftables rules in the pod whose listening sockets have this
-    /// `id`. The three values are the destinations that are redirected to the proxy, the addresses
-    /// and ports of Services, and the pod's ports that access rules restrict.
+    /// Returns the data for a pod's mesh nftables rules. `id` identifies the pod's listening
+    /// sockets. There are three values. The first has the destinations that are redirected to the
+    /// proxy. The second has the addresses and ports of Services. The third has the pod's ports
+    /// that access rules restrict.
     ///
-    /// The settings come from the newest mesh proxy that serves the pod, preferably one that is not
-    /// shutting down. If no proxy serves the pod, the error contains the reason that a proxy has
-    /// reported, if any.
+    /// The settings come from the newest mesh proxy that serves the pod. A proxy that is not
+    /// shutting down is preferred. If no proxy serves the pod, the error contains the reason that a
+    /// proxy has reported, if any.
     pub(crate) fn redirect_settings_for_pod(
         &self,
         id: u64,
@@ -221,9 +222,9 @@ impl Hub {
         stream: &UnixStream,
         proxy_id: u64,
     ) -> io::Result<Infallible> {
-        // A proxy that connects first sends all pods that it already serves, with their listening
-        // sockets. After an agent restart, the agent must reuse these sockets, because the pods'
-        // nftables rules still redirect to them.
+        // When a proxy connects, it first sends all pods that it already serves, with their
+        // listening sockets. After an agent restart, the agent must reuse these sockets, because
+        // the pods' nftables rules still redirect to them.
         let mut reader = MessageReader::default();
         let mut proxy_pods = Pods::new();
         let mut proxy_ended_uids = BTreeSet::new();
@@ -293,7 +294,7 @@ impl Hub {
 
 impl MeshPodsAndProxies {
     /// Whether this proxy is shutting down and may stop accepting connections. It may stop once
-    /// each of its pods is also served by a proxy that is not shutting down.
+    /// each of its pods has another proxy that is not shutting down.
     fn may_stop_accepting(&self, proxy_id: u64) -> bool {
         let Some(proxy) = self.proxies.get(&proxy_id) else { return false };
         let has_successor =

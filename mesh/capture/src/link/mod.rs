@@ -19,7 +19,7 @@ pub use process::Link;
 
 use crate::{PodInfo, Sockets};
 
-/// The path in the mesh proxy's container of the directory that contains the agent's Unix socket.
+/// The directory that contains the agent's Unix socket, as seen from the mesh proxy's container.
 pub const DIRECTORY: &str = "/run/skiff-mesh";
 
 /// The pods that the mesh proxy should serve, by pod UID.

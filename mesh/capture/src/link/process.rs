@@ -24,9 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Default)]
 pub struct Link {
     pods_tx: watch::Sender<Pods>,
-    /// Identifies the pods that have terminated, by the ID of their listening sockets. This set is
-    /// updated before the list of pods, so it is already current when a subscriber of that list
-    /// wakes up.
+    /// The IDs of the listening sockets of terminated pods. This set is updated before the list of
+    /// pods. So it is already current when a subscriber of that list wakes up.
     ended_tx: watch::Sender<BTreeSet<u64>>,
     pod_ranges_tx: watch::Sender<Vec<IpNet>>,
     state_tx: watch::Sender<ProcessState>,
@@ -51,7 +50,7 @@ impl Link {
         self.pods_tx.subscribe()
     }
 
-    /// Whether the pod's containers have terminated and will not restart, in which case the pod's
+    /// Whether the pod's containers have terminated and will not restart. If so, the pod's
     /// connections must be closed. The receivers of [`Self::pods`] are notified when a pod
     /// terminates.
     pub fn has_ended(&self, pod: &Pod) -> bool {

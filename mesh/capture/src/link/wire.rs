@@ -42,10 +42,10 @@ pub(super) enum Message {
     Remove(String),
     /// The agent tells a proxy the cluster's pod address ranges.
     PodRanges(#[serde(with = "crate::model::ranges")] Vec<IpNet>),
-    /// The agent tells a proxy that is shutting down that it may stop accepting connections.
+    /// The agent allows a proxy to stop accepting connections while that proxy is shutting down.
     Relieved,
-    /// Ends the start of a connection to the agent. A mesh proxy first sends a `Put` for each pod
-    /// that it already serves, and then this message.
+    /// Marks the end of the first messages on a connection to the agent. A mesh proxy first sends a
+    /// `Put` for each pod that it already serves, and then this message.
     Hello,
     /// A mesh proxy tells the agent of its node which pods it serves, and whether it is shutting
     /// down.
@@ -62,14 +62,14 @@ pub(super) struct ProcessState {
     pub(super) listed: BTreeSet<SocketAddr>,
 }
 
-/// The description of a pod that the agent and a mesh proxy send to each other as JSON. The file
+/// A pod's description in JSON, which the agent and a mesh proxy send to each other. The file
 /// descriptors of the pod's network namespace and listening sockets are attached separately.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Parcel {
     info: Arc<PodInfo>,
     id: u64,
     roles: Vec<Role>,
-    /// Whether the pod's containers have terminated and will not restart, in which case the pod's
+    /// Whether the pod's containers have terminated and will not restart. If so, the pod's
     /// connections must be closed.
     #[serde(default)]
     pub(super) has_ended: bool,
@@ -144,8 +144,8 @@ impl MessageReader {
         Err(io::Error::other("a message between the agent and the mesh proxy is too long"))
     }
 
-    /// Builds a [`Pod`] from the JSON description that was received over the Unix socket, and from
-    /// the file descriptors that arrived with it.
+    /// Builds a [`Pod`] from its JSON description and its file descriptors. Both have arrived
+    /// together over the Unix socket.
     pub(super) fn assemble_pod(
         &mut self,
         Parcel { info, id, roles, .. }: Parcel,

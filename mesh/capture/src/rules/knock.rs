@@ -44,8 +44,8 @@ impl NftScript {
         let flow = format!("{ip} daddr . tcp dport . tcp sport");
         let key = format!("{}_addr . inet_service", family.pick("ipv4", "ipv6"));
         // A connection's first SYN is let through to test whether the destination port is open.
-        // This set remembers for one second the ports that were open, so that a burst of
-        // connections needs only one test.
+        // This set remembers the open ports for one second, so that a burst of connections needs
+        // only one test.
         self.add_dynamic_set(&format!("open-{ip}"), &key, "1s");
         // This set remembers the connections whose first SYN has shown that the destination port is
         // open. Their second SYN is redirected to the mesh proxy. That SYN may come up to two
@@ -61,8 +61,8 @@ impl NftScript {
             self.add_rule("outbound", format!("{knock} ct mark set {KNOCK_MARK} accept"));
         }
         // When a connection's second SYN is sent, remove the connection from the nftables set
-        // `answered-*`. Do this by making the entry expire after 1 ms, because before Linux 6.5,
-        // `delete` never frees the entry's space in the set.
+        // `answered-*`. Do this by making the entry expire after 1 ms. Before Linux 6.5, `delete`
+        // never frees the entry's space in the set.
         let forget = format!("update @answered-{ip} {{ {flow} timeout 1ms }}");
         self.add_rule("outbound", format!("{SYN} {flow} @answered-{ip} {forget}"));
         self.add_rule(
@@ -87,9 +87,9 @@ impl NftScript {
         // connection to the mesh proxy.
         self.add_rule("handshakes", format!("iif != lo ct state invalid {SYN_ACK} drop"));
         // The rules above falsify the acknowledgement number of the SYN-ACK, so that the client
-        // resets its test connection. That reset has a wrong sequence number, so correct it. Do so
-        // in the chain `deliver`, which runs before conntrack, because conntrack closes its entry
-        // only for a valid reset.
+        // resets its test connection. That reset has a wrong sequence number, so correct it.
+        // Conntrack closes its entry only for a valid reset. The correction is therefore in the
+        // chain `deliver`, which runs before conntrack.
         let correct_sequence = format!("tcp sequence set tcp sequence ^ {secret}");
         self.add_rule(
             "deliver",

@@ -32,12 +32,12 @@ pub(crate) const TABLE: &str = "skiff-mesh";
 pub(crate) const PROXY_MARK: u32 = 0x751;
 /// The packet mark that routes an application's replies to the mesh proxy.
 pub(crate) const REPLY_MARK: u32 = 0x752;
-/// The IP time to live (TTL) with which the mesh proxy opens mutual TLS connections. From this
-/// unusual value, the receiving pod can tell at the first packet that it should expect TLS.
+/// The mesh proxy opens mutual TLS connections with this IP time to live (TTL). The value is
+/// unusual, so the receiving pod knows from the first packet that it should expect TLS.
 pub(crate) const MESH_TTL: u32 = 192;
 
-/// The TTLs with which mutual TLS connections arrive. Members send with [`MESH_TTL`] and the
-/// gateway sends with 255, and each router on the way subtracts 1.
+/// Mutual TLS connections arrive with one of these TTLs. Members send with [`MESH_TTL`], and the
+/// gateway sends with 255. Each router on the way subtracts 1.
 const MESH_TTLS: &str = "{ 176-192, 252-255 }";
 /// The conntrack zone for the proxy's connections to the application. They need their own zone,
 /// because such a connection can have the same addresses and ports as the client's connection.
@@ -78,8 +78,8 @@ pub(crate) struct ProxyRedirectSettings {
     pub(crate) restricted_ports: Guarded,
 }
 
-/// Values for the mesh's nftables rules that are determined each time the rules are loaded: the
-/// pod's listening ports, a kernel feature and a random number.
+/// Values that are determined each time the mesh's nftables rules are loaded. They are the pod's
+/// listening ports, a kernel feature and a random number.
 pub(crate) struct NftRuleRuntimeValues {
     /// The ports on which the pod listens.
     pub(crate) listening_ports: BTreeSet<u16>,
@@ -208,7 +208,8 @@ impl NftScript {
         self.add_rule("inbound-guard", "iif lo accept".into());
         // Incoming connections from before the pod joined the mesh bypass the proxy and its access
         // rules. Reset them if access rules restrict their port. Conntrack cannot tell which side
-        // opened such a connection, so it counts as incoming if the pod listens on its local port.
+        // opened such a connection. So the connection counts as incoming if the pod listens on its
+        // local port.
         let is_mesh_listener = |port| listeners.iter().any(|(_, listener)| listener.port() == port);
         let ports = inputs
             .listening_ports
@@ -267,9 +268,9 @@ fn destinations_condition(family: Family, destinations: &BTreeSet<SocketAddr>) -
     ))
 }
 
-/// Returns an nftables condition that matches a packet if its destination IP address is in
-/// `listed`, but not together with the packet's port. Returns `None` if `listed` has no address of
-/// this IP family.
+/// Returns an nftables condition for packets to an unlisted port of a listed address. It matches if
+/// `listed` has the destination IP address, but not with the packet's port. Returns `None` if
+/// `listed` has no address of this IP family.
 ///
 /// For example: `ip daddr { 10.96.0.7, … } ip daddr . tcp dport != { 10.96.0.7 . 80, … }`
 fn unlisted_ports_condition(family: Family, listed: &BTreeSet<SocketAddr>) -> Option<String> {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// The API server backdates its certificates: they are valid from this long before they were
-/// issued.
+/// The API server backdates its certificates by this much. Their validity begins this long before
+/// they were issued.
 const BACKDATE: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns the time at which to renew a new certificate, or `None` if the certificate is not valid

@@ -52,7 +52,7 @@ struct PodIndex {
     /// The pods at each address. The key is either a host port, or a pod's IP address with port 0.
     ///
     /// A pod's status may still show an address that now belongs to a newer pod. Each address
-    /// therefore has a list of pods, in which the pod that was updated last comes last.
+    /// therefore has a list of pods. The most recently updated pod comes last.
     by_address: HashMap<SocketAddr, Vec<Arc<Workload>>>,
     proxies: HashMap<Key, Process>,
 }
@@ -110,8 +110,7 @@ impl Directory {
         })
     }
 
-    /// If `to` is a host port of a pod, returns the pod's address and port to which the host port
-    /// forwards.
+    /// If `to` is a host port of a pod, returns the pod's address and port behind that host port.
     pub fn behind_host_port(&self, to: SocketAddr) -> Option<SocketAddr> {
         self.read_index(|pods| {
             let host_ports = &pods.pod_at(to)?.host_ports;
@@ -175,7 +174,7 @@ impl DirectoryState {
 
 impl PodIndex {
     /// Returns the pod at an address. If several pods claim the address, a mesh member is
-    /// preferred, so that an ambiguous address never leads to an unencrypted connection.
+    /// preferred. So an ambiguous address never leads to an unencrypted connection.
     fn pod_at(&self, address: SocketAddr) -> Option<&Arc<Workload>> {
         self.by_address.get(&address)?.iter().max_by_key(|pod| pod.is_member)
     }

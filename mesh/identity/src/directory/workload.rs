@@ -1,5 +1,5 @@
-//! Extracts from a Pod object the fields that the mesh keeps in its cache of the cluster's pods.
-//! This module does no I/O.
+//! Extracts the fields of a Pod object that the mesh keeps in its cache of the cluster's pods. This
+//! module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,8 +38,8 @@ pub struct Workload {
     pub addresses: Vec<IpAddr>,
     /// The name and number of each named TCP port of the pod's containers.
     pub ports: Vec<(String, u16)>,
-    /// The pod's TCP host ports. Each pair has the address on the node, and then the pod's address
-    /// to which it forwards.
+    /// The pod's TCP host ports. In each pair, the first address is on the node. It forwards to the
+    /// second address, which is the pod's.
     pub host_ports: Vec<(SocketAddr, SocketAddr)>,
     /// Whether the pod is a mesh member, so that other members must use mutual TLS to connect to
     /// it.
@@ -103,7 +103,7 @@ impl Workload {
 }
 
 impl Process {
-    /// Returns `None` unless the pod is a ready pod of the mesh's DaemonSet that has an address.
+    /// Returns `None` unless the pod belongs to the mesh's DaemonSet, is ready, and has an address.
     pub(super) fn from_ready_proxy_pod(pod: &Value) -> Option<Self> {
         let metadata = &pod["metadata"];
         let spec = &pod["spec"];

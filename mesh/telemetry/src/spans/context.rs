@@ -42,7 +42,7 @@ pub(super) fn random_span_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Adds `span` to the request's existing trace, by making it the parent span in each trace header
+/// Adds `span` to the request's existing trace. It becomes the parent span in each trace header
 /// that is valid and sampled. Other trace headers are not changed.
 ///
 /// Returns the IDs from the first header that was changed, or `None` if no header was changed.

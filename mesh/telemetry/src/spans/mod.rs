@@ -40,8 +40,7 @@ pub(crate) struct SpanExporter {
 #[derive(Clone)]
 struct TracingSettings {
     collector: Uri,
-    /// The fraction (0 to 1) of requests that are sampled, among the requests that arrive without a
-    /// trace context.
+    /// The sampling rate, from 0 to 1, for requests that arrive without a trace context.
     sampled_share: f64,
 }
 
@@ -143,8 +142,8 @@ impl SpanExporter {
     }
 }
 
-/// The error for an invalid value of a distributed tracing setting in the mesh's ConfigMap. Each
-/// variant stands for one setting.
+/// The error for an invalid tracing setting in the mesh's ConfigMap. Each variant stands for one
+/// setting.
 #[derive(Debug, thiserror::Error)]
 enum InvalidSetting {
     #[error("otlp-endpoint must be a URL such as http://collector.tracing:4318")]

@@ -51,9 +51,9 @@ pub(super) async fn post_spans(
         .header(HOST, authority.as_str())
         .header(CONTENT_TYPE, "application/json")
         .body(Body::from(format!("{{\"resourceSpans\":[{spans}]}}")))?;
-    // This HTTP request sends spans to the tracing collector. Add a header that says not to trace
-    // the request itself. If the collector is in the mesh, each such request would otherwise create
-    // a new span to send, endlessly.
+    // This HTTP request sends spans to the tracing collector. Add a header that turns tracing off
+    // for the request itself. Otherwise a collector in the mesh would cause an endless loop: each
+    // such request would create a new span to send.
     context::start_trace(request.headers_mut(), false);
     let status = skiff_http::send_once(stream, request).await?.status();
     if status.is_success() { Ok(()) } else { Err(status.to_string().into()) }
