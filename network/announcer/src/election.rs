@@ -24,13 +24,13 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
 /// node receives no heartbeat for this long, it takes over the address. Each node waits up to 255
 /// ms longer, depending on a hash, so that the nodes do not all take over at once.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of times that a node announces a load balancer address right after it has become
-/// responsible for that address. One announcement is not enough, because packets can be lost.
+/// A node announces a load balancer address this many times, right after it becomes responsible for
+/// the address. One announcement is not enough, because packets can be lost.
 const INITIAL_ANNOUNCEMENTS: u64 = 3;
 /// A node regularly announces its addresses again. This is the interval in heartbeats.
 ///
-/// The repetition is needed after a network partition, in which neighbours may have cached another
-/// node's MAC address without this node noticing.
+/// The repetition is needed after a network partition. During a partition, neighbours may have
+/// cached another node's MAC address, and this node would not notice.
 const REANNOUNCE_INTERVAL_BEATS: u64 = 10;
 
 /// The nodes on one Ethernet network elect one node to announce each load balancer address. This
@@ -54,8 +54,8 @@ enum ElectionRole {
     },
 }
 
-/// The packets that this node must send to take part in electing the node that announces each load
-/// balancer address.
+/// The packets that this node must send to take part in the elections. Each election chooses the
+/// node that announces one load balancer address.
 #[derive(Debug, Default)]
 pub(crate) struct PacketsToSend {
     /// The load balancer addresses that this node claims for itself. It lists them in a heartbeat
@@ -105,9 +105,9 @@ impl Election {
                     *beats = 0;
                     continue;
                 }
-                // Both this node and the heartbeat's sender claim the same address, and the sender
-                // wins. Send one last heartbeat, so that the sender notices the double claim and
-                // corrects the ARP and NDP caches of the other machines.
+                // This node and the heartbeat's sender claim the same address, and the sender wins.
+                // Send one last heartbeat, so that the sender notices the double claim. The sender
+                // then corrects the ARP and NDP caches of the other machines.
                 output.held.push(address);
             }
             *role = new_candidate_role(self.own_mac, address, now);
@@ -125,9 +125,9 @@ impl Election {
         self.roles.values().map(deadline).min()
     }
 
-    /// Takes over each load balancer address for which no other node has sent a heartbeat in time.
-    /// Returns what this node must now send for its load balancer addresses: a heartbeat, and the
-    /// ARP or NDP announcements that are due.
+    /// Takes over a load balancer address if no other node has sent a heartbeat for it in time.
+    /// Returns the packets that this node must now send: a heartbeat, and the ARP or NDP
+    /// announcements that are due.
     pub(crate) fn tick(&mut self, now: Instant) -> PacketsToSend {
         let mut output = PacketsToSend::default();
         for (&address, role) in &mut self.roles {

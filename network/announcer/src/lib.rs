@@ -4,9 +4,9 @@
 //! A LoadBalancer Service uses either the nodes' own addresses, or an address from the cluster's
 //! address pool.
 //!
-//! Reads the Services of type LoadBalancer and this node's Node object. Also reads EndpointSlices
-//! while a Service with a pool address has `externalTrafficPolicy: Local`. Writes one annotation of
-//! the Node.
+//! Reads the Services of type LoadBalancer and this node's Node object. If a Service with a pool
+//! address has `externalTrafficPolicy: Local`, it also reads EndpointSlices. Writes one annotation
+//! of the Node.
 //!
 //! - `view` works out which ports this node must reserve, and which addresses it may announce.
 //! - `ports` reserves the ports on the node's own addresses.
@@ -17,7 +17,7 @@
 //! The announcer never adds an address to an interface. So a killed agent leaves no address behind,
 //! and the host's own servers do not listen on a pool address.
 //!
-//! Left out: assigning addresses to Services, which a controller does, and BGP.
+//! Left out: BGP, and assigning addresses to Services. A controller assigns the addresses.
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 

@@ -17,7 +17,7 @@ use crate::packets::{self, ETHERTYPE_ARP, ETHERTYPE_HEARTBEAT, Mac};
 /// The IPv6 multicast group that reaches all machines on the link.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// One Ethernet interface on which this node announces addresses, with its election and sockets.
+/// One Ethernet interface that this node uses to announce addresses, with its election and sockets.
 ///
 /// The sockets are raw sockets. They have the type `UdpSocket`, because they use the same system
 /// calls as UDP sockets.
@@ -27,8 +27,8 @@ pub(crate) struct AnnouncingInterface {
     election: Election,
     heartbeats: UdpSocket,
     arp: UdpSocket,
-    /// The socket for IPv6 neighbour discovery. It is open only while there is an IPv6 load
-    /// balancer address that this node may announce.
+    /// The socket for IPv6 neighbour discovery. It is open only while this node may announce an
+    /// IPv6 load balancer address.
     ndp: Option<UdpSocket>,
     multicast_groups: BTreeSet<Ipv6Addr>,
     /// The load balancer addresses that this node currently announces. The list is stored only so

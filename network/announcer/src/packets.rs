@@ -1,5 +1,6 @@
-//! Builds and parses the packets with which a node announces load balancer addresses on its
-//! network: heartbeats between nodes, ARP (RFC 826) and IPv6 neighbour discovery (RFC 4861).
+//! Builds and parses the packets that a node uses to announce load balancer addresses on its
+//! network. They are heartbeats between nodes, ARP (RFC 826) and IPv6 neighbour discovery (RFC
+//! 4861).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -23,8 +24,8 @@ const MAX_HEARTBEAT_ADDRESSES: usize = 64;
 const ARP_REQUEST: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 1];
 const ARP_REPLY: &[u8] = &[0, 1, 8, 0, 6, 4, 0, 2];
 
-/// Builds heartbeats, which are Ethernet frames that tell the other nodes which load balancer
-/// addresses this node claims. `held` lists those addresses. Each address takes 16 bytes in a
+/// Builds heartbeats for the load balancer addresses in `held`. A heartbeat is an Ethernet frame.
+/// It tells the other nodes that this node claims these addresses. Each address takes 16 bytes in a
 /// frame.
 pub(crate) fn build_heartbeats(own_mac: Mac, held: &[IpAddr]) -> impl Iterator<Item = Vec<u8>> {
     held.chunks(MAX_HEARTBEAT_ADDRESSES).map(move |addresses| {
@@ -100,7 +101,7 @@ pub(crate) fn build_neighbour_advertisement(
     [&[136, 0, 0, 0, flags, 0, 0, 0][..], &address.octets(), &[2, 1], &own_mac].concat()
 }
 
-/// Returns the IPv6 multicast group to which neighbour solicitations for `address` are sent.
+/// Returns the IPv6 multicast group that receives the neighbour solicitations for `address`.
 pub(crate) fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., high, low] = address.segments();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low)

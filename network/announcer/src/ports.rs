@@ -1,4 +1,4 @@
-//! Reserves the ports that LoadBalancer Services use on the node's own addresses, and reports these
+//! Reserves the ports that LoadBalancer Services use on the node's own addresses. Reports these
 //! ports in an annotation of the Node.
 //!
 //! If a server on the host used such a port, the service proxy's rules would silently take its

@@ -28,8 +28,8 @@ pub(crate) struct LoadBalancerPortsAndAddresses {
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// Watches the LoadBalancer Services, their endpoints and this node's Node object. From them, works
-/// out which ports this node must reserve and which addresses it may announce, and sends each new
+/// Watches the LoadBalancer Services, their endpoints and this node's Node object. From them, it
+/// works out which ports this node must reserve and which addresses it may announce. Sends each new
 /// result to the given channel. Never returns.
 pub(crate) async fn watch_load_balancer_services(
     node_name: &str,

@@ -4,10 +4,10 @@
 //! In conntrack, the kernel remembers how the addresses of each flow are translated. This keeps
 //! established TCP connections working when the rules change.
 //!
-//! For UDP it causes a problem, because a client that keeps sending from one port has no connection
-//! that could break. Its packets would follow the stored translation to a removed endpoint forever.
-//! A flow that started before the Service had an endpoint would never reach an endpoint. After such
-//! an entry is deleted, the current rules translate the client's next packet.
+//! For UDP, the stored translation causes a problem. A client that keeps sending from one port has
+//! no connection that could break. Its packets would follow the stored translation to a removed
+//! endpoint forever. A flow that started before the Service had an endpoint would never reach an
+//! endpoint. After such an entry is deleted, the current rules translate the client's next packet.
 //!
 //! Only two ctnetlink requests are needed, so this module implements them itself. One lists all
 //! flows of an IP family, and the other deletes a flow.
@@ -53,8 +53,8 @@ pub struct Judged {
     /// Maps a Service's node port to the endpoints that may currently receive its packets. A node
     /// port is served on all addresses of this machine.
     pub node_ports: HashMap<u16, BTreeSet<SocketAddr>>,
-    /// A range of IP addresses for which the field `addresses` lists every Service address. If a
-    /// conntrack entry redirects an unlisted address in this range, the entry is stale.
+    /// A range of IP addresses. The field `addresses` lists every Service address in this range. If
+    /// a conntrack entry redirects an unlisted address in this range, the entry is stale.
     pub network: Option<IpNet>,
 }
 
@@ -104,8 +104,8 @@ fn delete_stale_udp_flows(family: Family, judged: &Judged) -> io::Result<usize> 
     })
 }
 
-/// Deletes each conntrack entry for which `is_stale` returns true. `is_stale` gets the entry's
-/// original direction and its reply direction. Returns the number of such entries.
+/// Deletes each conntrack entry that `is_stale` selects. `is_stale` gets the entry's original
+/// direction and its reply direction. Returns the number of such entries.
 fn delete_matching_flows(
     family: Family,
     is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,
@@ -148,9 +148,8 @@ fn delete_matching_flows(
     Ok(stale.len())
 }
 
-/// Parses the conntrack entry in `payload`. If the entry is stale, returns the key with which it
-/// can be deleted. The key is a netlink attribute with the protocol, addresses and ports of the
-/// client's packets.
+/// Parses the conntrack entry in `payload`. If the entry is stale, returns the key for deleting it.
+/// The key is a netlink attribute with the protocol, addresses and ports of the client's packets.
 fn delete_key_if_stale(
     payload: &[u8],
     is_stale: &dyn Fn(FlowTuple, FlowTuple) -> bool,

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skiff_ip::Family;
 
-/// Returns the fixed address at which a node offers services to itself and to its pods
-/// ([`Family::private`]), with a prefix length. The result is `127.0.0.115/8` for IPv4, and a
-/// single address (`/128`) for IPv6.
+/// Returns a node's fixed address ([`Family::private`]) with a prefix length. The node offers
+/// services to itself and to its pods at this address. The result is `127.0.0.115/8` for IPv4, and
+/// a single address (`/128`) for IPv6.
 ///
 /// Only this machine itself may send directly to the returned network. Pods reach it through
 /// Service addresses.

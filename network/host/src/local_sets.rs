@@ -33,7 +33,7 @@ pub fn is_local(family: Family, field: &str, op: &str) -> Json {
 }
 
 /// Builds the match `oifname . ip saddr != @local-by-link`. It matches a packet whose source
-/// address does not belong to the interface through which the packet leaves.
+/// address does not belong to its outgoing interface.
 pub fn source_is_off_link(family: Family) -> Json {
     matches(
         json!({"concat": [meta("oifname"), ip(family, "saddr")]}),
@@ -95,7 +95,7 @@ impl LocalSets {
 
     /// Returns the commands that replace the contents of the nftables sets `local` and
     /// `local-by-link` with this machine's addresses. The commands also create the sets if they are
-    /// missing, as they are in a table from an earlier Skiff release.
+    /// missing. A table from an earlier Skiff release does not have them.
     pub fn plan_refill(&self, table: Table<'_>, family: Family) -> Vec<Json> {
         let mut commands = Vec::from(Self::plan_add(table, family));
         commands

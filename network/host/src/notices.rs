@@ -45,8 +45,8 @@ pub struct Touched {
     /// Removing anything from the table counts as damage. A reload of a saved ruleset is recognised
     /// because it declares a chain. Other additions, such as rules for tracing, are ignored.
     pub own: bool,
-    /// True if chains or rules changed in an nftables table for IP packets, apart from the table
-    /// whose name was passed to [`TableNotices::subscribe`].
+    /// True if chains or rules changed in another nftables table for IP packets. This excludes the
+    /// table whose name was passed to [`TableNotices::subscribe`].
     pub others: bool,
 }
 
@@ -126,12 +126,12 @@ fn find_changed_tables(
 /// Describes which changes of links, addresses and routes a subscriber wants to be told about.
 #[derive(Debug, Clone)]
 pub struct Interest {
-    /// The routing protocol number (`proto` in `ip route`) that marks the routes which the caller
-    /// of [`RouteNotices::subscribe`] has created.
+    /// The routing protocol number (`proto` in `ip route`) of the subscriber's own routes. The
+    /// subscriber is the caller of [`RouteNotices::subscribe`].
     pub protocol: u8,
-    /// The destination networks of the routes which the caller of [`RouteNotices::subscribe`]
-    /// manages. If they are all IPv4 networks, IPv6 changes are not reported. If the list is empty,
-    /// changes of both IP families are reported.
+    /// The destination networks of the subscriber's routes. The subscriber is the caller of
+    /// [`RouteNotices::subscribe`]. If all networks are IPv4, IPv6 changes are not reported. If the
+    /// list is empty, changes of both IP families are reported.
     pub networks: Vec<IpNet>,
     /// Returns whether the interface with the given name is short-lived, like the interface of a
     /// pod. Such an interface is reported only when it is set down, not when it is created or
@@ -139,8 +139,7 @@ pub struct Interest {
     pub comes_and_goes: fn(&str) -> bool,
 }
 
-/// Receives the kernel's notifications about network changes that may have removed routes which
-/// Skiff created.
+/// Receives the kernel's notifications about network changes that may have removed Skiff's routes.
 pub struct RouteNotices {
     socket: TokioSocket,
     interest: Interest,
@@ -182,8 +181,8 @@ impl RouteNotices {
     }
 }
 
-/// Returns whether the network change in `message` may have removed one of the routes that
-/// `interest` describes, or may conflict with such a route.
+/// Returns whether the network change in `message` may affect a route that `interest` describes.
+/// The change may have removed the route, or may conflict with it.
 ///
 /// When a link or an address is removed, the kernel deletes its IPv4 routes without a notification.
 /// So changes of links and addresses count as well.

@@ -18,8 +18,8 @@ const IMMEDIATE_REPAIRS: u32 = 4;
 /// is the first delay, and each further delay is twice as long.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 
-/// The maximum delay before Skiff restores a route or rule that some other program keeps removing.
-/// Once the removals stop, the cluster's network works again after at most this time.
+/// The maximum delay before Skiff restores a route or rule that another program keeps removing.
+/// When the removals stop, the cluster's network works again within this time.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// The back-off is reset when a restored route or rule stays in place for long enough. The required
@@ -42,8 +42,8 @@ impl Pace {
         Self { description, consecutive_repairs: 0, last_repair: None }
     }
 
-    /// Returns the earliest time at which the back-off allows the removed route or table to be
-    /// restored again. The result is never before `now`.
+    /// Returns the earliest time when the back-off allows the next repair of the removed route or
+    /// table. The result is never before `now`.
     pub fn next(&self, now: Instant) -> Instant {
         self.last_repair.map_or(now, |last| now.max(last + self.current_delay()))
     }

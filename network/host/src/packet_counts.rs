@@ -63,8 +63,8 @@ pub async fn read() -> Result<Vec<Json>, NftError> {
     Ok(flows)
 }
 
-/// Removes the nftables table that counts packets whenever nobody has read its counters for a
-/// minute. Also removes such a table if an earlier agent process left it behind. Never returns.
+/// Removes the nftables table that counts packets, if nobody has read its counters for a minute.
+/// Also removes such a table if an earlier agent process left it behind. Never returns.
 pub async fn expire() {
     loop {
         while tokio::time::timeout(IDLE_TIMEOUT, COUNTS_WERE_READ.notified()).await.is_ok() {}

@@ -1,5 +1,6 @@
-//! Records when the service proxy loaded its rules into the kernel, and which revisions of Services
-//! and EndpointSlices the rules included. One such run of the proxy is called a pass.
+//! Records the passes of the service proxy. In a pass, the proxy loads its rules into the kernel.
+//! Each record has the time of the pass, and the revisions of Services and EndpointSlices that the
+//! rules included.
 //!
 //! The service proxy writes this journal, and the agent's server reads it for `skiffctl trace`. A
 //! process runs only one node, so the journal is a global variable.
@@ -54,8 +55,8 @@ pub fn failed() {
     JOURNAL.send_modify(|journal| journal.has_failed = true);
 }
 
-/// Waits until the service proxy has updated its rules in the kernel for all changes of Services
-/// and EndpointSlices, up to the revisions in `wanted`.
+/// Waits until the service proxy's rules in the kernel have reached the revisions in `wanted`. The
+/// rules then include all changes of Services and EndpointSlices up to these revisions.
 pub async fn reached(wanted: Revisions) {
     let covers = |(last, _): &(Revisions, Instant)| {
         last.services >= wanted.services && last.slices >= wanted.slices
@@ -64,8 +65,8 @@ pub async fn reached(wanted: Revisions) {
     let _ = JOURNAL.subscribe().wait_for(|journal| journal.passes.back().is_some_and(covers)).await;
 }
 
-/// Returns one JSON record for each recent time that the service proxy loaded new rules, oldest
-/// first. The `bool` is true if the proxy's latest attempt to load its rules failed.
+/// Returns one JSON record for each recent load of new rules by the service proxy, oldest first.
+/// The `bool` is true if the proxy's latest attempt to load its rules failed.
 pub fn report() -> (Vec<Json>, bool) {
     let journal = JOURNAL.borrow();
     let passes = journal.passes.iter().map(|(revisions, applied_at)| {

@@ -1,8 +1,8 @@
 //! Changes kernel settings below `/proc/sys/net` and restores their earlier values.
 //!
 //! The earlier values are stored in the data directory. They are valid only until the machine
-//! reboots, and only for the network namespace in which they were read. After a reboot or in
-//! another namespace, the settings start with the kernel's defaults.
+//! reboots, and only in their original network namespace. After a reboot or in another namespace,
+//! the settings start with the kernel's defaults.
 
 use std::fs;
 use std::io;
@@ -84,8 +84,8 @@ fn proc_path_of_setting(name: &str) -> String {
 /// Saves the values that settings had before Skiff changed them. `file` also records the current
 /// boot ID and network namespace.
 ///
-/// A full disk only causes a warning, for two reasons. The values are also stored in Skiff's
-/// nftables table, and the node must be able to start, because only a running node frees disk
+/// A full disk only causes a warning, for two reasons. First, the values are also stored in Skiff's
+/// nftables table. Second, the node must be able to start, because only a running node frees disk
 /// space.
 pub fn note_former(file: &Path, former: &[Setting]) -> io::Result<()> {
     let mut text = format!("{}\n", boot_and_namespace_id()?);

@@ -1,8 +1,8 @@
 //! Finds the address ranges that the host uses for purposes other than Skiff.
 //!
-//! The main source is the routes of all routing tables, which include a route for each of the
-//! host's addresses. However, a machine that the host reaches through the default route does not
-//! appear in any route. So the remote addresses of connected sockets and the name servers also
+//! The main source is the routes of all routing tables. They include a route for each of the host's
+//! addresses. However, if the host reaches a machine through the default route, that machine does
+//! not appear in any route. So the name servers and the remote addresses of connected sockets also
 //! count as used.
 
 use std::fmt;
@@ -20,8 +20,8 @@ use crate::route;
 /// VPN's `0.0.0.0/1`, is treated as part of a default route.
 const MIN_PREFIX_LENGTH: u8 = 8;
 
-/// The files that list the host's name servers. The second file lists the servers to which
-/// systemd-resolved forwards queries.
+/// The files that list the host's name servers. The second file lists the upstream servers of
+/// systemd-resolved.
 const RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 /// An address range that the host uses for purposes other than Skiff.

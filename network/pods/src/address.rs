@@ -5,8 +5,8 @@
 //! keeps this record, and does no I/O.
 //!
 //! Clients may still send packets to a pod after the pod was deleted. These clients should get no
-//! response, rather than a response from a different pod. So the free addresses form a queue, and a
-//! released address goes to the end of it, where it remains unused for as long as possible.
+//! response, rather than a response from a different pod. So the free addresses form a queue. A
+//! released address goes to the end, and remains unused for as long as possible.
 //!
 //! The pool is not saved to disk. After a restart, it adopts the addresses that the agent finds on
 //! the existing interfaces and routes.
@@ -39,9 +39,9 @@ impl AddressPool {
         let mut free: VecDeque<_> =
             assignable_addresses(cidr).filter(|ip| !is_adopted(ip)).collect();
 
-        // Hand out first the addresses above the highest address that an existing pod has. The
-        // lower free addresses were probably in use more recently, so move them to the end of the
-        // `free` queue.
+        // First hand out the addresses above the highest address of any existing pod. The lower
+        // free addresses were probably in use more recently, so move them to the end of the `free`
+        // queue.
         if let Some(highest) = adopted.values().max() {
             let lower_count = free.iter().filter(|ip| *ip < highest).count();
             free.rotate_left(lower_count);

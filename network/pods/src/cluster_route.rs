@@ -40,9 +40,9 @@ const RULE_PRIORITY: u32 = 115;
 /// Keeps packets for pods from following the host's other routes.
 ///
 /// Adds an `unreachable` route for `cluster_cidr`, which rejects packets for pods of unknown nodes.
-/// That route is deleted if it would cut the host off from other machines. If needed, also adds an
-/// `ip rule` that makes the kernel search the main routing table first for pod addresses. Returns
-/// whether the `unreachable` route was missing and had to be added.
+/// That route is deleted if it would cut the host off from other machines. If needed, the function
+/// also adds an `ip rule`. With this rule, the kernel searches the main routing table first for pod
+/// addresses. Returns whether the `unreachable` route was missing and had to be added.
 ///
 /// `has_conflicting_peers` is true if the host had connections with other machines whose addresses
 /// are inside `cluster_cidr`.
@@ -86,8 +86,8 @@ fn is_catch_all_route(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
         && destination(route) == Some(cluster_cidr.trunc())
 }
 
-/// Returns whether the host's `route` would stop working for some addresses if Skiff added an
-/// `unreachable` route for the whole cluster CIDR.
+/// Returns whether an `unreachable` route for the whole cluster CIDR would break the host's `route`
+/// for some addresses.
 fn catch_all_would_hide(route: &RouteMessage, cluster_cidr: IpNet) -> bool {
     let Some(host_network) = survey::network(route) else { return false };
     if host_network.net().contains(&cluster_cidr) {
@@ -115,8 +115,8 @@ async fn ensure_routing_rule(handle: &Handle, cluster_cidr: IpNet) -> Result<(),
     header.action = RuleAction::ToTable;
     header.table = RouteHeader::RT_TABLE_MAIN;
 
-    // Make the `ip rule` that is built here ignore routes that are wider than the cluster CIDR,
-    // such as the default route.
+    // Make this `ip rule` ignore routes that are wider than the cluster CIDR, such as the default
+    // route.
     let longest_ignored_prefix = cluster_cidr.prefix_len().saturating_sub(1);
     attributes.extend([
         RuleAttribute::Destination(cluster_cidr.network()),

@@ -3,9 +3,9 @@
 //! While the kernel deletes an interface, it blocks all other changes of interfaces for about 20
 //! ms. Deleting many veth pairs one after another would therefore be slow.
 //!
-//! The kernel can also delete a whole group of interfaces (`ip link set … group N`), and then the
-//! 20 ms are needed only once. So the veth pairs that are queued while one deletion runs are
-//! deleted together in the next deletion.
+//! The kernel can also delete a whole group of interfaces (`ip link set … group N`). The 20 ms are
+//! then needed only once. So while one deletion runs, further veth pairs wait in a queue. The next
+//! deletion removes them all together.
 
 use parking_lot::Mutex;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec};
@@ -16,8 +16,8 @@ use super::netlink::{
     to_network_error,
 };
 
-/// The number of the interface group into which veth pairs are moved for deletion. The bytes spell
-/// "skif". If administrators use groups at all, they choose small numbers.
+/// The number of the interface group that collects veth pairs for deletion. The bytes spell "skif".
+/// If administrators use groups at all, they choose small numbers.
 const DELETION_GROUP: u32 = 0x736b_6966;
 
 /// The queue of veth pairs that wait to be deleted in one network namespace.

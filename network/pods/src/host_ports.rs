@@ -61,7 +61,7 @@ pub struct HostPort {
     pub port: u16,
     /// The protocol of the port: `tcp`, `udp` or `sctp`.
     pub protocol: &'static str,
-    /// The port number in the pod, to which connections are forwarded.
+    /// The port number in the pod that receives the forwarded connections.
     pub pod_port: u16,
 }
 
@@ -106,7 +106,7 @@ fn nft_protocol_name(name: &str) -> Option<&'static str> {
     ["tcp", "udp", "sctp"].into_iter().find(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// A host port, together with the pod to which the port is forwarded.
+/// A host port, together with the pod that receives its connections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostPortForward {
     /// The key of the pod's veth pair, which identifies the pod.
@@ -188,8 +188,8 @@ pub(super) fn valid_udp_destinations<'a>(
         destinations_of_port(&mut destinations, changed_port);
 
         // Record the destination of every pod that has a UDP host port with this number. Include
-        // the pods that use another address of the node, because a host port on one address takes
-        // precedence over the same port on all addresses.
+        // the pods that use another address of the node. The reason is that a host port on one
+        // address takes precedence over the same port on all addresses.
         for forward in forwards.values().flatten() {
             if forward.port.protocol == "udp" && forward.port.port == changed_port.port {
                 let pod_address = SocketAddr::new(forward.pod_ip, forward.port.pod_port);

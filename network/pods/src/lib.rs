@@ -22,14 +22,13 @@
 //! If other software removes one of these objects, the module `reconcile` restores it. Addresses,
 //! routes and rules exist once for each IP family of the cluster (`stack`).
 //!
-//! The crate reads Nodes, and writes nothing to the API. The only data that it writes to disk are
-//! the original values of kernel settings. A restarted agent finds the existing objects by their
-//! names, and adopts them: an interface's name identifies the pod, and the interface's alias
-//! contains the pod's address. Because the names are fixed, several agents on one machine each need
-//! their own network namespace.
+//! The crate reads Nodes, and writes nothing to the API. On disk, it saves only the original values
+//! of kernel settings. A restarted agent finds the existing objects by their names, and adopts
+//! them. An interface's name identifies the pod, and its alias contains the pod's address. Because
+//! the names are fixed, several agents on one machine each need their own network namespace.
 //!
-//! The network works with strict reverse path filtering, because a packet arrives on the same
-//! interface through which its reply leaves.
+//! The network works with strict reverse path filtering, because a packet and its reply use the
+//! same interface.
 //!
 //! Left out: NetworkPolicies, and the address range of Services, which belongs to the proxy.
 
@@ -86,8 +85,8 @@ pub use tunnel::{HOST_INTERFACE, TUNNEL_PORT};
 /// The name of the pod network's nftables table. Each IP family has a table with this name.
 const TABLE: &str = "skiff-network";
 
-/// The MTU (largest packet size, in bytes) that pods get if the node's IP address is a loopback
-/// address, or if no network interface has that address.
+/// The default MTU (largest packet size, in bytes) for pods. It applies if the node's IP address is
+/// a loopback address, or if no network interface has that address.
 const DEFAULT_MTU: u32 = 1500;
 
 /// The highest MTU (largest packet size, in bytes) that the pod network uses.
@@ -100,7 +99,7 @@ pub struct Config {
     pub node_ips: Ips,
     /// The address range for the pods of this node (`spec.podCIDRs` of the Node object).
     pub pod_cidr: Cidrs,
-    /// The range of IP addresses from which the pods of all nodes get their addresses.
+    /// The IP address range for the pods of all nodes.
     pub cluster_cidr: Cidrs,
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -169,7 +168,7 @@ pub enum NetworkError {
 #[derive(Debug)]
 pub struct PodNetwork {
     config: Config,
-    /// The netlink connection through which the node's interfaces and routes are changed.
+    /// The netlink connection for changing the node's interfaces and routes.
     netlink: Handle,
     /// The MTU (largest packet size) of the pods' interfaces. It is taken from the interface that
     /// has the node's primary InternalIP.

@@ -199,8 +199,8 @@ fn vxlan_local_address(infos: Vec<LinkInfo>) -> Option<IpAddr> {
     None
 }
 
-/// Asks the kernel for the IP addresses of all network interfaces in the namespace in which the
-/// netlink connection `handle` was opened.
+/// Asks the kernel for the IP addresses of all network interfaces. The request covers the namespace
+/// where the netlink connection `handle` was opened.
 pub(super) async fn list_addresses(handle: &Handle) -> Result<Vec<InterfaceAddress>, NetworkError> {
     let listing = handle.address().get().execute();
     let messages: Vec<AddressMessage> =

@@ -40,7 +40,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
 
-/// The UDP port on which each agent responds to the network probes of other nodes.
+/// Each agent responds to the network probes of other nodes on this UDP port.
 pub const PROBE_PORT: u16 = 8473;
 
 /// The first byte of a test datagram, which only requests an acknowledgement.
@@ -51,8 +51,8 @@ const TEST: u8 = b'?';
 /// the peer's result in return.
 const VERDICT: u8 = b'=';
 
-/// The single byte that a node sends back to confirm that it has received a datagram of another
-/// node's network test.
+/// The acknowledgement byte. A node sends it back when it has received a datagram of another node's
+/// network test.
 const ACKNOWLEDGEMENT: u8 = b'.';
 
 /// A node sends test datagrams to an address in another node's podCIDR. If this many datagrams in a
@@ -63,8 +63,8 @@ const REQUIRED_LOSSES: usize = 5;
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A network test sends one datagram to another node's own address, and one to an address in that
-/// node's podCIDR. After the response to the former has arrived, the test waits this long for the
-/// response to the latter.
+/// node's podCIDR. After the response from the node's own address, the test waits this long for the
+/// response from the podCIDR address.
 const POD_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The delay before a peer that did not respond is probed again. It doubles after each attempt.
@@ -84,19 +84,18 @@ pub(super) fn address_to_probe(pod_cidr: IpNet) -> IpAddr {
 
 /// Describes how the network path to another node should be probed.
 pub(super) struct PeerToProbe {
-    /// The address in the other node's podCIDR to which test datagrams are sent. It is `None` if no
-    /// test is needed, because it is already certain that pod traffic to that node uses the VXLAN
-    /// tunnel.
+    /// The target of the test datagrams, an address in the other node's podCIDR. It is `None` if
+    /// pod traffic to that node is already certain to use the VXLAN tunnel. No test is needed then.
     pub(super) probe_address: Option<IpAddr>,
-    /// Whether an earlier test found that packets with pod addresses are dropped on the way to the
-    /// other node.
+    /// Whether an earlier test found that the network drops packets with pod addresses on the way
+    /// to the other node.
     pub(super) has_failed_before: bool,
 }
 
 /// The state of the network path to one other node.
 struct NodeConnectivity {
-    /// The address in the other node's podCIDR to which test datagrams are sent. It is `None` if it
-    /// is already certain that pod traffic to that node uses the VXLAN tunnel.
+    /// The target of the test datagrams, an address in the other node's podCIDR. It is `None` if
+    /// pod traffic to that node is already certain to use the VXLAN tunnel.
     probe_address: Option<IpAddr>,
     /// Whether this node has concluded that pod traffic to and from the other node must use the
     /// VXLAN tunnel.
@@ -122,8 +121,8 @@ pub(super) struct Prober {
     /// The socket that receives test datagrams from other nodes. It is not opened until the cluster
     /// has another node.
     socket: Option<UdpSocket>,
-    /// For each other node, what is known about whether its pods can be reached without the VXLAN
-    /// tunnel. The key is that node's InternalIP.
+    /// The known state of the path to each other node: whether its pods can be reached without the
+    /// VXLAN tunnel. The key is that node's InternalIP.
     paths: BTreeMap<IpAddr, NodeConnectivity>,
     /// The probes that are running. A probe that was cancelled returns `None`.
     running_probes: FuturesUnordered<BoxFuture<'static, Option<ProbeResult>>>,
@@ -142,9 +141,9 @@ impl Prober {
         }
     }
 
-    /// Returns the other nodes whose pods must be reached through the VXLAN tunnel, according to
-    /// this node's test or to theirs. Each key is a node's InternalIP. The value is the address in
-    /// that node's podCIDR to which test datagrams are sent, if any.
+    /// Returns the other nodes whose pods must be reached through the VXLAN tunnel. Either this
+    /// node's test or the other node's test has shown this. Each key is a node's InternalIP. The
+    /// value is the target of the test datagrams in that node's podCIDR, if any.
     pub(super) fn peers_needing_tunnel(&self) -> BTreeMap<IpAddr, Option<IpAddr>> {
         let mut peers = BTreeMap::new();
         for (&peer_ip, path) in &self.paths {
@@ -184,8 +183,8 @@ impl Prober {
             self.socket = Some(socket);
         }
 
-        // Start a network test for each node that has not been tested yet. Ask the other node for
-        // its own test result too, unless it is already certain that the VXLAN tunnel is used.
+        // Start a network test for each untested node. Ask the other node for its own test result
+        // too, unless the VXLAN tunnel is already certain to be used.
         for (peer_ip, peer) in peers {
             let is_new = self.paths.get(&peer_ip).is_some_and(|path| path.probe_guard.is_none());
             if is_new {
@@ -280,8 +279,8 @@ struct NodeConnectivityProbe {
     /// network carries pod traffic. `None` if it is already certain that the VXLAN tunnel is
     /// needed.
     probe_address: Option<IpAddr>,
-    /// Whether the other node is asked to report back if it, too, finds that pod traffic needs the
-    /// VXLAN tunnel.
+    /// Whether to ask the other node for its result. That node then reports back if it also finds
+    /// that pod traffic needs the VXLAN tunnel.
     requests_peer_result: bool,
 }
 

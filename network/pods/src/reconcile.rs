@@ -1,9 +1,10 @@
 //! Keeps the pod network correct while nodes join and leave, and while other software changes the
 //! host's network.
 //!
-//! Setting up routes and rules once is not enough. Each new node needs a route. Besides,
-//! systemd-networkd removes routes that it does not know, an interface that goes down loses its
-//! routes, `nft flush ruleset` removes every table, and Docker and ufw rebuild their tables.
+//! Setting up routes and rules once is not enough. Each new node needs a route. Besides, existing
+//! routes and rules can disappear. systemd-networkd removes routes that it does not know. An
+//! interface loses its routes when it goes down. `nft flush ruleset` removes every table. Docker
+//! and ufw rebuild their tables.
 //!
 //! So one loop watches the Nodes, and listens to the kernel, which reports all these changes
 //! through netlink. After a change, a *pass* compares the desired state with the observed state,
@@ -53,7 +54,7 @@ use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
 use super::{NetworkError, PodNetwork, sysctl};
 
 /// Changes to the host's network often come in bursts. Skiff waits this long after the first change
-/// before it restores missing routes and rules, so that it handles the whole burst at once.
+/// before it restores missing routes and rules. It can then handle the whole burst at once.
 const BURST_DELAY: Duration = Duration::from_millis(50);
 
 /// The delay before a failed repair is tried again. It doubles after each further failure.
@@ -77,8 +78,8 @@ struct RepairSchedule {
 
 impl RepairSchedule {
     /// Creates a timer for checking and repairing one part of the pod network. The first check is
-    /// due at once, because the network may have changed before the agent subscribed to the
-    /// kernel's notifications.
+    /// due at once. The network may have changed before the agent subscribed to the kernel's
+    /// notifications.
     fn new(description: &'static str) -> Self {
         Self {
             description,
@@ -134,8 +135,8 @@ impl RepairSchedule {
     }
 }
 
-/// The information about routes to other nodes that is kept from one update of the routing table to
-/// the next.
+/// The state of the routes to other nodes. It is kept from one update of the routing table to the
+/// next.
 pub(super) struct RoutingState {
     /// The next hop that this process has set for each destination network.
     applied_next_hops: BTreeMap<IpNet, NextHop>,
@@ -329,7 +330,7 @@ impl PodNetwork {
         let mut has_repaired = stack.ensure_catch_all_route(&self.netlink).await?;
         has_repaired |= sysctl::forwarding_setting(stack.family).apply()?;
 
-        // Check that the node still has the address through which it reaches other nodes.
+        // Check that the node still has the address that it uses to reach other nodes.
         let node_ips = self.config.node_ips;
         let node_ip = node_ips.get(stack.family).unwrap_or(node_ips.primary());
         let has_node_ip = local_addresses.iter().any(|address| address.net.addr() == node_ip);
@@ -342,8 +343,8 @@ impl PodNetwork {
         let address_sets_result = stack.ensure_local_address_sets(LocalSets::of(&routes)).await;
 
         // Update the routes to other nodes only if this node's address is on an interface that is
-        // up, because no other node can be reached otherwise. When the address or the interface
-        // returns, the kernel's notification triggers a new update.
+        // up. Otherwise no other node can be reached. When the address or the interface returns,
+        // the kernel's notification triggers a new update.
         if node_cache.has_all_nodes() && has_node_ip {
             has_repaired |= self
                 .sync_routes_to_peers(stack, node_cache, local_addresses, routes, routing)
@@ -354,9 +355,9 @@ impl PodNetwork {
         Ok(has_repaired)
     }
 
-    /// Makes sure that the node has an IP address through which it can reach its own pods. If the
-    /// node has no usable InternalIP in this IP family, a fallback address is added. `has_node_ip`
-    /// says whether the InternalIP is on an interface that is up.
+    /// Makes sure that the node has an IP address for reaching its own pods. If the node has no
+    /// usable InternalIP in this IP family, a fallback address is added. `has_node_ip` says whether
+    /// the InternalIP is on an interface that is up.
     async fn ensure_fallback_node_address(
         &self,
         stack: &IpFamilyStack,
@@ -503,14 +504,14 @@ impl PodNetwork {
             desired = probe_routes;
         }
 
-        // So far, `desired` has direct routes to the addresses to which test datagrams are sent.
-        // Keep such a route only for a node whose pods are reached through the VXLAN tunnel, so
-        // that later tests can bypass the tunnel.
+        // So far, `desired` has direct routes to the target addresses of the test datagrams. Keep
+        // such a route only if that node's pods are reached through the VXLAN tunnel. Later tests
+        // can then bypass the tunnel.
         let tunnel_peers = prober.peers_needing_tunnel();
         desired.retain(|net, _| tunnel_peers.values().any(|address| *address == Some(net.addr())));
 
-        // Mark the nodes for which a network test has shown that the VXLAN tunnel is needed. Then
-        // choose the next hop for each node's podCIDR.
+        // Mark the nodes that need the VXLAN tunnel according to a network test. Then choose the
+        // next hop for each node's podCIDR.
         let mut probed_peers = BTreeSet::new();
         for mut peer in peers {
             if peer.ips.iter().any(|ip| tunnel_peers.contains_key(&ip)) {
@@ -522,8 +523,8 @@ impl PodNetwork {
         desired
     }
 
-    /// Returns whether `peer` is this node's own Node object, which still shows a previous address
-    /// of the node. Such an object must not be mistaken for another node.
+    /// Returns whether `peer` is this node's own Node object with a previous address of the node.
+    /// Such an object must not be mistaken for another node.
     fn is_this_node_with_old_address(&self, peer: &Peer) -> bool {
         peer.pod_cidr.primary() == self.config.pod_cidr.primary()
             && peer.ips.primary() != self.config.node_ips.primary()
@@ -563,7 +564,7 @@ impl PodNetwork {
         outcome
     }
 
-    /// Returns the veth pairs among `links` for which the node lacks a route to one of the pod's
+    /// Returns the veth pairs among `links` that lack a route from the node to one of the pod's
     /// addresses.
     async fn find_unrouted_veth_pairs<'a>(
         &self,
@@ -629,7 +630,7 @@ struct DeletedVethPair {
 struct ProbePlan {
     /// The nodes to probe, by their InternalIPs.
     peers_to_probe: BTreeMap<IpAddr, PeerToProbe>,
-    /// For each tested node, a direct route to the address to which test datagrams are sent. These
+    /// For each tested node, a direct route to the target address of the test datagrams. These
     /// routes let the datagrams bypass the VXLAN tunnel.
     probe_routes: BTreeMap<IpNet, NextHop>,
 }

@@ -73,7 +73,7 @@ use super::host_ports::{self, HostPortsByPod};
 use super::probe::{PROBE_PORT, address_to_probe};
 use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
 
-/// All data from which the pod network's nftables table of one IP family is built.
+/// All input data for building the pod network's nftables table of one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredTable {
     /// The node's InternalIP of the primary IP family, even if this table is for the other family.
@@ -84,7 +84,7 @@ pub(super) struct DesiredTable {
     pub(super) cluster_cidr: IpNet,
     /// The addresses of the nodes that pods reach without masquerading (the nftables set `nodes`).
     pub(super) direct_node_ips: BTreeSet<IpAddr>,
-    /// This machine's own addresses, on which host ports are open.
+    /// This machine's own addresses. Host ports are open on these addresses.
     pub(super) local_sets: LocalSets,
     /// The values that the kernel settings had before Skiff changed them.
     pub(super) original_settings: Vec<Setting>,

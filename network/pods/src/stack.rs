@@ -2,8 +2,8 @@
 //!
 //! In a dual-stack cluster, each pod has an IPv4 and an IPv6 address, and the kernel treats the two
 //! families separately. Each family therefore needs its own address pool, nftables table and kernel
-//! settings. An `IpFamilyStack` sets these up for one family, and keeps a copy of the table's
-//! content, from which the table can be loaded again at any time.
+//! settings. An `IpFamilyStack` sets these up for one family. It also keeps a copy of the table's
+//! content, so that it can load the table again at any time.
 //!
 //! The agent may restart while pods are running. So the setup first reads the addresses and host
 //! ports of existing pods from the kernel, and keeps them.
@@ -126,9 +126,10 @@ impl IpFamilyStack {
         nft::apply(commands).await?;
         table.local_sets = local_sets;
 
-        // The machine may have just gained an IP address. UDP packets that reached a host port on
-        // that address before the sets were refilled were not redirected to the pod, and conntrack
-        // remembers this. Delete such conntrack entries, so that later packets reach the pod.
+        // The machine may have just gained an IP address. UDP packets may have reached a host port
+        // on that address before the sets were refilled. They were not redirected to the pod, and
+        // conntrack remembers this. Delete such conntrack entries, so that later packets reach the
+        // pod.
         delete_stale_udp_flows(self.family, &table.forwards, table.forwards.values().flatten())
             .await;
         Ok(())
@@ -260,9 +261,9 @@ fn observe_current_values(settings: &[Setting]) -> Result<Vec<Setting>, NetworkE
     Ok(observed)
 }
 
-/// Deletes the conntrack entries of UDP flows to the `changed` host ports, unless a flow leads to
-/// the pod that has the port now. Errors are only logged, because a remaining entry only makes its
-/// client wait for a timeout.
+/// Deletes the conntrack entries of UDP flows to the `changed` host ports. A flow is kept if it
+/// leads to the pod that has the port now. Errors are only logged, because a remaining entry only
+/// makes its client wait for a timeout.
 async fn delete_stale_udp_flows(
     family: Family,
     forwards: &HostPortsByPod,

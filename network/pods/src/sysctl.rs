@@ -4,9 +4,9 @@
 //! the packets of its pods, so this module turns forwarding on. It also turns IPv6 on or off for
 //! the pod network's own interfaces.
 //!
-//! Forwarding has a side effect in IPv6. A host that forwards packets ignores router advertisements
-//! on interfaces whose setting `accept_ra` is 1, and so it would lose its default route. These
-//! interfaces therefore first get the value 2, which accepts advertisements in any case.
+//! Forwarding has a side effect in IPv6. A forwarding host ignores router advertisements on
+//! interfaces whose setting `accept_ra` is 1. The host would then lose its default route. So these
+//! interfaces first get the value 2, which accepts advertisements in any case.
 
 use std::io::ErrorKind;
 
@@ -20,8 +20,8 @@ pub(super) fn forwarding_setting(family: Family) -> Setting {
     Setting::new(name, "1")
 }
 
-/// Returns the kernel settings that turn packet forwarding on, in the order in which they must be
-/// applied.
+/// Returns the kernel settings that turn packet forwarding on. They must be applied in the returned
+/// order.
 pub(super) fn desired_settings(family: Family) -> Vec<Setting> {
     let mut settings = Vec::new();
 
@@ -53,8 +53,8 @@ fn would_lose_router_advertisements(interface: &str) -> bool {
     !is_virtual && has_value("accept_ra", "1") && has_value("forwarding", "0")
 }
 
-/// Restores the original values of kernel settings, in the reverse of the order in which they were
-/// changed.
+/// Restores the original values of kernel settings. The setting that was changed last is restored
+/// first.
 pub(super) fn restore_settings(original_settings: &[Setting]) -> Result<(), SettingError> {
     for setting in original_settings.iter().rev() {
         apply_setting_if_present(setting)?;

@@ -37,8 +37,9 @@ use super::{NetworkError, sysctl};
 /// The name of the VXLAN interface, which is this node's end of the tunnel.
 pub(super) const TUNNEL_INTERFACE: &str = "skiffvx0";
 
-/// The name of the interface on which Skiff puts a fallback IP address for the node. The node needs
-/// such an address to reach its own pods if it has no network, or no InternalIP in one IP family.
+/// The name of the interface that holds the node's fallback IP address. A node needs such an
+/// address if it has no network, or no InternalIP in one IP family. The address lets it reach its
+/// own pods.
 pub const HOST_INTERFACE: &str = "skiffhost0";
 
 /// The UDP port of the tunnel, which is Linux's default port for VXLAN.
@@ -47,13 +48,13 @@ pub const TUNNEL_PORT: u16 = 8472;
 /// The VXLAN network identifier (VNI) of the tunnel. All nodes use the same identifier.
 pub(super) const TUNNEL_ID: u32 = 115;
 
-/// The smallest MTU with which an interface supports IPv6.
+/// The smallest MTU that an interface needs to support IPv6.
 const MIN_IPV6_MTU: u32 = 1280;
 
 /// The addresses of one node's end of the VXLAN tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TunnelEnd {
-    /// The node's InternalIP, to which the tunnel's UDP datagrams are sent.
+    /// The node's InternalIP, which receives the tunnel's UDP datagrams.
     pub(super) node_ip: IpAddr,
     /// The MAC address of the node's VXLAN interface.
     mac: [u8; 6],

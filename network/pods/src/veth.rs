@@ -75,8 +75,8 @@ impl VethPair {
         Self::from_key_bytes([digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
-    /// Builds the name and the MAC addresses of a pod's veth pair from the first five bytes of the
-    /// hash of the pod's UID.
+    /// Builds the name and the MAC addresses of a pod's veth pair. The input is the first five
+    /// bytes of the pod UID's hash.
     fn from_key_bytes(bytes: [u8; 5]) -> Self {
         let key: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let name = format!("skiff{key}");
@@ -126,7 +126,7 @@ pub(super) struct PodNamespace {
 
 impl PodNamespace {
     /// Opens the network namespace of the sandbox process `pid`. Returns the namespace's identity,
-    /// and an open file through which the namespace can be entered.
+    /// and an open file for entering the namespace.
     pub(super) fn open(pid: u32) -> Result<(Self, File), NetworkError> {
         let sandbox_error = |source| NetworkError::Sandbox { pid, source };
         let file = File::open(format!("/proc/{pid}/ns/net")).map_err(sandbox_error)?;
@@ -226,8 +226,8 @@ fn are_ends_connected(
         && pod_end.mac == pair.pod_mac
 }
 
-/// Creates a veth pair whose one end is on the node, and whose other end is in the pod's
-/// `namespace`. The equivalent command is `ip link add NAME type veth peer name eth0 netns FD`.
+/// Creates a veth pair with one end on the node, and the other end in the pod's `namespace`. The
+/// equivalent command is `ip link add NAME type veth peer name eth0 netns FD`.
 async fn create_veth_pair(
     node_handle: &Handle,
     pair: &VethPair,

@@ -1,9 +1,9 @@
 //! Reads how many packets each NetworkPolicy rule has allowed, and how many were denied.
 //!
 //! An nftables rule counts only the packets that it evaluates. Most packets skip the rules, because
-//! their flow is in the cache of allowed flows, which has a counter for each flow. A node reports
-//! both kinds of counter. [`View::add_cached`] then adds each flow's packets to the rules that
-//! allow the flow.
+//! their flow is in the cache of allowed flows. That cache has a counter for each flow. A node
+//! reports both kinds of counter. [`View::add_cached`] then adds each flow's packets to the rules
+//! that allow the flow.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
 //! Delays the network setup of a new pod until the rules of its NetworkPolicies are in the kernel.
 //!
-//! Pods and policies arrive through separate watches. So the agent can see a pod before it sees a
-//! policy that was created earlier. The gate therefore requests the newest policy revision in the
-//! pod's namespace from the API server, and waits until the main loop has loaded that revision.
+//! Pods and policies arrive through separate watches. So the agent can see a pod before it sees an
+//! older policy. The gate therefore asks the API server for the newest policy revision in the pod's
+//! namespace. Then it waits until the main loop has loaded that revision.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,8 +28,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 #[error("the pod's NetworkPolicies are not in force yet: {0}")]
 pub struct GateError(pub(crate) String);
 
-/// The handle through which the agent reports its pods to the NetworkPolicy loop, and waits until
-/// the rules for a new pod are loaded.
+/// The agent's handle to the NetworkPolicy loop. The agent uses it to report its pods, and to wait
+/// until the rules for a new pod are loaded.
 #[derive(Clone)]
 pub struct Gate {
     pub(crate) client: Client,
@@ -69,16 +69,16 @@ impl Gate {
         self.attach_and_wait_for_rules(pod, revision).await
     }
 
-    /// Passes the IP addresses of a newly connected pod to the NetworkPolicy code, so that this
-    /// node's rules include them before they appear in the pod's status.
+    /// Passes the IP addresses of a newly connected pod to the NetworkPolicy code. This node's
+    /// rules then include the addresses before they appear in the pod's status.
     ///
     /// The node drops a pod's packets if their source address is not known to belong to that pod.
     /// So this method returns only after the kernel's rules allow the new addresses.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
         let Some(mut pod) = read_pod_ignoring_status(pod) else { return };
         pod.addresses = addresses.into();
-        // Wait for the rules to be updated, but ignore a failure. Even if the NetworkPolicy rules
-        // cannot be loaded, the list of source addresses that the pod may use is still updated.
+        // Wait for the rules to be updated, but ignore a failure. The pod's allowed source
+        // addresses are updated even if the NetworkPolicy rules cannot be loaded.
         let _ = self.attach_and_wait_for_rules(pod, 0).await;
     }
 
@@ -153,8 +153,8 @@ fn read_pod_ignoring_status(pod: &core::Pod) -> Option<Pod> {
     // Leave out the pod's status, because it may still describe an earlier sandbox.
     let object = serde_json::json!({"metadata": pod.metadata, "spec": pod.spec});
     let mut pod = Pod::read(&object)?;
-    // Always use the pod's real UID, even if an annotation claims that it is a mirror pod, because
-    // the pod's interface is named after the real UID.
+    // Always use the pod's real UID, because the pod's interface is named after it. Do so even if
+    // an annotation claims that the pod is a mirror pod.
     pod.uid = str_or_empty(&object["metadata"]["uid"]).into();
     Some(pod)
 }

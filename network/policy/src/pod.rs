@@ -23,8 +23,7 @@ pub struct Pod {
     pub node: Box<str>,
     /// The pod's IP addresses. The list is empty until the pod is attached to the network.
     pub addresses: Box<[IpAddr]>,
-    /// The UID by which the pod's node knows it. For a mirror pod, this is the UID of the static
-    /// pod.
+    /// The pod's UID as its node knows it. For a mirror pod, this is the UID of the static pod.
     pub(crate) uid: Box<str>,
     pub(crate) is_mirror: bool,
     pub(crate) labels: Labels,

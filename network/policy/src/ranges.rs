@@ -34,10 +34,10 @@ impl AddressRanges {
 
     /// Returns whether the ranges include the node that has the address `node_address`.
     ///
-    /// There is one special case. A node that is not connected to any network has a fixed
-    /// placeholder address. If the ranges contain public IPv4 addresses but not private ones, the
-    /// policy's author means "the internet". The node is then not included, even if its placeholder
-    /// address lies in the ranges.
+    /// There is one special case. A node without any network has a fixed placeholder address. If
+    /// the ranges contain public IPv4 addresses but not private ones, the policy's author means
+    /// "the internet". The node is then not included, even if its placeholder address lies in the
+    /// ranges.
     pub(crate) fn contains_node(&self, node_address: IpAddr) -> bool {
         if !is_offline(node_address) {
             return self.contains(node_address);

@@ -156,7 +156,7 @@ impl PolicyEnforcer {
         // notifications, so that the rest of them are discarded with the old socket.
         let old = self.table_notices.replace(TableNotices::subscribe(table::TABLE_NAME)?);
         // The netlink socket for notifications overflows after any large nftables change, even one
-        // by Skiff, and then reports all tables as changed. So after an overflow, check whether the
+        // by Skiff. It then reports all tables as changed. So after an overflow, check whether the
         // NetworkPolicy table is really damaged.
         let is_certain = !old.is_some_and(|old| old.has_overflowed());
         if is_certain || table::policy_table_has_rules().await != self.view.has_policies() {

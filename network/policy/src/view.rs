@@ -1,8 +1,8 @@
-//! Caches the policies, namespaces and pods that NetworkPolicies depend on, and records what has
-//! changed since the rules were last planned.
+//! Caches the policies, namespaces and pods that NetworkPolicies depend on. Also records the
+//! changes since the rules were last planned.
 //!
-//! Pods are reported both by the API server and by this node's agent. The agent's reports are
-//! needed for two reasons. The agent knows a pod's address earlier, and it still runs a pod for a
+//! Both the API server and this node's agent report pods. The agent's reports are needed for two
+//! reasons. First, the agent knows a pod's address earlier. Second, it still runs a pod for a
 //! moment after the pod was force-deleted from the API.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

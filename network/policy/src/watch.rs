@@ -118,9 +118,9 @@ impl Watches {
     }
 }
 
-/// Waits for the next change of `watch`, or returns `None` if there is no watch. The second value
-/// is the API server's error message if it has refused the watch's first list with status 403 or
-/// 404.
+/// Waits for the next change of `watch`, or returns `None` if there is no watch. The API server may
+/// have refused the watch's first list with status 403 or 404. The second value is then its error
+/// message.
 async fn next_change_and_refusal(
     watch: Option<&mut Watch>,
 ) -> Option<(Change<Value, Name>, Option<String>)> {

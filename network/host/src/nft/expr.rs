@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde_json::{Value as Json, json};
 use skiff_ip::Family;
 
-/// The bit in the packet mark that identifies connections to Services which must be masqueraded.
+/// This bit in the packet mark identifies the Service connections that must be masqueraded.
 pub const SERVICE_MARK: u32 = 0x4000;
 
 /// Builds the match `MARK & 0x4000 == 0x4000`, which tests whether `mark` has the `SERVICE_MARK`

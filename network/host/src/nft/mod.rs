@@ -2,8 +2,8 @@
 //! commands, and each transaction runs in its own `nft` process.
 //!
 //! A change takes effect about 3 ms after it was planned. After a transaction with deletions, `nft`
-//! needs up to 20 ms to exit, because closing its socket waits until the kernel has freed the
-//! deleted objects.
+//! needs up to 20 ms to exit. When it closes its socket, it must wait until the kernel has freed
+//! the deleted objects.
 //!
 //! The kernel reports every change of a table together with the netlink port ID of the process that
 //! made it. For `nft`, this port ID equals the process ID. This module records the IDs of the `nft`
@@ -138,7 +138,7 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
 /// interface does not exist, or if its name contains a character that is special to `nft`.
 ///
 /// Skiff's tables refer to interfaces by name, never by index. A saved ruleset with an index cannot
-/// be loaded before that interface exists, so the machine would boot without its firewall.
+/// be loaded before that interface exists. The machine would then boot without its firewall.
 pub fn interface_name(index: u32) -> Option<String> {
     let name = nix::net::if_::if_indextoname(index).ok()?.into_string().ok()?;
     (!name.is_empty() && !name.contains(['"', '\\', '*', '@'])).then_some(name)

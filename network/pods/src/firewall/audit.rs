@@ -1,8 +1,8 @@
 //! Finds the chains of the host's firewall that would block a given packet, for `skiff check`.
 //!
-//! Reads all tables of nftables and iptables-legacy that are not Skiff's, and changes nothing. The
-//! accept rules that the agent would add are treated as present, so the result is the same before
-//! and after the agent's first start.
+//! Reads all tables of nftables and iptables-legacy except Skiff's own, and changes nothing. The
+//! agent's accept rules count as present even before the agent adds them. So the result is the same
+//! before and after the agent's first start.
 
 use std::io;
 
@@ -18,7 +18,7 @@ use super::{
     parse_table_family_and_name, rules_of, table_handles_family, table_has_flag, vpn,
 };
 
-/// The nftables chain priority at which the service proxy translates destination addresses (DNAT).
+/// The service proxy translates destination addresses (DNAT) at this nftables chain priority.
 const DNAT_PRIORITY: i64 = -100;
 
 /// A snapshot of the host's firewall: all tables that can drop packets, except Skiff's own.
@@ -37,7 +37,7 @@ struct HostFirewallTable {
     is_legacy: bool,
 }
 
-/// The tool with which a chain of the firewall can be changed.
+/// The tool that can change a chain of the firewall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tool {
     /// The chain can be changed with `nft`.
@@ -54,7 +54,7 @@ pub enum Tool {
 /// A base chain of the host's firewall that blocks, or may block, a packet.
 #[derive(Debug, Clone)]
 pub struct Obstacle {
-    /// The tool with which the chain can be changed.
+    /// The tool that can change the chain.
     pub tool: Tool,
     /// The nftables family of the chain's table, such as `ip` or `inet`.
     pub family: String,
@@ -112,9 +112,8 @@ impl Firewall {
         self.tables.iter().flat_map(|table| table.obstacles(packet, self.cluster)).collect()
     }
 
-    /// Returns whether the firewall chain that blocks a packet (`obstacle`) belongs to a VPN
-    /// client. This is the case if the chain is in a VPN client's table, or if it leads to a rule
-    /// that blocks traffic outside the VPN.
+    /// Returns whether the blocking firewall chain `obstacle` belongs to a VPN client. Such a chain
+    /// is in a VPN client's table, or leads to a rule that blocks traffic outside the VPN.
     pub fn is_of_vpn(&self, obstacle: &Obstacle) -> bool {
         self.tables.iter().map(|table| &table.listing).any(|table| {
             let has_switch = find_kill_switches(table)
@@ -139,10 +138,10 @@ impl HostFirewallTable {
             .iter()
             .flat_map(|(chain, rules)| rules.iter().map(move |rule| (*chain, rule.as_slice())));
         let switches = find_kill_switches(&self.listing);
-        // Simulate the firewall as it is after the agent has added its rules that accept pod
-        // traffic. These rules go to the start of their chain. A rule that lets packets leave the
-        // cluster goes after a VPN's blocking rule instead, if the chain has one. The sort is
-        // stable, so Skiff's rule comes first if two positions are equal.
+        // Simulate the firewall with the agent's accept rules for pod traffic in place. These rules
+        // go to the start of their chain. There is one exception, if the chain has a VPN's blocking
+        // rule: a rule that lets packets leave the cluster goes after that blocking rule. The sort
+        // is stable, so Skiff's rule comes first if two positions are equal.
         let position_of = |(chain, rule)| match switches.get(chain) {
             Some(switch_position) if accepts_outgoing_traffic(rule) => switch_position + 1,
             _ => 0,
@@ -172,8 +171,8 @@ impl HostFirewallTable {
     }
 
     /// Returns each rule of the table as its chain's name and its statements. `nft` does not show
-    /// the details of iptables extensions, so a rule that uses an extension is replaced with the
-    /// same rule from `iptables-nft-save`.
+    /// the details of iptables extensions. So a rule with an extension is replaced with the same
+    /// rule from `iptables-nft-save`.
     fn translated_rules(&self) -> Vec<(&str, &[Value])> {
         let mut rules: Vec<_> = rules_of(&self.listing).filter_map(chain_and_statements).collect();
         for chain in rules.chunk_by_mut(|rule, next| rule.0 == next.0) {

@@ -65,8 +65,8 @@ fn translate_rule(words: &[&str], family: Family) -> Vec<Value> {
                 verdict(&name.to_lowercase())
             }
             ["-j", "NFQUEUE" | "QUEUE"] => verdict("queue"),
-            // In iptables, `-j` names either a chain to jump to, or an action such as `LOG` after
-            // which the packet continues. Translate both into a jump. For an action, no such chain
+            // In iptables, `-j` names either a chain to jump to, or an action such as `LOG` that
+            // lets the packet continue. Translate both into a jump. For an action, no such chain
             // exists, so the jump has no effect.
             ["-j", chain] => jump(chain),
             ["-g", chain] => goto(chain),

@@ -78,14 +78,14 @@ pub use audit::{Firewall, Obstacle, Tool};
 pub use packet::Packet;
 pub use saved::saved_copies;
 
-/// The comment that marks the rules which Skiff adds to the tables of the host's firewall.
+/// Skiff marks its rules in the tables of the host's firewall with this comment.
 const RULE_COMMENT: &str = "skiff";
 
 /// Docker's chain for user rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 
-/// The chain that Skiff adds to the host's firewall to accept the packets that the service proxy
-/// has marked.
+/// Skiff adds this chain to the host's firewall. It accepts the packets that the service proxy has
+/// marked.
 const MARKED_PACKETS_CHAIN: &str = "skiff-marked";
 
 /// firewalld uses this table to drop new connections while it reloads. The table is temporary, so
@@ -94,8 +94,9 @@ const FIREWALLD_RELOAD_TABLE: &str = "firewalld_policy_drop";
 
 static UNMANAGED_RULES_FOUND: Notify = Notify::const_new();
 
-/// Waits until the agent finds firewall rules that may block pods, but that it cannot or must not
-/// override. Use [`Firewall`] to check whether these rules really block pods.
+/// Waits until the agent leaves firewall rules alone although they may block pods. The agent cannot
+/// or must not override such rules. Use [`Firewall`] to check whether these rules really block
+/// pods.
 pub async fn left_alone() {
     UNMANAGED_RULES_FOUND.notified().await;
 }
@@ -156,7 +157,7 @@ async fn observe_filter_tables(families: &[Family]) -> Result<Vec<Value>, NftErr
     };
     // First list the tables without the elements of their sets (`-t`), because sets can be large.
     // If a table then seems to belong to a VPN client, list the elements too. They may show that
-    // the table allows the host's outgoing traffic, so that it is an ordinary firewall.
+    // the table allows the host's outgoing traffic. The table is then an ordinary firewall.
     let terse = observe_foreign_tables(is_filter_chain, &["-t", "list", "table"]).await?;
     match terse.iter().any(vpn::is_vpn_client_table) {
         true => observe_foreign_tables(is_filter_chain, &["list", "table"]).await,
@@ -209,9 +210,9 @@ fn forward_or_input_hook(chain: &Value) -> Option<&str> {
 /// Returns the commands that add Skiff's accept rules to the chains of `table` that drop packets by
 /// default. The result is empty if the table already has exactly the rules that it needs.
 fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value> {
-    // `transit` asks for rules that accept pod traffic which only passes through this node. If the
-    // table already has such rules, keep them. A restarted agent passes `false` until it has seen
-    // the other nodes, and must not interrupt that traffic.
+    // `transit` asks for rules that accept pod traffic on its way through this node. If the table
+    // already has such rules, keep them. A restarted agent passes `false` until it has seen the
+    // other nodes, and must not interrupt that traffic.
     let is_transit = |rule: &Value| rule["expr"][0]["match"]["left"]["payload"]["field"] == "saddr";
     let transit = transit || skiff_rules_with_handles(table).any(|(_, rule)| is_transit(rule));
     let desired = desired_accept_rules(table, cluster, transit);
@@ -233,9 +234,9 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     if observed == desired_counts && !is_bypassed {
         return Vec::new();
     }
-    // Some accept rules must be placed after the rule with which a VPN blocks traffic outside its
-    // tunnel. JSON commands can specify that place only as an index in the chain. So run these
-    // commands first, before other commands shift the indexes.
+    // Some accept rules must come after a VPN's rule that blocks traffic outside its tunnel. JSON
+    // commands can specify that place only as an index in the chain. So run these commands first,
+    // before other commands shift the indexes.
     let mut first_commands = Vec::new();
     let mut commands = plan_remove_skiff_rules(table);
     if desired.contains_key(MARKED_PACKETS_CHAIN) {
@@ -262,9 +263,9 @@ fn plan_accept_rules(table: &Value, cluster: Cidrs, transit: bool) -> Vec<Value>
     [first_commands, commands].concat()
 }
 
-/// Finds the kill switches of VPNs, which are rules that block traffic outside the VPN. For each
-/// chain that handles forwarded packets, returns the position of its last kill switch among all
-/// rules of the table.
+/// Finds the kill switches of VPNs. A kill switch is a rule that blocks traffic outside the VPN.
+/// Returns the position of the last kill switch in each chain that handles forwarded packets. The
+/// position is counted among all rules of the table.
 fn find_kill_switches(table: &Value) -> BTreeMap<&str, usize> {
     let forwarding_chains = objects(table).map(|object| &object["chain"]).filter(|chain| {
         forward_or_input_hook(chain) == Some("forward") || chain["name"] == DOCKER_USER
@@ -336,9 +337,9 @@ fn desired_accept_rules(
         ]
     };
     let input_rules = || networks().map(to_loopback).collect();
-    // Skiff normally puts its accept rules into Docker's chain `DOCKER-USER`. Do not do so if the
-    // chain `FORWARD` has a VPN's rule that blocks traffic outside the VPN, because accepted
-    // packets would skip that rule.
+    // Skiff normally puts its accept rules into Docker's chain `DOCKER-USER`. But the chain
+    // `FORWARD` may have a VPN's rule that blocks traffic outside the VPN. In that case, do not use
+    // Docker's chain, because accepted packets would skip the VPN's rule.
     let switches = find_kill_switches(table);
     let has_docker = chains().any(|chain| chain["name"] == DOCKER_USER);
     let use_docker_chain = has_docker && !switches.contains_key("FORWARD");

@@ -36,9 +36,9 @@ const NAMED_NUMBERS: [(&str, u64); 18] = [
 /// connection, or the reply to that packet.
 #[derive(Debug, Clone)]
 pub struct Packet {
-    /// The interface on which the packet arrives, or `None` if this machine sends the packet.
+    /// The packet's input interface, or `None` if this machine sends the packet.
     pub input: Option<String>,
-    /// The interface through which the packet leaves, or `None` if the packet is for this machine.
+    /// The packet's output interface, or `None` if the packet is for this machine.
     pub output: Option<String>,
     /// The protocol, which is `tcp`, `udp` or `icmpv6`. `icmpv6` is used for neighbour discovery,
     /// and the destination port then contains the ICMPv6 message type.

@@ -1,4 +1,4 @@
-//! Reads the configuration files from which the host loads its firewall rules at boot.
+//! Reads the configuration files that the host uses to load its firewall rules at boot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,8 +31,8 @@ pub fn saved_copies() -> Vec<PathBuf> {
     copies.map(|(path, _)| path).collect()
 }
 
-/// Returns whether the administrator defines `table` in a firewall configuration file that has
-/// rules to drop or reject packets.
+/// Returns whether the administrator defines `table` in a firewall configuration file. The file
+/// counts only if it has rules to drop or reject packets.
 pub(super) fn is_defined_by_administrator(table: Table<'_>) -> bool {
     read_firewall_files().any(|(_, text)| file_defines_table(&text, table))
 }

@@ -44,9 +44,10 @@ pub(super) fn is_vpn_client_table(table: &Value) -> bool {
     let blocking_rules =
         || foreign_rules().filter(|rule| blocking.iter().any(|chain| rule["chain"] == **chain));
     let is_client = if name == "filter" {
-        // A VPN client may block non-VPN traffic only in the chain `OUTPUT`, which the packets of
-        // Docker's containers never pass. So if Docker is present, treat the table as a VPN
-        // client's table only if the chain `FORWARD` also has a rule for the VPN's interface.
+        // A VPN client may block non-VPN traffic only in the chain `OUTPUT`. The packets of
+        // Docker's containers never pass that chain. So if Docker is present, the chain `FORWARD`
+        // must also have a rule for the VPN's interface. Only then does the table count as a VPN
+        // client's table.
         let forwards_to_tunnel =
             foreign_rules().any(|rule| rule["chain"] == "FORWARD" && is_for_tunnel(rule));
         blocking_rules().any(is_for_tunnel) && (forwards_to_tunnel || !has_chain(DOCKER_USER))
@@ -142,8 +143,8 @@ fn matches_all_packets_to_physical_interface(rule: &Value) -> bool {
 /// every real network interface, such as `eth0`. Rules for specific users or packet marks are
 /// ignored.
 ///
-/// If the connections are blocked, returns the chains through which a blocked packet passes.
-/// Otherwise returns an empty list.
+/// If the connections are blocked, returns the chains on the path of a blocked packet. Otherwise
+/// returns an empty list.
 fn chains_blocking_web_traffic(table: &Value) -> Vec<String> {
     let mut web_packet = Packet::to_the_web(parse_table_family_and_name(table).family == "ip6");
     // Skip rules that apply only to a specific user or packet mark, because the packet of an

@@ -14,10 +14,10 @@ use super::packet::Packet;
 const NEUTRAL_STATEMENTS: [&str; 7] =
     ["counter", "log", "mangle", "flow", "continue", "last", "ct helper"];
 
-/// The maximum depth to which jumps between chains are followed. The kernel's own limit is lower.
+/// The simulation follows jumps between chains up to this depth. The kernel's own limit is lower.
 const MAX_JUMP_DEPTH: usize = 32;
 
-/// The chains and sets of one nftables table, through which packets can be simulated.
+/// The chains and sets of one nftables table, for simulating packets.
 pub(super) struct TableSimulator<'a> {
     rules: HashMap<&'a str, Vec<&'a [Value]>>,
     /// The table's named sets and maps. The key is `@NAME`, as in a rule, and the value has the

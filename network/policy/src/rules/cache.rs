@@ -54,7 +54,7 @@ pub(crate) fn plan_connection_cache_creation() -> String {
         let l4 = protocol.nft_keyword();
         // The entries of this nftables set never expire, but the kernel would still scan the set
         // for expired entries every second. To avoid that, set a long garbage collection interval
-        // (`gc-interval`), which requires the `timeout` flag.
+        // with `gc-interval`. This option requires the `timeout` flag.
         let (links, size) =
             family.pick(("ifname . ifname", MAX_FLOWS_PER_SET), ("ifname", 2 * MAX_FLOWS_PER_SET));
         script += &format!(
@@ -66,7 +66,7 @@ pub(crate) fn plan_connection_cache_creation() -> String {
             ("reply", "oifname", "iifname", format!("{ip} daddr . {ip} saddr . {l4} sport")),
         ] {
             let counted_key = family.pick(format!("{client} . {server}"), client.to_owned());
-            // For IPv6, both interface names do not fit into one key of the nftables set. So the
+            // For IPv6, one key of the nftables set has no room for both interface names. So the
             // server's interface is stored in a second entry of the set.
             let second_element = (
                 format!("{server} . {flow} @{set}"),
@@ -82,8 +82,8 @@ pub(crate) fn plan_connection_cache_creation() -> String {
     script
 }
 
-/// Returns the `nft` commands that delete the cache of allowed connections, with which packets skip
-/// the NetworkPolicy rules.
+/// Returns the `nft` commands that delete the cache of allowed connections. This cache lets packets
+/// skip the NetworkPolicy rules.
 pub(crate) fn plan_connection_cache_deletion() -> String {
     let chains = ["cache-look-up", "cache-add"].map(|name| format!("flush chain {TABLE} {name}\n"));
     chains

@@ -20,7 +20,7 @@ pub(crate) struct AddressSet {
     /// The data type of the nftables set's elements, as `nft` writes it. An example is `ipv4_addr`.
     pub(crate) type_: String,
     /// The IP addresses of the pods in this nftables set. If the set is for a named port, each
-    /// address is paired with the port number that has this name in that pod.
+    /// address is paired with that pod's number for the port.
     pub(crate) elements: BTreeSet<(IpAddr, Option<u16>)>,
 }
 
@@ -33,8 +33,8 @@ pub(crate) struct PodGroupCache {
 #[derive(Debug, Default)]
 struct CachedPodGroup {
     id: u64,
-    /// The nftables sets that contain the addresses of the selected pods, each with its IP family
-    /// and its name. An IP family in which the pods have no address has no set.
+    /// The nftables sets with the addresses of the selected pods. Each set comes with its IP family
+    /// and its name. If the pods have no address in an IP family, that family has no set.
     sets: Vec<(Family, Arc<str>, Arc<AddressSet>)>,
     is_current: bool,
     is_used: bool,
@@ -59,8 +59,8 @@ impl PodGroupCache {
         any_affected
     }
 
-    /// Returns the IP family and the name of each nftables set that contains the addresses of the
-    /// pods which `group` selects. Computes the sets first if they are missing or outdated.
+    /// Returns the IP family and the name of each nftables set for `group`. These sets contain the
+    /// addresses of the selected pods. Computes the sets first if they are missing or outdated.
     pub(super) fn nft_set_names_for_pod_group(
         &mut self,
         view: &View,

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 
 use crate::policy::{PolicyPort, Protocol, Rule};
 
-/// An nftables verdict map chooses a policy's chain by the packet's port. A policy with more ports
-/// than this limit is left out of the map, because the map is repeated for every pod that the
-/// policy selects.
+/// An nftables verdict map chooses a policy's chain by the packet's port. The map is repeated for
+/// every pod that the policy selects. So a policy with more ports than this limit is left out of
+/// the map.
 const MAX_PORTS_IN_MAP: usize = 8;
 
 /// Returns the nftables rules that jump to the chains of `policies`. Each item of `policies` is the
@@ -62,9 +62,9 @@ fn single_port_numbers(rules: &[Rule]) -> Option<Vec<(Protocol, u16)>> {
 
 /// Returns the nftables rules that jump to the right chain for each protocol and port in `chains`.
 ///
-/// Each protocol gets its own rule, because `nft` must know the protocol to know the type of the
-/// port. If the protocol were part of the map's key, `nft` would list the key without the port, and
-/// a saved ruleset could not be loaded.
+/// Each protocol gets its own rule, because the type of the port in `nft` depends on the protocol.
+/// If the protocol were part of the map's key, `nft` would list the key without the port. A saved
+/// ruleset could then not be loaded.
 fn plan_rules_that_jump_by_port(chains: &BTreeMap<(Protocol, u16), &str>) -> Vec<String> {
     let entries: Vec<_> =
         chains.iter().map(|(&(l4, port), chain)| (l4.nft_keyword(), port, *chain)).collect();

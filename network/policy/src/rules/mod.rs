@@ -62,7 +62,7 @@ pub struct Node {
     pub name: String,
     /// The IP addresses of the node.
     pub addresses: Vec<IpAddr>,
-    /// The cluster IP to which pods send their DNS queries.
+    /// The cluster IP that receives the pods' DNS queries.
     pub cluster_dns: IpAddr,
     /// The version of the node's kernel, such as `6.1.0-28-amd64`. The rules do not depend on it.
     pub kernel_release: String,
@@ -193,9 +193,9 @@ impl RulesetPlanner<'_> {
                 .map_or_else(match_everything, |ports| self.plan_port_matches(ports));
             let allow = nft_statement_to_allow_packet(name, direction, index, "goto allow");
             let mut endings: Vec<_> = ports.iter().map(|port| format!("{port} {allow}")).collect();
-            // If the policy rule has several ports, check them in a separate chain, to which each
-            // peer's nftables rule jumps. Otherwise every combination of a peer and a port would
-            // need its own nftables rule.
+            // If the policy rule has several ports, check them in a separate chain. Each peer's
+            // nftables rule jumps to that chain. Otherwise every combination of a peer and a port
+            // would need its own nftables rule.
             //
             // Named ports also need the separate chain. They are matched with sets of pod
             // addresses, whose IP family may differ from the peer's.

@@ -24,7 +24,7 @@ use skiff_ip::Family;
 
 use super::TABLE;
 
-/// The addresses from which the pods of this node may send.
+/// The source addresses that the pods of this node may use.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AllowedSources {
     /// The single addresses that are routed to pods, each with the name of the pod's interface.
@@ -56,9 +56,9 @@ impl AllowedSources {
         Ok(Self::from_routes(&Vec::from_iter(routes)))
     }
 
-    /// Works out from the node's `routes` which source addresses each pod may put on its packets.
-    /// Each item is a route's destination, and the name of the route's interface if that interface
-    /// belongs to a pod.
+    /// Works out from the node's `routes` which source addresses each pod may use. Each item has a
+    /// route's destination. If the route's interface belongs to a pod, the item also has that
+    /// interface's name.
     fn from_routes(routes: &[(IpNet, Option<String>)]) -> Self {
         let mut sources = Self::default();
         for &(net, ref pod) in routes {
