@@ -1,8 +1,8 @@
 //! An in-memory copy of the cluster's objects. The reports of `skiffctl trace` are computed from
 //! this copy.
 //!
-//! For each object, the copy also records the store revision at which the object reached each
-//! important state, such as "scheduled" or "ready".
+//! For each object, the copy also records when the object reached each important state, such as
+//! "scheduled" or "ready". It records this as a store revision.
 
 use std::collections::BTreeMap;
 
@@ -43,13 +43,12 @@ pub struct Version<'a> {
     pub modified: Mark,
 }
 
-/// A copy of the cluster's objects, limited to the kinds that one observer (such as the user who
-/// requests a trace) may read.
+/// A copy of the cluster's objects for one observer, such as the user who requests a trace. It
+/// contains only the kinds that this observer may read.
 #[derive(Default)]
 pub struct Cluster {
     objects: BTreeMap<Key, Box<Object>>,
-    /// The kinds of objects that the user may not read, and that this cache therefore does not
-    /// contain.
+    /// The kinds of objects that the user may not read. This cache does not contain them.
     hidden_kinds: Vec<Kind>,
 }
 
@@ -83,8 +82,9 @@ impl Cluster {
         // An old object with another UID was deleted, so its history does not apply to the new
         // object.
         let old = old.filter(|old| old.metadata.uid == object.metadata.uid);
-        // To know that this write brought the object into a state such as "ready", we must have
-        // seen the object's previous version, or this write must have created the object.
+        // Check whether we can know that this write brought the object into a state such as
+        // "ready". Either we have seen the object's previous version, or this write has created the
+        // object.
         let can_date_milestones = old.is_some() || created.revision == modified.revision;
         let mut marks = ObjectHistory {
             created,

@@ -13,7 +13,7 @@ use crate::object::Object;
 /// Maximum number of listening sockets to name in a message such as "listens on 5000, not on 80".
 const MAX_LISTED_SOCKETS: usize = 8;
 
-/// The pods whose listening sockets and image IDs are requested from the nodes. The outer key is a
+/// The pods to ask the nodes about, for their listening sockets and image IDs. The outer key is a
 /// node's name, the inner key is a pod's UID, and the value is the pod's revision.
 pub type Wanted = BTreeMap<String, BTreeMap<String, u64>>;
 
@@ -44,15 +44,15 @@ pub struct PodFacts {
     pub revision: Option<u64>,
 }
 
-/// A node's report on the image of one container: the image that is running, and the image to which
-/// the name in the pod's spec now refers.
+/// A node's report on the image of one container. It has the running image, and the image that the
+/// name in the pod's spec now refers to.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ImageFacts {
-    /// The ID of the image from which the running container was started.
+    /// The ID of the image that the running container was started from.
     pub running: Option<String>,
-    /// The ID of the image to which the image name in the pod's spec now refers on the node. It is
-    /// `None` if the node has no image with that name.
+    /// The ID of the node's image that now has the image name from the pod's spec. It is `None` if
+    /// the node has no image with that name.
     pub tagged: Option<String>,
     /// The full names of the node's other images from the same repository. This list is filled only
     /// if the node lacks the image in the pod's spec.
@@ -72,8 +72,8 @@ pub struct Sockets {
     of_node: bool,
 }
 
-/// The result of checking whether a pod can be reached at one port of its IP address, which
-/// requires a socket that listens there.
+/// Says whether a pod can be reached at one port of its IP address. This requires a socket that
+/// listens there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     /// A socket listens on the port and receives the packets.
@@ -120,8 +120,8 @@ impl Listening {
 
 impl Facts {
     /// Combines the nodes' reports on the sockets and images of their pods. Each pod's report is
-    /// marked with the revision that the pod had when the report was requested, which is taken from
-    /// `wanted`.
+    /// marked with the pod's revision from `wanted`. That was the revision when the report was
+    /// requested.
     pub fn answering(
         wanted: &Wanted,
         mut nodes: BTreeMap<String, Result<NodeFacts, String>>,

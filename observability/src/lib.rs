@@ -2,8 +2,8 @@
 //! functions of API objects.
 //!
 //! No component records a trace. The store already keeps recent versions of objects, because
-//! watches need them. The module [`cluster`] replays these versions, and records the revision at
-//! which an object reached each milestone, such as "scheduled" or "ready". The module [`trace`]
+//! watches need them. The module [`cluster`] replays these versions. For each milestone, such as
+//! "scheduled" or "ready", it records the revision when an object reached it. The module [`trace`]
 //! turns the result into steps with advice. `skiffctl trace`, the dashboard and [`otlp`] use these
 //! steps.
 //!

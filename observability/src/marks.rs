@@ -17,7 +17,8 @@ pub struct Mark {
     pub request: Option<(String, String)>,
 }
 
-/// A state that an object can reach and whose time a trace shows, such as "the pod is scheduled".
+/// A state that an object can reach, such as "the pod is scheduled". A trace shows when the object
+/// reached it.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) enum Milestone {
     Scheduled,
@@ -48,9 +49,9 @@ pub(crate) struct ObjectHistory {
     pub(crate) spec_changes: Vec<SpecChange>,
     /// For an EndpointSlice, the last write that changed its ready endpoints.
     pub(crate) endpoints_changed: Mark,
-    /// The important states that the object is in now, such as "scheduled" or "ready". Each state
-    /// maps to the store write that caused it, or to `None` if that write happened before the
-    /// oldest known version of the object.
+    /// The object's current important states, such as "scheduled" or "ready". Each state maps to
+    /// the store write that caused it. The value is `None` if that write happened before the oldest
+    /// known version of the object.
     pub(crate) milestones: HashMap<Milestone, Option<Mark>>,
 }
 

@@ -19,9 +19,9 @@ use crate::digest::Digest;
 use crate::kind::Kind;
 use crate::marks::ObjectHistory;
 
-/// Declares the structs into which an API object and its nested fields, such as `metadata` and
-/// `spec`, are deserialized. Each field has the same name as in the API, and gets its default value
-/// if the JSON omits it.
+/// Declares the structs for deserializing an API object and its nested fields, such as `metadata`
+/// and `spec`. Each field has the same name as in the API, and gets its default value if the JSON
+/// omits it.
 macro_rules! parts {
     ($($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* })*) => {$(
         #[derive(Default, Deserialize)]
@@ -100,7 +100,7 @@ parts! {
         parallelism: Option<i64>,
         update_strategy: Value,
         time_zone: String,
-        // In a PersistentVolumeClaim: the name of the PersistentVolume to which the claim is bound.
+        // In a PersistentVolumeClaim: the name of the claim's bound PersistentVolume.
         volume_name: String,
         // Fields of HorizontalPodAutoscalers.
         scale_target_ref: Reference,
@@ -275,8 +275,7 @@ parts! {
         container_statuses: Vec<ContainerStatus>,
         // In a Service or Ingress: the external addresses that its load balancer has received.
         load_balancer: Value,
-        // In a Gateway API route: the route's status for each parent, such as a Gateway, to which
-        // it refers.
+        // In a Gateway API route: the route's status for each of its parents, such as a Gateway.
         parents: Vec<Parent>,
         // In a Gateway: the status of each of its listeners.
         listeners: Vec<Listener>,
@@ -463,7 +462,7 @@ impl Object {
         self.endpoints.iter().flatten().filter(|endpoint| endpoint.conditions.ready != Some(false))
     }
 
-    /// Returns the name of the Service to which this EndpointSlice belongs.
+    /// Returns the name of this EndpointSlice's Service.
     pub(crate) fn service_name(&self) -> Option<&str> {
         self.metadata.labels.get("kubernetes.io/service-name").map(String::as_str)
     }

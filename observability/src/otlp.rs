@@ -45,8 +45,9 @@ pub fn spans(
             previous_end_by_object.clear();
         }
         // Choose the start time of this step's OpenTelemetry span. It is normally the end of the
-        // previous step of the same object. If there is no such step, or if this step is about
-        // networking (`Stage::Endpoint` or later), use the end of the previous step of any object.
+        // same object's previous step. In two cases, use the end of the previous step of any object
+        // instead. Either the object has no previous step, or this step is about networking
+        // (`Stage::Endpoint` or later).
         let end_of_same_object = previous_end_by_object
             .insert(&step.object, end)
             .filter(|_| step.stage < Stage::Endpoint);

@@ -23,7 +23,7 @@ pub static FILES: &[(&str, &str)] = files! {
 pub struct File {
     /// The file's name in the directory `dashboard/`.
     pub name: &'static str,
-    /// The `Content-Type` with which the file is served.
+    /// The `Content-Type` for serving the file.
     pub media_type: &'static str,
     /// The file's content.
     pub text: &'static str,

@@ -26,14 +26,14 @@ pub struct Item {
     owner: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
-    /// The IDs of the pods or Services to which this object sends traffic.
+    /// The IDs of the pods or Services that receive traffic from this object.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     targets: Vec<String>,
     /// The image names of a pod's containers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     images: Vec<String>,
     /// The revision of the pod template. For a workload, this is the revision that it rolls out.
-    /// For a ReplicaSet or pod, it is the revision from which the object was created.
+    /// For a ReplicaSet or pod, it is the revision that the object was created from.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<String>,
     /// The store's revision when the object was created. The dashboard uses it to sort objects by
@@ -41,7 +41,7 @@ pub struct Item {
     created: u64,
 }
 
-/// Returns the ID by which the web dashboard identifies an object, such as `Pod/default/web`.
+/// Returns an object's ID in the web dashboard, such as `Pod/default/web`.
 pub fn id(key: &Key) -> String {
     format!("{}/{}/{}", key.kind.name(), key.namespace, key.name)
 }

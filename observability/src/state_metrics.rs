@@ -10,7 +10,7 @@ use skiff_metrics::{Family, Labels};
 use crate::kind::Kind;
 use crate::object::{Object, StringMap};
 
-/// The kinds of objects for which state metrics are computed.
+/// The kinds of objects that have state metrics.
 pub const KINDS: [Kind; 9] = [
     Kind::Pod,
     Kind::Node,

@@ -29,8 +29,9 @@ impl Key {
 pub struct Cluster(pub(crate) current::Cluster);
 
 impl Default for Cluster {
-    /// Creates an empty object cache that knows only the kinds in this crate's `Kind` enum. If an
-    /// object has a kind that was added to Skiff later, it is reported as unknown, not as missing.
+    /// Creates an empty object cache that knows only the kinds in this crate's `Kind` enum. Skiff
+    /// has added further kinds later. An object of such a kind is reported as unknown, not as
+    /// missing.
     fn default() -> Self {
         Self(current::Cluster::of(&Vec::from_iter(Kind::ALL.iter().map(|kind| kind.current()))))
     }

@@ -1,4 +1,4 @@
-//! Backward-compatible types for the report of `skiffctl trace`, and for the data that the report
+//! Backward-compatible types for `skiffctl trace`. They describe the report, and the data that it
 //! needs from the nodes and the scheduler. They lack the variants and fields that later releases of
 //! `skiff-observability` have added.
 

@@ -32,8 +32,8 @@ impl Counts {
         self.add_to_bucket(bucket as u8, 1);
     }
 
-    /// Adds the request, failure, refusal and connection counts of `other`, which come from another
-    /// period or node, to `self`.
+    /// Adds the counts of requests, failures, refusals and connections from `other` to `self`.
+    /// `other` comes from another period or node.
     pub fn add(&mut self, other: &Self) {
         self.failures = self.failures.saturating_add(other.failures);
         self.refusals = self.refusals.saturating_add(other.refusals);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// By default, the mesh's request rates and latencies are computed from the traffic of this many
 /// recent seconds.
 pub const DEFAULT_WINDOW_SECONDS: u64 = 30;
-/// The maximum length of the time window over which request rates and latencies are computed.
+/// The maximum length of the time window for computing request rates and latencies.
 pub const MAX_WINDOW_SECONDS: u64 = 60;
 
 /// Identifies a workload or a route in the mesh's measurements. If the traffic belongs to no
@@ -31,7 +31,7 @@ pub struct Name {
     pub name: String,
 }
 
-/// The side of a connection (client or server) at which a mesh proxy measured the traffic.
+/// The side of a connection where a mesh proxy measured the traffic: client or server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
@@ -86,14 +86,14 @@ pub enum Security {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Series {
-    /// The properties that all traffic counted in this struct has in common, such as its client and
-    /// its server.
+    /// The common properties of all traffic that this struct counts, such as its client and its
+    /// server.
     pub labels: Labels,
     /// The traffic in the time window that the caller has requested.
     pub recent: Counts,
-    /// Statistics cover a window of recent seconds that the caller chooses. This is the estimated
-    /// number of requests in the first seconds of that window, which the field `recent` does not
-    /// include.
+    /// The estimated number of requests in the first seconds of the time window. The field `recent`
+    /// does not include these seconds. The time window is the recent period that the caller has
+    /// chosen for the statistics.
     pub earlier_requests: f64,
     /// The age of the oldest traffic in the time window, or 0 if the window contains no traffic.
     pub covered_seconds: f64,

@@ -20,16 +20,16 @@ pub struct Summary {
     pub workloads: Vec<Row>,
     /// One row for each pair of a client workload and a server workload.
     pub edges: Vec<Row>,
-    /// Traffic statistics by route. There is one row for each route and each workload to which that
-    /// route sends traffic.
+    /// Traffic statistics by route. There is one row for each pair of a route and a workload that
+    /// receives its traffic.
     pub routes: Vec<Row>,
     /// One message for each node whose measurements are missing, with the reason.
     pub warnings: Vec<String>,
 }
 
-/// One row in a table of the mesh's traffic statistics, added up over all nodes. The request rate,
-/// the latencies and the number of rejected requests cover only the recent period that the user has
-/// asked for.
+/// One row in a table of the mesh's traffic statistics, added up over all nodes. Some values cover
+/// only the recent period that the user has asked for. These are the request rate, the latencies
+/// and the number of rejected requests.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Row {

@@ -90,8 +90,8 @@ impl Filter {
     }
 
     /// Returns whether the user may watch the traffic that the pods in `namespace` report. The user
-    /// is authorized only for this filter's namespace, or for all namespaces if the filter's
-    /// namespace is empty.
+    /// is authorized only for this filter's namespace. If the filter's namespace is empty, the user
+    /// is authorized for all namespaces.
     pub fn covers(&self, namespace: &str) -> bool {
         self.namespace.is_empty() || self.namespace == namespace
     }

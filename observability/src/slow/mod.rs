@@ -1,5 +1,5 @@
-//! Data types for "slow motion", a learning mode in which a lab cluster is paused and the user lets
-//! it run one step at a time.
+//! Data types for "slow motion", a learning mode. In this mode, a lab cluster is paused, and the
+//! user lets it run one step at a time.
 //!
 //! A step is one action of the scheduler, a controller or an agent. The module [`seen`] describes
 //! the inputs of the action, [`diff`] describes what it writes, and [`sources`] finds the function
@@ -11,16 +11,17 @@ pub mod sources;
 
 use serde::{Deserialize, Serialize};
 
-/// The URL path at which the API server reports which components of a lab cluster are paused (see
-/// [`Mode`]). The paths for pausing the cluster and running it step by step begin with this path.
+/// The URL path that reports which components of a lab cluster are paused (see [`Mode`]). The API
+/// server serves it. The paths for pausing the cluster and running it step by step begin with this
+/// path.
 pub const PATH: &str = "/skiff/slow";
 
 /// The groups of components that a user can pause in a lab cluster, to watch their actions one at a
 /// time.
 pub const PARTS: [&str; 3] = [CONTROLLERS, SCHEDULER, AGENTS];
-/// The name with which a user pauses all controllers.
+/// The name that a user gives to pause all controllers.
 pub const CONTROLLERS: &str = "controllers";
-/// The name with which a user pauses the scheduler.
+/// The name that a user gives to pause the scheduler.
 pub const SCHEDULER: &str = "scheduler";
 /// The name that stands for the agents of all nodes in a request to pause a lab cluster.
 pub const AGENTS: &str = "agents";
@@ -47,34 +48,34 @@ impl Mode {
     }
 }
 
-/// One action of the scheduler, a controller or an agent, as it is shown to a user who runs a
-/// paused lab cluster step by step.
+/// One action of the scheduler, a controller or an agent. It is shown to a user who runs a paused
+/// lab cluster step by step.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Step {
-    /// The position of this action among those that the user has let run since the cluster was
-    /// paused, counted from 1. It is 0 while the action still waits for the user's permission.
+    /// The number of this action, counted from 1. The count includes the actions that the user has
+    /// let run since the cluster was paused. The number is 0 while the action still waits for the
+    /// user's permission.
     pub number: usize,
-    /// The group of components to which the acting component belongs: `controllers`, `scheduler` or
-    /// `agents` (see [`PARTS`]).
+    /// The group of the acting component: `controllers`, `scheduler` or `agents` (see [`PARTS`]).
     pub part: String,
     /// The component that takes the action, such as `replicaset controller`.
     pub actor: String,
     /// The description of the action, such as `creates Pod default/web-…`. Together, `actor` and
     /// `action` form a sentence.
     pub action: String,
-    /// What the acting controller, scheduler or agent saw: lines of text that describe the objects
-    /// on which it based its decision.
+    /// Lines of text that describe the objects that the acting controller, scheduler or agent saw.
+    /// It based its decision on these objects.
     pub saw: Vec<String>,
     /// The change that the action makes to an object, as lines of YAML. Each line begins with `+`,
     /// `-` or a space.
     pub diff: Vec<String>,
-    /// A sentence that explains the rule by which the component decided on this action.
+    /// A sentence that explains the rule behind the component's decision.
     pub rule: String,
     /// The path of the Skiff source file that contains the function named in the field `function`.
     pub file: String,
-    /// The name of the function in Skiff's source code that made the decision shown in this step,
-    /// such as the decision to create a pod.
+    /// The name of the function in Skiff's source code that made this step's decision, such as the
+    /// decision to create a pod.
     pub function: String,
     /// Whether this step has finished. It remains false if the controller, scheduler or agent that
     /// takes the step never reports its end.
@@ -83,8 +84,8 @@ pub struct Step {
     pub error: Option<String>,
 }
 
-/// The progress of a paused lab cluster that the user runs one action at a time: the actions that
-/// ran recently, and those that come next.
+/// The progress of a paused lab cluster that the user runs one action at a time. It has the recent
+/// actions and the next actions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Progress {
     /// A token that changes whenever any other field changes. Clients use it to wait for the next
@@ -96,8 +97,7 @@ pub struct Progress {
     /// The most recent actions that the user has allowed the paused components to take, oldest
     /// first.
     pub taken: Vec<Step>,
-    /// The first few actions that the paused components are waiting to take, in the order in which
-    /// they will run.
+    /// The first few waiting actions of the paused components. They will run in this order.
     pub next: Vec<Step>,
     /// The total number of actions that the paused components are waiting to take.
     pub waiting: usize,

@@ -9,7 +9,7 @@ use skiff_api::untyped::{items, text};
 /// Maximum number of dependent objects or nodes that are described, each on its own line.
 const MAX_LISTED_OBJECTS: usize = 6;
 
-/// The fields on which controllers base their decisions. Each entry contains the JSON pointer of a
+/// The fields that controllers use for their decisions. Each entry contains the JSON pointer of a
 /// field, and the label that is printed before its value.
 const SUMMARY_FIELDS: [(&str, &str); 17] = [
     ("/metadata/annotations/deployment.kubernetes.io~1revision", "revision"),
@@ -44,8 +44,8 @@ pub fn name(object: &Value) -> String {
     }
 }
 
-/// Describes an object in one line, with its name and the fields on which controllers base their
-/// decisions.
+/// Describes an object in one line. The line has the object's name, and the fields that controllers
+/// use for their decisions.
 pub fn summary(object: &Value) -> String {
     let mut facts = Vec::from_iter(SUMMARY_FIELDS.iter().filter_map(|(path, label)| {
         let value = object.pointer(path)?;

@@ -27,8 +27,8 @@ pub fn decided_by(actor: &str, action: &str) -> Step {
     Step { file, function, rule, ..Step::default() }
 }
 
-/// Returns the objects to which a `key` from a controller's work queue may refer, each as API
-/// group, resource, namespace and name. A key looks like `default/web`, `"node-1"` or
+/// Returns the objects that a `key` from a controller's work queue may refer to. Each object is
+/// given as API group, resource, namespace and name. A key looks like `default/web`, `"node-1"` or
 /// `Job(default/web)`.
 pub fn subjects<'a>(controller: &str, key: &'a str) -> Vec<[&'a str; 4]> {
     let key = key.split_once('(').map_or(key, |(_, inner)| inner).trim_matches([')', '"']);

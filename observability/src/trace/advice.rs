@@ -135,9 +135,9 @@ pub(super) fn unschedulable_pod_remedy(
     lookup: ReferenceLookup<'_>,
     explanation: &Explanation,
 ) -> String {
-    // Prefer the fixes that the scheduler suggests. The scheduler's error message may only quote
-    // the error of a volume provisioner, so derive advice from that message only if the scheduler
-    // suggests no specific fix.
+    // Prefer the fixes that the scheduler suggests. Derive advice from the scheduler's error
+    // message only if there is no specific fix. That message may only quote the error of a volume
+    // provisioner.
     let has_no_specific_fix =
         explanation.changes.iter().all(|change| change.starts_with(SOLVE_THIS));
     lookup

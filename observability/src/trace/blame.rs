@@ -23,9 +23,8 @@ impl<'a> Scope<'a> {
     }
 
     /// Returns whether an entry of the `skiffctl trace` report describes a problem of a
-    /// "neighbour". A neighbour is a related object that the object under diagnosis does not need
-    /// in order to work. For example, a Service is a neighbour of the Deployment whose pods it
-    /// selects.
+    /// "neighbour". A neighbour is a related object, but the traced object can work without it. For
+    /// example, a Service is a neighbour of the Deployment whose pods it selects.
     pub(super) fn is_fault_of_neighbour(&self, step: &Step) -> bool {
         if step.state < State::Warning {
             return false;
@@ -50,9 +49,9 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns whether the problem that the report entry `step` describes keeps requests from
-    /// reaching the traced object. A broken Service does not count if another Service that selects
-    /// the object's pods works.
+    /// Returns whether the problem in the report entry `step` keeps requests from reaching the
+    /// traced object. A broken Service does not count if another working Service selects the
+    /// object's pods.
     pub(super) fn blocks_requests(&self, step: &Step, has_working_service: bool) -> bool {
         let is_service =
             self.object_of_trace_step(step).is_some_and(|object| object.kind == Kind::Service);

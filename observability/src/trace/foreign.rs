@@ -1,5 +1,5 @@
-//! Phrases in the error messages of other software, such as registries, Docker and the kernel, that
-//! a trace recognizes. The lists of phrases are matched without regard to upper and lower case.
+//! Phrases that a trace recognizes in the error messages of other software, such as registries,
+//! Docker and the kernel. Matching ignores upper and lower case.
 //!
 //! The phrases of Skiff's own messages are in [`skiff_api::messages`] and [`skiff_api::reasons`].
 //! The phrases in the logs of users' applications are in `container/log.rs`.
@@ -30,7 +30,7 @@ pub(super) mod runtime {
     pub(crate) const SYSCTL: &[&str] = &["sysctl"];
 }
 
-/// Phrases with which the C library and `mount` describe the kernel's errors.
+/// The phrases that the C library and `mount` use to describe the kernel's errors.
 pub(super) mod system {
     pub(crate) const NO_FILE: &[&str] = &["no such file"];
     pub(crate) const NO_DIRECTORY: &[&str] = &["not a directory"];

@@ -1,9 +1,9 @@
 //! Decides which container logs `skiffctl trace` reads, and adds the most relevant lines of these
 //! logs to its report.
 //!
-//! Logs may be confidential. The lines are therefore stored apart from the report's entries
-//! ([`Step`]), because those entries are also exported to OpenTelemetry and shown in the dashboard.
-//! The lines come only from [`Answers::logs`], which contains only the logs that the user may read.
+//! Logs may be confidential. The report's entries ([`Step`]) are also exported to OpenTelemetry and
+//! shown in the dashboard, so the log lines are stored apart from them. The lines come only from
+//! [`Answers::logs`], which contains only the logs that the user may read.
 
 use std::collections::BTreeMap;
 
@@ -38,8 +38,9 @@ pub struct Excerpt {
     pub lines: Vec<String>,
 }
 
-/// Identifies the container run from which each log is read, keyed by pod name and container name.
-/// The value changes when that run exits, so the caller knows that it must read the log again.
+/// Identifies the container run that each log is read from. The key is the pod name and the
+/// container name. The value changes when that run exits, so the caller knows that it must read the
+/// log again.
 pub type LogSources = BTreeMap<(String, String), String>;
 
 impl From<Trace> for Diagnosis {
@@ -130,16 +131,16 @@ pub(super) fn needs_previous_log(pod: &Object, status: &ContainerStatus) -> bool
         && !(status.state.running.is_some() && is_regular_init_container(pod, status))
 }
 
-/// Returns whether the container is an init container that must exit before the pod continues,
-/// which means that it is not a sidecar.
+/// Returns whether the container is a regular init container, not a sidecar. Such a container must
+/// exit before the pod continues.
 fn is_regular_init_container(pod: &Object, status: &ContainerStatus) -> bool {
     let mut init_containers = pod.spec.init_containers.iter();
     init_containers
         .any(|container| container.name == status.name && container.restart_policy != "Always")
 }
 
-/// Finds the entry of the `skiffctl trace` report to which a container's log excerpt belongs. This
-/// entry describes a problem of the container run whose log was read.
+/// Finds the entry of the `skiffctl trace` report for a container's log excerpt. This entry
+/// describes a problem of the container run whose log was read.
 fn find_trace_step_for_container_log<'a>(
     trace: &'a Trace,
     pod: &Object,

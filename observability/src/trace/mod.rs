@@ -1,11 +1,11 @@
-//! Computes the report of `skiffctl trace`. This report, called a trace, lists the steps from the
-//! API request that created an object to the packets that reach its pods. If a step fails, the
-//! trace gives advice.
+//! Computes the report of `skiffctl trace`, which is called a trace. A trace is a list of steps. It
+//! begins with the API request that created an object, and ends with the packets that reach its
+//! pods. If a step fails, the trace gives advice.
 //!
-//! A [`Scope`] finds the objects that belong to one trace. A trace also needs information that is
-//! not stored in any object: the scheduler's reasons, container logs, and the sockets, images,
-//! Service rules and packet counts of nodes. The scope lists what it needs as [`Questions`], and
-//! the caller must fetch that information.
+//! A [`Scope`] finds the objects that belong to one trace. A trace also needs information that no
+//! object stores. This includes the scheduler's reasons and container logs. It also includes the
+//! nodes' sockets, images, Service rules and packet counts. The scope lists what it needs as
+//! [`Questions`], and the caller must fetch that information.
 
 mod questions;
 mod step;
@@ -48,13 +48,12 @@ pub const DEFAULT_PODS: usize = 3;
 const NORMAL_DELAY_SECONDS: i64 = 10;
 /// A trace warns about a past failure only if the failure is at most this old.
 const RECENT_FAILURE_SECONDS: i64 = 300;
-/// Maximum number of container logs that one `skiffctl trace` report reads. If pods refer to
-/// objects that do not exist, this is also the maximum number of such objects to search for in
-/// other namespaces.
+/// Maximum number of container logs that one `skiffctl trace` report reads. The same limit applies
+/// to missing objects that pods refer to: at most this many are searched for in other namespaces.
 const MAX_LOOKUPS: usize = 8;
 /// Maximum number of Services in a trace. The same limit applies to routes.
 const MAX_SERVICES: usize = 10;
-/// Maximum number of nodes from which a trace requests Service rules and packet counts.
+/// Maximum number of nodes that a trace asks for Service rules and packet counts.
 pub const MAX_NODES: usize = 16;
 
 /// The objects that one `skiffctl trace` report examines: the object that the user asked about, its
@@ -292,8 +291,8 @@ fn sort_and_time_steps(steps: &mut [Step]) {
     steps.sort_by_key(|step| {
         // Sort the unfinished steps so that the most likely cause of the problem comes last. A
         // failure in an early stage usually causes the later failures, so the stages are sorted in
-        // reverse. Controller steps are the exception and come first, because a controller fails as
-        // a result of failing pods.
+        // reverse. Controller steps are the exception. They come first, because failing pods make a
+        // controller fail.
         let cause_rank = (step.state != State::Done)
             .then_some((step.stage != Stage::Controller, Reverse(step.stage)));
         (step.state, cause_rank, step.time.is_none(), step.time, step.stage)

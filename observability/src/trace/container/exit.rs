@@ -15,8 +15,8 @@ pub(super) const EXEC_FORMAT_ERROR_REMEDY: &str = "Build the image for the node'
     #!/bin/sh.";
 
 impl TracedContainer<'_> {
-    /// Returns a failure for the `skiffctl trace` report that says that the container has exited,
-    /// with the most likely cause.
+    /// Returns a failure for the `skiffctl trace` report. It says that the container has exited,
+    /// and gives the most likely cause.
     pub(super) fn diagnose_container_exit(&self, ended: &StateDetails) -> Step {
         let step = self.new_trace_step_for_container(Stage::Container);
         let name = &self.spec.name;
@@ -54,8 +54,8 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Returns a failure for the `skiffctl trace` report, with advice, for a container that the
-    /// node could not create or start. `message` is the node's error message.
+    /// Returns a failure with advice for the `skiffctl trace` report, if the node could not create
+    /// or start a container. `message` is the node's error message.
     pub(super) fn diagnose_container_start_failure(&self, message: &str) -> Step {
         // Each layer of the container runtime adds its own prefix to the error. Keep only the
         // original cause.

@@ -10,7 +10,7 @@ use crate::trace::advice::{self, contains_any_phrase};
 use crate::trace::foreign::{registry, system};
 use crate::trace::{Stage, Step};
 
-/// The reasons in a container's `waiting` state which mean that its image is not available.
+/// These reasons in a container's `waiting` state mean that its image is not available.
 const IMAGE_FAILURE_REASONS: &[&str] = &[
     reasons::INVALID_IMAGE_NAME,
     reasons::IMAGE_INSPECT_ERROR,

@@ -13,8 +13,8 @@ use crate::trace::{Stage, Step};
 
 /// Number of lines at the end of a log that are searched for the cause of a failure.
 const SEARCHED_LOG_LINES: usize = 8;
-/// The phrases that common tools and languages print directly before a host name that they could
-/// not resolve.
+/// Common tools and languages print these phrases directly before a host name that they could not
+/// resolve.
 const UNRESOLVED_HOST_PREFIXES: &[&str] = &[
     "bad address ",
     "can't resolve ",
@@ -71,8 +71,8 @@ const ERRORS_WITH_FIXED_REMEDY: &[(&[&str], &str)] = &[
 ];
 
 impl TracedContainer<'_> {
-    /// Returns the `skiffctl logs` command with which the user can read this container's log. The
-    /// command has `--previous` if the diagnosis used the log of the previous run.
+    /// Returns the `skiffctl logs` command for reading this container's log. The command has
+    /// `--previous` if the diagnosis used the log of the previous run.
     pub(super) fn log_command(&self) -> String {
         let previous = if self.is_previous_log { " --previous" } else { "" };
         format!(
@@ -97,8 +97,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Searches the last two lines of a running container's log for an error that is caused by the
-    /// Kubernetes configuration, such as a missing permission or a missing Service.
+    /// Searches the last two lines of a running container's log for an error in the Kubernetes
+    /// configuration. Examples are a missing permission or a missing Service.
     pub(super) fn find_current_configuration_error(&self) -> Option<Finding> {
         let finding = self
             .log_lines_newest_first()
@@ -111,8 +111,8 @@ impl TracedContainer<'_> {
         self.log.unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty())
     }
 
-    /// Recognizes, in one log line, an error that is caused by the cluster's objects, such as a
-    /// missing permission or a missing Service.
+    /// Checks one log line for an error that the cluster's objects cause, such as a missing
+    /// permission or a missing Service.
     fn recognize_configuration_error(&self, line: &str) -> Option<Finding> {
         let line_has = |parts: &[&str]| contains_any_phrase(line, parts);
         let spec = &self.pod.spec;
@@ -171,7 +171,7 @@ impl TracedContainer<'_> {
         }
     }
 
-    /// Recognizes, in one log line, an error that a healthy application may also print, such as a
+    /// Checks one log line for an error that a healthy application may also print, such as a
     /// refused connection.
     fn recognize_possibly_harmless_error(&self, line: &str) -> Option<Finding> {
         let line_has = |parts: &[&str]| contains_any_phrase(line, parts);

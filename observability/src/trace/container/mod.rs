@@ -33,7 +33,7 @@ const LONG_INIT_SECONDS: i64 = 60;
 
 /// Returns the entries of the `skiffctl trace` report for one container: its image, its start, its
 /// probes and any warnings. `is_regular_init` is true for an init container that must exit before
-/// the pod continues, and false for a sidecar or an application container.
+/// the pod continues. It is false for a sidecar or an application container.
 pub(super) fn build_container_trace_steps(
     lookup: ReferenceLookup<'_>,
     spec: &Container,
@@ -234,8 +234,8 @@ impl TracedContainer<'_> {
             .marks
             .write_that_reached_milestone(&Milestone::Started(self.spec.name.clone(), restarts));
         // The `Started` Event may be written before the pod's status, so consider the Event too. Do
-        // this only if the container has never restarted, because the Event's creation time is
-        // always that of the first start.
+        // this only if the container has never restarted. The Event's creation time is always the
+        // time of the first start.
         let event = self.newest_event(reasons::STARTED, "").filter(|_| restarts == 0);
         event
             .map(|event| &event.marks.created)

@@ -81,9 +81,9 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Checks an environment variable or command (described by `place`) that refers to `localhost`.
-    /// Returns a problem with advice if the pod itself does not listen on the port, and the user
-    /// probably meant a Service instead.
+    /// Checks an environment variable or command that refers to `localhost`. `place` describes the
+    /// variable or command. Returns a problem with advice if the pod does not listen on the port,
+    /// and the user probably meant a Service.
     fn find_service_meant_by_localhost(&self, place: &str, port: Option<i64>) -> Option<Finding> {
         let sockets = self.answers.facts.current_sockets_of(self.pod).ok()?;
         let is_closed = |port| sockets.reach("TCP", port, &self.pod.status.pod_ip) == Reach::Closed;
@@ -91,8 +91,8 @@ impl TracedContainer<'_> {
         let is_meant = |service: &&Object| {
             let is_named = place_words.split([' ', '_']).any(|word| word == service.name());
             // If a Service has the same port as the `localhost` address, the user may have meant
-            // that Service. Assume so only for the ports of databases, because the setting for a
-            // web server's own public URL often contains `localhost`.
+            // that Service. Assume so only for the ports of databases. A web server's setting for
+            // its own public URL often contains `localhost`.
             let is_database = |port| {
                 DEFAULT_PORT_BY_SCHEME.iter().any(|(scheme, default_port)| {
                     *default_port == port && !scheme.starts_with("http")
@@ -114,8 +114,8 @@ impl TracedContainer<'_> {
     }
 }
 
-/// Returns the names of the Services in the pod's namespace that the pod's environment variables
-/// and commands refer to.
+/// Returns the names of the Services that the pod's environment variables and commands refer to.
+/// Only Services in the pod's namespace count.
 pub(in crate::trace) fn referenced_service_names<'a>(
     cluster: &'a Cluster,
     pod: &'a Object,
@@ -125,8 +125,8 @@ pub(in crate::trace) fn referenced_service_names<'a>(
         .filter_map(|(_, (host, _))| service_name_of_host(pod, host))
 }
 
-/// Returns the name of the Service in the pod's namespace to which `host` refers. Returns `None` if
-/// `host` could mean anything else, such as an external server.
+/// If `host` refers to a Service in the pod's namespace, returns the Service's name. Returns `None`
+/// if `host` could mean anything else, such as an external server.
 fn service_name_of_host<'a>(pod: &Object, host: &'a str) -> Option<&'a str> {
     let short =
         host.trim_end_matches('.').trim_end_matches(".cluster.local").trim_end_matches(".svc");

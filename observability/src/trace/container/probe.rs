@@ -1,5 +1,5 @@
 //! Explains why a container's probes fail. It compares each probe with its reported results and
-//! with the sockets on which the pod listens.
+//! with the pod's listening sockets.
 
 use skiff_api::messages::{self, LIVENESS, READINESS, STARTUP};
 use skiff_api::reasons;
@@ -15,9 +15,9 @@ use crate::trace::{Stage, State, Step};
 const LONG_DELAY_SECONDS: i64 = 600;
 
 impl TracedContainer<'_> {
-    /// Returns an entry for the `skiffctl trace` report about the probe that keeps a running
-    /// container from being ready, or that is going to restart the container. Returns `None` if
-    /// there is no such probe.
+    /// Returns an entry for the `skiffctl trace` report about a running container's probe. The
+    /// probe either keeps the container from being ready, or is going to restart it. Returns `None`
+    /// if there is no such probe.
     pub(super) fn diagnose_container_probes(&self) -> Option<Step> {
         let step = self.new_trace_step_for_container(Stage::Probe);
         let name = &self.spec.name;
@@ -180,7 +180,7 @@ impl TracedContainer<'_> {
         Some(step.failed(message, &remedy))
     }
 
-    /// Returns a finding if a probe connects to a host or port on which the application does not
+    /// Returns a finding if a probe connects to a host or port where the application does not
     /// listen.
     fn find_wrong_probe_target(&self, field: &str, target: &ProbeTarget) -> Option<Finding> {
         if matches!(&*target.host, "localhost" | "127.0.0.1") && !self.pod.spec.host_network {
@@ -226,9 +226,9 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Returns whether the container declares `port` and may still open it, because its probes
-    /// still allow time for its first start. An application may open another port first, for
-    /// example for its metrics.
+    /// Returns whether the container declares `port` and may still open it. This is possible while
+    /// its probes still allow time for its first start. An application may open another port first,
+    /// for example for its metrics.
     fn may_still_open_port(&self, port: i64) -> bool {
         let probes = [&self.spec.readiness_probe, &self.spec.liveness_probe];
         let delay = probes.into_iter().flatten().map(|probe| probe.initial_delay_seconds).max();

@@ -73,7 +73,7 @@ impl TracedContainer<'_> {
     }
 
     /// Finds an environment variable with `optional: true` whose key does not exist in its
-    /// ConfigMap or Secret. That alone is normal, so the variable is reported only if an almost
+    /// ConfigMap or Secret. That alone is normal. So the variable is reported only if an almost
     /// equal key exists, which suggests a typo.
     fn find_mistyped_optional_key(&self) -> Option<Finding> {
         self.spec.config_map_and_secret_refs().filter(|(_, source)| source.optional).find_map(
@@ -109,8 +109,8 @@ impl TracedContainer<'_> {
         ))
     }
 
-    /// Finds a whole ConfigMap or Secret that is mounted at the path where only one of its files
-    /// should be. The path then becomes a directory.
+    /// Finds a whole ConfigMap or Secret that is mounted at a path meant for just one of its files.
+    /// The path then becomes a directory.
     pub(super) fn find_file_mounted_as_directory(&self) -> Option<Finding> {
         let mut whole_volume_mounts =
             self.spec.volume_mounts.iter().filter(|mount| mount.sub_path.is_empty());
@@ -176,9 +176,9 @@ impl TracedContainer<'_> {
             ))
         });
         if changes.clone().next().is_none() {
-            // It is unknown when each key of this ConfigMap or Secret was set, because that
-            // happened before the oldest cached version of the object. Use `managedFields` instead,
-            // which records only the time of the last write to any key.
+            // The keys of this ConfigMap or Secret were set before its oldest cached version, so
+            // their times are unknown. Use `managedFields` instead. It records only the time of the
+            // last write to any key.
             let mut managers = object.metadata.managed_fields.iter();
             return managers
                 .any(|manager| manager.fields_v1.data.is_some() && is_later(manager.time));
@@ -191,8 +191,8 @@ impl TracedContainer<'_> {
         })
     }
 
-    /// Returns each ConfigMap or Secret from which the container mounts a single key with
-    /// `subPath`, together with that key.
+    /// Returns the keys that the container mounts with `subPath`. Each key comes with its ConfigMap
+    /// or Secret.
     fn sub_path_sources(&self) -> impl Iterator<Item = (&Object, &str)> {
         self.spec.volume_mounts.iter().filter(|mount| !mount.sub_path.is_empty()).filter_map(
             |mount| {

@@ -284,9 +284,9 @@ pub(super) fn tls_secret_warnings(
     tls_secret_names(route).filter_map(check).take(MAX_SERVICES).collect()
 }
 
-/// Returns advice for a route's reference to an object that does not exist. If another namespace
-/// contains such an object, `other_namespace_advice` receives the name of that namespace and
-/// returns the advice for it.
+/// Returns advice for a route that refers to a missing object. Another namespace may contain such
+/// an object. `other_namespace_advice` then receives the name of that namespace, and returns the
+/// advice for it.
 pub(super) fn missing_reference_remedy(
     scope: &Scope<'_>,
     answers: &Answers,

@@ -86,9 +86,8 @@ pub(super) fn pods_to_query_for_sockets_and_images(scope: &Scope<'_>) -> Wanted 
     wanted
 }
 
-/// Returns the kinds and names of the objects that are missing from the namespace, although the
-/// route or Services under diagnosis need them. Examples are a route's backend Service, TLS Secret
-/// or Gateway.
+/// Returns the kinds and names of the missing objects that the traced route or Services need in the
+/// namespace. Examples are a route's backend Service, TLS Secret or Gateway.
 pub(super) fn missing_network_objects(scope: &Scope<'_>) -> Vec<(Kind, String)> {
     let root = scope.root;
     let backends = root.backend_services().map(|(name, _)| (Kind::Service, name));

@@ -329,9 +329,9 @@ impl PolicyCheck<'_> {
     /// Warns about an egress rule that selects a Service's pods, but allows the Service's port
     /// instead of the pods' target port.
     fn wrong_egress_port_warning(&self) -> Option<Step> {
-        // Searching the pods of every Service is slow in a large namespace. So first use only the
-        // NetworkPolicies' egress rules to find the Services that the user probably wanted to
-        // allow.
+        // Searching the pods of every Service is slow in a large namespace. So first find the
+        // Services that the user probably wanted to allow. This step uses only the NetworkPolicies'
+        // egress rules.
         let may_be_meant = |service: &&Object| {
             service.spec.ports.iter().any(|port| {
                 let rules_for =

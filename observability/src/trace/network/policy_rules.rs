@@ -134,8 +134,8 @@ fn from_or_to_entry_matches_peer(
     {
         return has_pod(&namespace.metadata.labels);
     }
-    // The user cannot read the namespace of the pod at the other end of the connection (`peer`). We
-    // know only one label of that namespace: the automatic label that contains its name. If the
+    // The pod at the other end of the connection is `peer`, and the user cannot read its namespace.
+    // We know only one label of that namespace: the automatic label with its name. If the
     // `namespaceSelector` uses any other label, we cannot tell whether it matches.
     let selector = &entry["namespaceSelector"];
     let match_labels = selector["matchLabels"].as_object().into_iter().flatten();

@@ -83,8 +83,8 @@ fn unused_route_message(route: &Object, reports: &Reports, since: Option<Timesta
         .map(|rule| &rule["host"])
         .chain(array_items(&route.spec.hostnames));
     let mut text = "No request has matched this route yet".to_owned();
-    // Look for recent requests that matched no route. The gateway records them as if they belonged
-    // to a route whose kind, namespace and name are all empty strings.
+    // Look for recent requests that matched no route. The gateway records them under a route with
+    // an empty kind, namespace and name.
     if traffic::recent_responses(reports, ("", "", ""), since)
         .iter()
         .any(|response| response.status == 404)

@@ -278,9 +278,9 @@ pub(super) fn warning_event_steps(scope: &Scope<'_>, route: &Object) -> Vec<Step
     events.take(MAX_WARNINGS).map(step).collect()
 }
 
-/// A `PortUnavailable` Event lists the nodes on which the gateway could not open a port. Returns
-/// true if the Ingress's status now contains the address of one of these nodes, which means that
-/// the Event is outdated. If other nodes still lack the port, a new Event reports them.
+/// A `PortUnavailable` Event lists the nodes where the gateway could not open a port. Returns true
+/// if the Ingress's status now contains the address of one of these nodes. The Event is then
+/// outdated. If other nodes still lack the port, a new Event reports them.
 fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     let is_ingress_address = |node_address: &Value| {
         array_items(&route.status.load_balancer["ingress"])
@@ -295,7 +295,7 @@ fn has_port_become_available(scope: &Scope<'_>, route: &Object, event: &Object) 
 }
 
 /// Returns whether `skiffctl trace` should hide a warning Event. An Event still exists for an hour
-/// after its cause is fixed, so it is hidden if the objects that it mentions have changed. It is
+/// after its cause is fixed. So it is hidden if the objects that it mentions have changed. It is
 /// also hidden if the report already describes the same problem.
 fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> bool {
     if event.reason == reasons::PORT_UNAVAILABLE {

@@ -35,7 +35,7 @@ pub(super) fn diagnose_service_without_pods(
     step.failed(&message, &advice)
 }
 
-/// Guesses the kinds and names of the workload for which a Service was meant. The names come from
+/// Guesses the kinds and names of the workload that a Service was meant for. The names come from
 /// the values in the Service's selector and from the Service's name.
 pub(super) fn likely_workload_names(service: &Object) -> impl Iterator<Item = (Kind, &str)> {
     let names = || service.selector_labels().map(|(_, value)| value).chain([service.name()]);
@@ -130,8 +130,8 @@ fn label_similarity(wanted: &StringMap, pod: &Object) -> usize {
 }
 
 /// Warns if a Service selects the pods of several workloads that have no image in common. Tags are
-/// ignored, because versions of the same application, as in a canary release, differ only in their
-/// tags.
+/// ignored, because versions of the same application differ only in their tags. A canary release is
+/// an example.
 pub(super) fn mixed_workloads_warning(
     scope: &Scope<'_>,
     service: &Object,

@@ -87,9 +87,9 @@ pub(super) fn build_service_trace_steps(
     steps
 }
 
-/// Returns the store revisions of the last change to this Service, and of the last change to its
-/// ready endpoints. A node's packet-forwarding rules for the Service are up to date if they include
-/// both changes.
+/// Returns two store revisions: the last change to this Service, and the last change to its ready
+/// endpoints. A node's packet-forwarding rules for the Service are up to date if they include both
+/// changes.
 pub(in crate::trace) fn required_rule_revisions(cluster: &Cluster, service: &Object) -> Revisions {
     let slices = cluster
         .endpoint_slices_of(service)
@@ -146,8 +146,8 @@ fn diagnose_service_rules_on_node(
         )),
         (false, RuleLoadState::Applied(time)) => {
             // A busy master may record the time of an endpoint change only after the node has
-            // loaded the rules for it. Use the later of the two times, so that the report never
-            // shows the rules as loaded before the endpoints changed.
+            // loaded the rules for it. Use the later of the two times. The report then never shows
+            // the rules as loaded before the endpoints changed.
             let change_time = cluster
                 .endpoint_slices_of(service)
                 .filter_map(|slice| slice.marks.endpoints_changed.time)
