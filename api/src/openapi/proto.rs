@@ -134,7 +134,7 @@ struct BodyParameter {
 
 #[derive(Clone, PartialEq, Message)]
 struct NonBodyParameter {
-    #[prost(oneof = "NonBody", tags = "3, 4")]
+    #[prost(oneof = "QueryOrPathParameter", tags = "3, 4")]
     parameter: Option<QueryOrPathParameter>,
 }
 

@@ -239,7 +239,11 @@ pub(super) async fn run_tunnel(
     let (client, agent) = match tokio::try_join!(client, agent) {
         Ok(both) => both,
         Err(error) => {
-            return tracing::debug!(%error, "cannot upgrade the connections for a tunnel between an API client and a node's agent");
+            return tracing::debug!(
+                %error,
+                "cannot upgrade the connections for a tunnel between an API client and a node's \
+                 agent"
+            );
         }
     };
     let mut client: Box<dyn skiff_http::Stream> = Box::new(TokioIo::new(client));

@@ -79,7 +79,11 @@ pub(super) async fn send_response_within_limit(
     let response =
         builder.build(metadata, &reply.answers, &reply.authorities, NO_SOA, &reply.additionals);
     responses.send_response(response).await.unwrap_or_else(|err| {
-        warn!(error = chain(&err), client = %request.src(), "cannot send a DNS response to the client");
+        warn!(
+            error = chain(&err),
+            client = %request.src(),
+            "cannot send a DNS response to the client"
+        );
         hickory_proto::op::Header { metadata, counts: Default::default() }.into()
     })
 }

@@ -10,7 +10,7 @@
 //! their own writes, through any master.
 //!
 //! ```text
-//! /skiff/KEY        a value: see `wire::encode_draft`; Secrets are encrypted
+//! /skiff/KEY        a value: see `wire::encode_etcd_value`; Secrets are encrypted
 //! /skiff.format     format version of the values, fingerprint of the encryption key
 //! /skiff.leader     the leading master; the key is attached to a lease (see `lead`)
 //! ```

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use self::SourceRule::{Byte, Check, Formatted, OneOf, Required, Secret};
+use self::VolumeSourceRule::{Byte, Check, Formatted, OneOf, Required, Secret};
 use super::pod::security::validate_relative_path;
 use crate::field::{Errors, Format, Path};
 use crate::untyped::{items, text};

@@ -159,7 +159,7 @@ pub(crate) struct SavedStateNameArg {
     pub(crate) name: String,
 }
 
-/// Returns the subcommands in `MoreCommand`. The man page lists them after the subcommands in
+/// Returns the subcommands in `AdditionalLabCommand`. The man page lists them after the subcommands in
 /// `LabCommand`.
 pub(crate) fn additional_commands() -> Vec<Command> {
     let lab = AdditionalLabCommand::augment_subcommands(Command::new("lab"));

@@ -42,7 +42,7 @@ fn unusable_settings_are_reported_and_unusable_access_rules_reject_requests() {
 
 #[test]
 fn the_setting_overrides_the_annotation_of_a_new_cluster() {
-    use Dialect::{Nginx, Skiff};
+    use IngressDefaults::{Nginx, Skiff};
     for (setting, mark, expected) in [
         ("", "", [Skiff, Skiff, Skiff]),
         ("", "true", [Nginx, Skiff, Skiff]),

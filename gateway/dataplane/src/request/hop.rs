@@ -36,7 +36,7 @@ impl Request {
     }
 
     /// Finds the request's route among the routes of `destination`. The mesh proxy calls this
-    /// instead of [`Self::route_and_run_snippets`].
+    /// instead of [`Self::find_route_and_run_nginx_snippets`].
     pub(crate) fn route_to_destination<'a>(
         &mut self,
         destination: &'a Destination,
