@@ -14,7 +14,8 @@
 //! | `POST members/ID/promote` | Makes a learner a voter. |
 //! | `POST join` | Adds the caller as a learner, which can become a voter after catching up. |
 //!
-//! A learner that has caught up is promoted as soon as it has requested a vote.
+//! A learner that has caught up is promoted as soon as it has asked to become a voter, unless the
+//! group already has the maximum number of voters.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -169,7 +170,7 @@ pub struct MasterJoin {
 
 impl MasterJoin {
     /// Creates the join request of a master that remains a learner until it calls
-    /// [`crate::ApiServer::request_promotion_to_voter`].
+    /// `ApiServer::obtain_vote`.
     pub fn new(join: NodeJoin) -> Self {
         Self { join, asks_for_vote: true, takes_address: false }
     }
@@ -249,7 +250,7 @@ pub async fn remove(store: &Store, id: u64) -> Result<(), StoreError> {
 }
 
 /// Asks the Raft leader to promote this master from learner to voter. Then waits, as
-/// [`crate::ApiServer::request_promotion_to_voter`] describes.
+/// `ApiServer::obtain_vote` describes.
 ///
 /// To ask, the master sets the flag `promote` in its own membership record (`Contact`). Leaders of
 /// all Skiff releases obey this flag.

@@ -150,8 +150,9 @@ pub struct Attributes<'a> {
     pub dry_run: bool,
     /// Whether the server has generated the object's name from `metadata.generateName`.
     pub(crate) generated_name: bool,
-    /// Whether this request is an internal step of another request. Webhooks have already reviewed
-    /// that other request, so policies and webhooks skip the step.
+    /// Whether policies and webhooks skip this request. They skip an internal step of another
+    /// request, which they have already reviewed. They also skip a request that an in-process
+    /// client has marked with `SkipWebhooks`.
     pub(crate) already_reviewed: bool,
     /// The options from the query string of the request's URL.
     pub(crate) options: &'a QueryOptions,

@@ -3,7 +3,9 @@
 //! Every node can get the gateway's token, so the gateway's ServiceAccount is not allowed to list
 //! these kinds. Instead, the gateway's three watches are authorized as requests for the subresource
 //! `gateway`, which has no URL of its own. These watches show only the Secrets and ConfigMaps that
-//! routes refer to, and the gateway's own pods. The module `registry::gateway` serves them.
+//! routes refer to, and the gateway's own pods. The module `registry::gateway` serves the Secrets
+//! and ConfigMaps. The watch of pods is served normally, because its label selector already
+//! restricts the result.
 //!
 //! The gateway sends its requests to the ordinary URLs, so gateways and masters of different
 //! releases work together. The admission plug-in GatewayRestriction checks the gateway's writes.

@@ -5,8 +5,9 @@
 //!
 //! Decisions use only data in memory. [`policy_cache`] watches the store. It keeps the roles, the
 //! bindings and the objects that each node's pods refer to. This cache lags slightly behind the
-//! store. So before [`Authorizer::authorize`] denies a request, it waits until the cache contains
-//! all committed writes. A client that has seen a new role can therefore use it at once.
+//! store. So before [`Authorizer::authorize`] denies a request, it waits briefly for the cache to
+//! catch up with this master's copy of the store. A client that has seen a new role on this master
+//! can therefore use it at once.
 
 pub mod aggregation;
 pub mod bootstrap;

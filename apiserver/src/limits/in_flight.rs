@@ -1,8 +1,8 @@
 //! Limits the requests that are in flight (being processed), both in total and for each user.
 //!
 //! A request counts from the moment when the server starts to work on it, not while its body is
-//! still arriving. One user may use at most half of each limit. The group `system:masters` has no
-//! limits.
+//! still arriving. One user may use at most half of each limit on requests, and an eighth of the
+//! limit on the size of request bodies. The group `system:masters` has no limits.
 //!
 //! Nodes and the control plane have separate limits. Otherwise other users could keep nodes from
 //! renewing their Leases, and the cluster would consider those nodes lost.

@@ -140,7 +140,9 @@ pub(crate) struct ResourceCall {
     pub(crate) output: Output,
     /// The HTTP headers of the request.
     pub(crate) headers: HeaderMap,
-    /// Whether admission webhooks have already reviewed the request that contains this call.
+    /// Whether this call skips admission webhooks and admission policies. It does if they have
+    /// already reviewed the request that contains the call, such as an eviction. It also does if an
+    /// in-process client has marked the request with `SkipWebhooks`.
     pub(crate) reviewed: bool,
     /// Collects warnings for the client and annotations for the audit log.
     pub(crate) recorder: Arc<Recorder>,

@@ -1,7 +1,7 @@
 //! Converts stored objects to the version and format that the client requests.
 //!
-//! In the common case, the stored bytes are sent unchanged. Objects are parsed only if the client
-//! requests an old version of the kind, a Table, YAML or `pretty` output.
+//! In the common case, the stored bytes are sent unchanged. Objects are parsed if the client
+//! requests an old version of the kind, a Table, pod identities, YAML or `pretty` output.
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};

@@ -1,9 +1,10 @@
 //! Encodes stored objects, and lets the parts of the API server read objects directly from the
 //! store.
 //!
-//! Authentication, admission and streams use [`Objects`] to read from the store's newest snapshot,
-//! without making API requests. Almost every request needs certain objects, such as its namespace.
-//! These objects are cached in parsed form until they change.
+//! Authentication, admission and streams use [`Objects`] to read from this master's copy of the
+//! store, without making API requests. That copy may lag behind the other masters. Almost every
+//! request needs certain objects, such as its namespace. These objects are cached in parsed form
+//! until they change.
 
 pub(crate) mod labels;
 pub(crate) mod node_ranges;
@@ -32,7 +33,8 @@ type CacheSlot = Mutex<Option<(Arc<Entry>, Arc<Value>)>>;
 /// The name of the Node that runs in this master's process, if there is one.
 pub(crate) type OwnNode = Arc<std::sync::OnceLock<String>>;
 
-/// Reads objects directly from the store's newest snapshot. Cloning is cheap.
+/// Reads objects directly from this master's copy of the store, without catching up with the other
+/// masters. Cloning is cheap.
 #[derive(Clone)]
 pub struct Objects {
     store: Store,

@@ -4,8 +4,8 @@
 //! This file calls the webhooks that match a request. Mutating webhooks are called one after the
 //! other, and validating webhooks in parallel.
 //!
-//! For each request, the configurations are read from the newest snapshot of the store. If there
-//! are no configurations, no further work is done.
+//! For each request, the configurations are read from this master's copy of the store. If there are
+//! no configurations, no further work is done.
 
 mod answer;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -257,8 +257,9 @@ impl Webhooks {
 /// Reads the webhook configurations from the store, and returns one list of webhooks for each.
 /// `source` selects the mutating or the validating configurations.
 ///
-/// Returns an empty list if the request skips webhooks. Requests for exempt resources skip them. So
-/// does an internal step of another request, which the webhooks have already checked.
+/// Returns an empty list if the request skips webhooks. Requests for exempt resources skip them,
+/// and so do in-process requests that are marked with `SkipWebhooks`. So does an internal step of
+/// another request, which the webhooks have already checked.
 fn read_webhook_configurations(
     source: &ParsedObjects<Vec<Webhook>>,
     request: &Attributes<'_>,

@@ -189,8 +189,8 @@ impl ServerState {
         Box::pin(registry::gateway::serve_list_or_watch(&self.registry, user, info, &options)).await
     }
 
-    /// Converts a request on a resource into a `Call` for the registry. If `as_pod_identities` is
-    /// true, the response shows only the identity of each pod.
+    /// Converts a request on a resource into a `ResourceCall` for the registry. If
+    /// `as_pod_identities` is true, the response shows only the identity of each pod.
     async fn build_registry_call(
         &self,
         info: RequestInfo,
