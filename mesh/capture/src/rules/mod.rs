@@ -86,8 +86,9 @@ pub(crate) struct NftRuleRuntimeValues {
     /// Whether the kernel supports the nftables expression `socket`.
     pub(crate) supports_socket_expression: bool,
     /// A random number other than zero. Some rules let a connection's first SYN reach the
-    /// destination, to test whether its port is open. These rules change the TCP sequence number
-    /// with this value.
+    /// destination, to test whether its port is open. These rules use this value to falsify the
+    /// acknowledgement number of the SYN-ACK, and to correct the sequence number of the client's
+    /// reset.
     pub(crate) secret: u32,
 }
 
