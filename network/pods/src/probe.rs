@@ -279,8 +279,8 @@ struct NodeConnectivityProbe {
     /// network carries pod traffic. `None` if it is already certain that the VXLAN tunnel is
     /// needed.
     probe_address: Option<IpAddr>,
-    /// Whether to ask the other node for its result. That node then reports back if it also finds
-    /// that pod traffic needs the VXLAN tunnel.
+    /// Whether to ask the other node for its result. That node then runs its own test, and reports
+    /// whether or not pod traffic needs the VXLAN tunnel.
     requests_peer_result: bool,
 }
 
