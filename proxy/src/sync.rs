@@ -263,8 +263,8 @@ impl Rules {
         view: &RwLock<View>,
         dirty: BTreeSet<ObjectName>,
     ) -> Result<Judged, NftError> {
-        // Lock the cache of Services only while planning, so that the DNS server can read the cache
-        // while `nft` applies the commands.
+        // The cache of Services is locked only while planning. The lock is released before `nft`
+        // applies the commands.
         let change = applied.plan_update(&lock_for_reading(view), &self.node, dirty);
 
         nft::apply(change.commands).await?;

@@ -159,7 +159,8 @@ pub struct Hints {
 pub struct Endpoint {
     /// The IP addresses of the endpoint. They all belong to the same pod.
     pub addresses: Vec<IpAddr>,
-    /// Whether the endpoint accepts new connections. This is never true for a terminating pod.
+    /// Whether the endpoint accepts new connections. This is false for a terminating pod, unless
+    /// the Service sets `publishNotReadyAddresses`.
     pub ready: bool,
     /// Whether the endpoint responds to requests. This can also be true for a terminating pod.
     pub serving: bool,

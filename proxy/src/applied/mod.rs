@@ -262,8 +262,9 @@ impl AppliedRules {
 /// the one with the smaller key wins. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PortConflictSortKey<'a> {
-    /// Whether the Service belongs to a `skiff user` account. Such a Service loses if another
-    /// Service requests the same address and port.
+    /// Whether the Service belongs to a `skiff user` account and must give way at one of its
+    /// external IPs. Such a Service loses if a Service of an administrator requests the same
+    /// address and port.
     has_low_priority: bool,
     /// The Service's creation time in seconds. If two Services request the same address and port,
     /// the older Service gets them.
