@@ -197,14 +197,14 @@ impl Errors {
         self.invalid_each(path, value, rule(value));
     }
 
-    /// Checks the format of a string like [`Errors::format`], but accepts an empty string.
+    /// Checks the format of a string like `check_format`, but accepts an empty string.
     pub(crate) fn check_format_unless_empty(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         if !value.is_empty() {
             self.check_format(path, value, rule);
         }
     }
 
-    /// Checks the format of a string like [`Errors::format`], but records a "required" error for an
+    /// Checks the format of a string like `check_format`, but records a "required" error for an
     /// empty string.
     pub(crate) fn check_required_format(&mut self, path: &Path<'_>, value: &str, rule: Format) {
         self.check_not_empty(value, path);

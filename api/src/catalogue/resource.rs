@@ -162,8 +162,9 @@ impl Resource {
         }
     }
 
-    /// Whether Kubernetes has removed this version of the kind. Skiff still serves such versions,
-    /// but does not list them in API discovery.
+    /// Whether Kubernetes has removed this version of the kind. Skiff still serves such versions.
+    /// API discovery hides them from some clients, and lists them without verbs for the other
+    /// clients.
     pub fn is_dropped(&self) -> bool {
         self.legacy.is_some_and(|legacy| legacy.warning.is_some())
     }
@@ -249,7 +250,8 @@ pub struct ScalePaths {
     pub spec_replicas: &'static str,
     /// The JSON pointer to the observed number of replicas.
     pub status_replicas: &'static str,
-    /// The JSON pointer to the pod selector, which is either a `LabelSelector` or a plain map of
-    /// labels.
+    /// The JSON pointer to the pod selector. In a built-in kind, the selector is either a
+    /// `LabelSelector` or a plain map of labels. In a custom kind, the selector is a string, and
+    /// the pointer is empty if the CRD specifies no selector.
     pub selector: &'static str,
 }

@@ -1,4 +1,4 @@
-//! Implements the trait `Behaviour` for all built-in kinds, by combining a Rust type from
+//! Implements the trait `Behaviour` for nearly all built-in kinds, by combining a Rust type from
 //! `k8s-openapi` with a few hook functions.
 //!
 //! Callers pass objects as JSON values. The hooks receive the objects as the Rust type `T`, so that

@@ -81,8 +81,9 @@ impl Kind {
         }
     }
 
-    /// Sets the defaults after a server-side apply. As in Kubernetes, a `null` does not count as a
-    /// missing field in this case. So validation rejects the `null`, unless admission replaces it.
+    /// Sets the defaults after a server-side apply. As in Kubernetes, a `null` is kept in this case
+    /// if its field has a type and no default. Unless the field is nullable, validation then
+    /// rejects the `null` if admission does not replace it.
     pub fn default_applied(&self, object: &mut Value) {
         if !self.definition.preserves_unknown {
             default::default_after_apply(object, self.schema());
@@ -350,8 +351,8 @@ fn check_version_still_served(kind: &Kind) -> Option<FieldError> {
 }
 
 /// Evaluates the CEL validation rules, and adds their errors to `errors`. The rules rely on values
-/// of the right type and size. So they are skipped if `errors` already reports a wrong type or
-/// size.
+/// that match the schema. So they are skipped if `errors` already reports a missing required field,
+/// an unsupported value, or a wrong type or size.
 fn check_cel_rules(kind: &Kind, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
     let Some(rules) = kind.definition.rules(kind.version()) else { return };
     let prevents_rules = |error: &FieldError| {
