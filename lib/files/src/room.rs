@@ -17,7 +17,8 @@ const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 /// A node evicts pods when a disk's free space falls below a threshold. A large write stops a
 /// little earlier, to leave a safety margin. This is the largest margin, in bytes.
 ///
-/// If the free space is already below the threshold, one write may use at most this many bytes.
+/// If the free space is already below the threshold, a write of API objects may still use at most
+/// this many bytes.
 const MAX_MARGIN_BYTES: u64 = 256 << 20;
 /// The memory that a write to a tmpfs must leave available. It is twice the default eviction
 /// threshold for memory.

@@ -31,8 +31,8 @@ pub(crate) struct TreeSize {
 impl TreeSize {
     /// Returns the size limit for a user's own YAML file, as a number of values and bytes. The
     /// limit applies after aliases are expanded. A YAML alias (`*name`) repeats another part of the
-    /// file. The limit is very high: a file can reach it only if the repeated parts contain further
-    /// aliases.
+    /// file. The limit grows with the file's length, so a file can reach it only if aliases repeat
+    /// a very large amount of data.
     pub(crate) fn size_limit_for_user_file(text: &str) -> Self {
         Self { nodes: 2 * text.len() + 1_000_000, text_bytes: 2 * text.len() + (256 << 20) }
     }
