@@ -46,7 +46,8 @@ pub struct Restore {
 impl Restore {
     /// Verifies the data to restore, and finds the keys that decrypt it. `file` is a backup file,
     /// or a directory with an old store from an earlier repair (see [`former`]). This changes
-    /// nothing on disk.
+    /// nothing in the data directory, except that it may finish an interrupted move of an old
+    /// store.
     pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
         let aside = data_dir.join(file);
         let file = if !file.exists() && file.starts_with("former") { &aside } else { file };

@@ -1,5 +1,7 @@
 //! Verifies the data that a restore reads, and finds the keys that decrypt it. The data is a backup
-//! file, or an old store that an earlier repair has kept. This changes nothing on disk.
+//! file, or an old store that an earlier repair has kept. This changes nothing in the data
+//! directory, with one exception: before an old store is read, an interrupted move of a store into
+//! the directory `former` is finished.
 
 use std::io::Write as _;
 use std::path::Path;
