@@ -395,7 +395,7 @@ impl MembershipProposal {
         })
     }
 
-    /// Reads what [`Proposal::encode`] wrote.
+    /// Reads what `MembershipProposal::encode` wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut reader = wire::verify_frame_and_read_body(Kind::Change, bytes)?;
         let origin = reader.u64()?;

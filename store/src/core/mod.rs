@@ -199,7 +199,8 @@ struct Files {
     rewrites: Vec<(Ticket, LogPosition)>,
 }
 
-/// The core's logical clock, which only [`Core::tick`] advances, and the timeouts that use it.
+/// The core's logical clock, which only `RaftMemberCore::tick` advances, and the timeouts that use
+/// it.
 struct Clock {
     /// The number of ticks since the start.
     ticks: u64,
@@ -332,8 +333,8 @@ impl<L: LogStore> RaftMemberCore<L> {
         self.process_pending_work(effects)
     }
 
-    /// Returns whether the caller must call [`Core::tick`]. An idle leader without other members
-    /// needs no ticks.
+    /// Returns whether the caller must call `tick`. An idle leader without other members needs no
+    /// ticks.
     pub(crate) fn needs_periodic_timer(&self) -> bool {
         let is_idle = self.proposals.is_empty()
             && self.reads.is_empty()

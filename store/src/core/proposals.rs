@@ -316,7 +316,7 @@ impl<L: LogStore> RaftMemberCore<L> {
     }
 
     /// Sends forwarded proposals again, because the leader may not have received them. The
-    /// proposals of earlier terms are left to [`Core::retry_lost_proposals`].
+    /// proposals of earlier terms are left to `retry_lost_proposals`.
     fn resend_forwarded_proposals(&mut self) {
         if self.node.is_raft_leader() {
             return;

@@ -37,8 +37,8 @@ struct ReadIndexQuery {
     /// The time at which Raft was asked for the leader's commit index, in ticks of 100 ms since the
     /// start.
     sent_at: u64,
-    /// The clients' reads that wait for this answer from Raft. They arrived after Raft was last
-    /// asked for the leader's commit index.
+    /// The clients' reads that wait for Raft's response to this query. They arrived after the
+    /// previous query was sent, and before this query was sent.
     reads: Vec<PendingRead>,
 }
 

@@ -219,9 +219,9 @@ pub fn renumber(dir: &Path, id: u64) -> Result<(), StoreError> {
     write_durably(&path, format!("{id}\n").as_bytes()).map_err(|error| disk_error(&path, &error))
 }
 
-/// Makes a received snapshot the current state, if one is waiting on disk. This happens after a
-/// crash. The process had saved a snapshot from the leader, but had not yet replaced the log and
-/// adopted the snapshot.
+/// Makes a received snapshot the current state, if one is waiting on disk. A snapshot from the
+/// leader is left waiting if the process crashes after saving it, but before adopting it. The
+/// modules `force` and `advance` also install their new state in this way.
 fn adopt_received_snapshot(
     dir: &Path,
     cipher: &Arc<Cipher>,

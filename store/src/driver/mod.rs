@@ -17,9 +17,9 @@
 //! asynchronous worker. In a group with one member, the driver sleeps without a timer while the
 //! queue is empty. In a larger group, it also wakes for each tick.
 //!
-//! Every error here is permanent. The driver then stops, all requests fail with
-//! [`StoreError::Disk`], and [`Store::failed`](crate::Store::failed) returns. The process then
-//! exits, instead of serving from a store that cannot save anything.
+//! Every error here is permanent. The driver then stops, and all requests fail with that error, for
+//! example [`StoreError::Disk`]. [`Store::failed`](crate::Store::failed) returns the error too. The
+//! process then exits, instead of serving from a store that cannot save anything.
 
 mod batching;
 mod parts;

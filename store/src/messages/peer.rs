@@ -58,7 +58,7 @@ pub(crate) struct Forward {
 pub(crate) enum ProposalPayload {
     /// An encoded batch of transactions.
     Batch(Bytes),
-    /// An encoded membership change; see [`MembershipProposal`](crate::members::Proposal).
+    /// An encoded membership change; see `MembershipProposal` in the module `members`.
     Change(Bytes),
 }
 

@@ -203,8 +203,9 @@ fn deduplicate_event_entries(events: Vec<(Event, u32, u32)>, entries: &Entries) 
         .collect()
 }
 
-/// Encodes the summary of the store's saved data as a record. When the data is saved in `sled`,
-/// this record is written last, and marks the save as complete.
+/// Encodes the summary of the store's saved data as a record. In the `sled` database, a save writes
+/// this record last. The same record is the header of a snapshot file, and the content of a
+/// leader's offer of a snapshot.
 pub(crate) fn encode_meta(meta: &SavedDataSummary) -> Vec<u8> {
     wire::frame(Kind::Applied, |out| {
         put_u64(out, meta.applied.position.index);

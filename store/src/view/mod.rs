@@ -162,8 +162,9 @@ pub(crate) struct SharedStoreState {
     pub(crate) counters: Counters,
 }
 
-// The public type `Watch` contains `Shared`, and must remain unwind safe for compatibility. The
-// locks of `parking_lot` do not implement this trait, so it is implemented by hand.
+// The public type `Watch` contains `SharedStoreState`, and must remain unwind safe for
+// compatibility. The locks of `parking_lot` do not implement this trait, so it is implemented by
+// hand.
 impl std::panic::RefUnwindSafe for SharedStoreState {}
 
 /// Drops the snapshots for paginated lists as they expire, and returns when none is left. This
