@@ -254,7 +254,8 @@ fn plan_slices(
 }
 
 /// Returns true if `service` owns the slice. A slice can instead belong to an earlier Service with
-/// the same name. The garbage collector deletes such slices.
+/// the same name. Such a slice is never reused. Either this controller or the garbage collector
+/// deletes it.
 fn is_owned_by_service(slice: &EndpointSlice, service: &Service) -> bool {
     meta::is_controlled_by(&slice.metadata, meta::uid(&service.metadata))
 }

@@ -209,7 +209,7 @@ macro_rules! caches {
 }
 
 caches! {
-    /// Pods, without the fields that only the agent needs.
+    /// Pods, without the fields that no controller reads.
     pods: Pod { strip: pods::strip_unused_fields, index: pods::pod_index_keys },
     replica_sets: ReplicaSet,
     replication_controllers: ReplicationController,

@@ -93,7 +93,7 @@ pub(crate) fn claim_keys(pod: &Pod) -> impl Iterator<Item = meta::Key> {
     })
 }
 
-/// Removes the fields that only the agent needs from a pod before it is cached, to save memory.
+/// Removes the fields that no controller reads from a pod before it is cached, to save memory.
 pub(crate) fn strip_unused_fields(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
 
