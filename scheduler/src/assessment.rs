@@ -1,10 +1,10 @@
 //! Caches how well each node suits a pod, so that similar pods (such as replicas) reuse the work.
 //!
-//! An [`CachedNodeAssessments`] stores the results that depend only on one node and its pods. It always stores
-//! the number of pods on the node that each selector matches. When a search reaches the node, it
-//! also stores the node's refusals and points. After a decision, only the chosen node has changed.
-//! For the next replica, the scheduler therefore checks one node again, and does only some
-//! arithmetic for the other nodes.
+//! [`CachedNodeAssessments`] stores the results that depend only on one node and its pods. It
+//! always stores the number of pods on the node that each selector matches. When a search reaches
+//! the node, it also stores the node's refusals and points. After a decision, only the chosen node
+//! has changed. For the next replica, the scheduler therefore checks one node again, and does only
+//! some arithmetic for the other nodes.
 //!
 //! Inter-pod rules (pod affinity and topology spread constraints) compare the numbers of pods in
 //! whole topology domains. [`PodCountsByTopologyDomain`] keeps these sums up to date.

@@ -1,8 +1,8 @@
 //! Writes the scheduler's decisions to the API: bindings, pod conditions and evictions.
 //!
-//! A decision exists only in the scheduler's memory until [`SchedulingDecisionWriter`] writes it. The most important
-//! write is the *binding*, which sets a pod's `spec.nodeName`. The agent of that node then starts
-//! the pod.
+//! A decision exists only in the scheduler's memory until [`SchedulingDecisionWriter`] writes it.
+//! The most important write is the *binding*, which sets a pod's `spec.nodeName`. The agent of that
+//! node then starts the pod.
 //!
 //! A write that times out may still have taken effect. If the scheduler made a new decision in this
 //! case, it could overcommit a node or evict a second victim. So a binding or an eviction with an

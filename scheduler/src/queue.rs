@@ -47,8 +47,9 @@ use skiff_clock::after;
 use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 
-/// The delay before a pod is scheduled again after its first failure. A failure is either a failed
-/// binding, or the loss of the room that a preemption had reserved for the pod.
+/// The delay before a pod is scheduled again after its first failure. Examples of failures are a
+/// failed binding, a failed eviction of a victim, and the loss of the room that a preemption had
+/// reserved for the pod.
 const FIRST_FAILURE_BACKOFF: Duration = Duration::from_millis(200);
 /// The back-off after the first attempt in which no node fits a pod.
 const FIRST_REFUSAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -76,8 +77,8 @@ pub(crate) struct Queue {
     active: BTreeMap<SortKey, String>,
     /// The UIDs of the pods that fit on no node and wait for a change in the cluster.
     unschedulable: BTreeMap<SortKey, String>,
-    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time of their next
-    /// allowed attempt.
+    /// The UIDs of the pods that are unschedulable or in back-off, sorted by the time at which each
+    /// pod becomes active if nothing changes before then.
     timers: BTreeSet<(Instant, String)>,
     /// The number of times that a pod has arrived in the queue. This counter makes each
     /// [`SortKey`] unique.
@@ -320,8 +321,8 @@ impl Queue {
         }
     }
 
-    /// Puts a pod into back-off because its binding failed or its nomination was lost. The delay
-    /// doubles with each failure.
+    /// Puts a pod into back-off after a failure. For example, the pod's binding failed, its claims
+    /// could not be bound, or its nomination was lost. The delay doubles with each failure.
     pub(crate) fn back_off(&mut self, pod: Arc<PodInfo>, now: Instant) {
         let uid = pod.uid.clone();
         if !self.pods.contains_key(&uid) {

@@ -9,7 +9,8 @@
 //! that decisions are reproducible.
 //!
 //! Scoring has two steps. First, the values of each node are measured (`RawScores`). Then
-//! `node_scores_per_scoring_rule` compares the values of all fitting nodes, and converts them into points.
+//! `node_scores_per_scoring_rule` compares the values of all fitting nodes, and converts them into
+//! points.
 
 use k8s_openapi::api::core::v1::PreferredSchedulingTerm;
 use skiff_api::placement::is_tolerated;

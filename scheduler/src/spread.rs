@@ -155,8 +155,8 @@ impl SpreadConstraint {
     }
 
     /// Returns `true` if `node` lacks one of the topology labels, or if `nodeAffinityPolicy` or
-    /// `nodeTaintsPolicy` excludes the node. The pod cannot run on such a node, so the node must
-    /// not count as an empty domain.
+    /// `nodeTaintsPolicy` excludes the node. The constraint does not spread pods to such a node, so
+    /// the node must not count as an empty domain.
     fn is_node_excluded_from_spreading(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
         let lacks_label = self.required_node_labels.iter().any(|key| node.label(key).is_none());
         if lacks_label {

@@ -113,8 +113,8 @@ impl BackgroundWrites {
         *slot = Some(PendingPodStatusUpdate { pod: pod.clone(), refusal });
     }
 
-    /// Starts a background write for `pod`. The closure `write` receives a [`SchedulingDecisionWriter`] and the pod,
-    /// and returns the future that sends the requests.
+    /// Starts a background write for `pod`. The closure `write` receives a
+    /// [`SchedulingDecisionWriter`] and the pod, and returns the future that sends the requests.
     pub(super) fn start_write<W: Future<Output = ()> + Send + 'static>(
         &mut self,
         lane: WriteLane,
