@@ -25,8 +25,8 @@ const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// directories with a million files from keeping the disk busy.
 const PAUSE_FACTOR: u32 = 20;
 /// The longest pause between two measurements of the pods' disk usage. The pause grows with the
-/// time that a measurement takes. A measurement can be slow only because Docker was busy. Without
-/// this limit, one such measurement would cause a very long pause.
+/// time that a measurement takes. But a measurement is also slow while Docker is busy. Without this
+/// limit, one such measurement would cause a very long pause.
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Measures the pods in an endless loop. Sends each pod that exceeds a disk limit to `offenders`,

@@ -52,8 +52,8 @@ pub(super) struct DiskUsageScope {
 /// Returns the disk usage of `pods` by UID. The usage is the number of files for [`Kind::Inodes`],
 /// and otherwise the number of bytes.
 ///
-/// The function walks every relevant directory itself, because the runtime reports only the bytes
-/// of containers.
+/// The runtime reports only the bytes of a container's writable layer and log. For everything else,
+/// such as volumes and the number of files, this function walks the directories itself.
 pub(super) async fn disk_usage_by_pod(
     runtime: &dyn Runtime,
     config: &Config,

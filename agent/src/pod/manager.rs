@@ -282,8 +282,8 @@ impl Manager {
     async fn on_pod_list_complete(&mut self, listed_uids: &BTreeSet<String>) {
         // A pod that runs on this node may be missing from the API's list. Find out why. If the
         // cluster was restored from a backup, the pod gets its grace period to stop. Otherwise, the
-        // pod was deleted by force. It then gets no grace period, because its replacement may
-        // already be running.
+        // pod was deleted by force. Unless it was already terminating, it then gets only a second
+        // to stop, because its replacement may already be running.
         let revision = restores::fetch_cluster_revision(&self.ctx).await;
         let is_restored = match revision {
             Some(revision) => restores::was_restored_since_last_list(&self.ctx, revision),

@@ -77,8 +77,9 @@ impl Worker {
         let Some(api_pod) = self.api_pod() else { return };
         let current_pod = self.pod_with_latest_status(&api_pod);
 
-        // After a restart of the agent, the pod's IP address is unknown until the sandbox has been
-        // inspected. Keep the status in the API until that inspection has succeeded or failed.
+        // After a restart of the agent, the pod's IP address is unknown until the agent has
+        // repeated the pod's set-up. Keep the status in the API until that set-up has succeeded or
+        // failed.
         let is_ip_unknown = self.observed.live_sandbox().is_some()
             && self.observed.ips.is_empty()
             && self.observed.setup_failure.is_none();

@@ -209,8 +209,8 @@ impl PreparedProbe {
     async fn send_http_request(&self, request: &http::Request) -> Outcome {
         match http::get_following_redirects(request, self.timeout).await {
             Ok(http::Answer { status: 200..300, .. }) => Outcome::Success(None),
-            // `fetch` does not follow a redirect to another host. Such a redirect counts as a
-            // success with a warning.
+            // `get_following_redirects` does not follow a redirect to another host. Such a redirect
+            // counts as a success with a warning.
             Ok(http::Answer { status: 300..400, body, .. }) => {
                 Outcome::Success(Some(format!("Probe terminated redirects, Response body: {body}")))
             }

@@ -213,7 +213,7 @@ fn percent_encode_path(path: &str) -> String {
     path.bytes().map(escape).collect()
 }
 
-/// The maximum number of redirects that one probe or hook follows.
+/// A probe or hook fails when it has received this many redirects in a row.
 const MAX_REDIRECTS: usize = 10;
 
 /// Sends the request, follows redirects and reads the response, all within `timeout`.

@@ -85,9 +85,9 @@ impl RuntimeError {
 
 /// A container runtime, which manages the containers and images of one machine.
 ///
-/// Every call is safe to repeat: `stop`, `kill` and `remove` succeed if the container is already
-/// stopped or removed. If the future of a call is dropped, nothing is undone, and the container
-/// keeps the state that it has reached.
+/// It is safe to repeat `stop`, `kill` and `remove`, because they succeed if the container is
+/// already stopped or removed. If the future of a call is dropped, nothing is undone, and the
+/// container keeps the state that it has reached.
 #[async_trait]
 pub trait Runtime: Send + Sync + 'static {
     /// Returns the runtime's name and version, such as `docker` and `20.10.24`, and facts about its

@@ -2,9 +2,9 @@
 //! into the container runtime.
 //!
 //! An image contains the binary, the shared libraries that the binary has loaded, and the machine's
-//! CA certificates. The gateway image's tag is a hash of the sizes and modification times of these
-//! files. So a new image is loaded after an upgrade. The files are streamed, because the binary is
-//! larger than the agent's memory budget.
+//! CA certificates. The gateway image's tag is a hash of the sizes, inode numbers and modification
+//! times of these files. So a new image is loaded after an upgrade. The files are streamed, because
+//! the binary is larger than the agent's memory budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, c_int, c_void};

@@ -58,8 +58,8 @@ pub async fn termination_message(
     name: &str,
     attempt: &Attempt,
 ) -> String {
-    // Prefer the message that the container has written to its file. A container that failed to
-    // start has no file. An unreadable file is treated like a missing file.
+    // Prefer the message that the container has written to its file. A missing or unreadable file
+    // is treated like an empty file.
     let path = termination_message_path(ctx, pod, name, attempt.number);
     let written = volume::read_file_tail(&path, MAX_MESSAGE_BYTES).await.unwrap_or_default();
     if !written.is_empty() {
