@@ -42,6 +42,7 @@ pub(crate) struct ObjectChanges {
     /// `status` has changed.
     pub(crate) touched: BTreeSet<ObjectKey>,
     /// The objects that were created, deleted, or changed in a field other than `status`.
+    /// EndpointSlices are not listed here, because `endpoints` records their changes.
     pub(crate) edited: BTreeSet<ObjectKey>,
     /// Services whose EndpointSlices have changed.
     pub(crate) endpoints: BTreeSet<ObjectKey>,

@@ -21,9 +21,9 @@ use crate::kind::{Kind, ObjectKey};
 
 const UNKNOWN_HOST: &str = "unknown.invalid";
 const OTHER_PATH: &str = "/other-path";
-/// ingress-nginx lets all namespaces share a host name, but Skiff does not. To get the routing of
-/// ingress-nginx for a comparison, all Ingresses are moved into this one namespace. No real
-/// namespace can have this name.
+/// In Skiff, the namespace that owns a host name has more rights on it than other namespaces.
+/// ingress-nginx treats all namespaces alike. To get the routing of ingress-nginx for a comparison,
+/// all Ingresses are moved into this one namespace. No real namespace can have this name.
 const MERGED_NAMESPACE: &str = "*";
 
 pub(super) fn report_routing_differences_from_nginx(

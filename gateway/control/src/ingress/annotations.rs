@@ -72,8 +72,8 @@ pub(super) struct Annotations<'a> {
 
 impl<'a> Annotations<'a> {
     /// Collects the annotations of an Ingress. For a missing annotation, the default comes from the
-    /// gateway's settings. Otherwise, `dialect` chooses between Skiff's defaults and those of
-    /// ingress-nginx.
+    /// gateway's settings. If the settings have no value either, `dialect` chooses between Skiff's
+    /// defaults and those of ingress-nginx.
     pub(super) fn from_ingress(
         scope: TranslationContext<'a>,
         ingress: &'a Value,

@@ -24,8 +24,9 @@ pub(super) struct IngressPath {
     regex_route: OnceLock<Arc<Route>>,
 }
 
-/// The kind of an `IngressPath`. The first four variants are paths from the Ingress's rules, and
-/// say how requests are matched. The other variants are paths that Skiff adds itself.
+/// The kind of an `IngressPath`. The first four variants say how the requests for a path are
+/// matched. The other variants are for catch-all routes, for paths that Skiff cannot serve, and for
+/// paths that Skiff adds itself.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum IngressPathKind {
     Exact,

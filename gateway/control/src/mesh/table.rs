@@ -90,8 +90,9 @@ impl Table {
         self.addresses.tunnel_ends.contains(&ip)
     }
 
-    /// Returns the node ports and external addresses that lead to pods in the mesh. Connections to
-    /// these addresses must be redirected to the mesh proxy, like connections to cluster IPs.
+    /// Returns the node ports and external addresses that have mesh routes or lead to pods in the
+    /// mesh. Connections to these addresses must be redirected to the mesh proxy, like connections
+    /// to cluster IPs.
     pub fn extra_addresses(&self) -> &[SocketAddr] {
         &self.extra
     }

@@ -233,9 +233,10 @@ impl<'a> HostClaims<'a> {
     /// label.
     ///
     /// The pattern's assigned member may have no listener for the pattern on this port. Another
-    /// member may then serve the pattern, in two cases. Either the substitute is in the same
-    /// namespace as the assigned member. Or all its routes for the pattern are in the namespace of
-    /// the winning object.
+    /// member may then serve the pattern, in three cases. The assigned member won only through the
+    /// empty pattern, which matches every host. Or the substitute is in the same namespace as the
+    /// assigned member. Or all routes of the substitute for the pattern are in the namespace of the
+    /// winning object.
     fn find_index_serving_host_pattern(
         &self,
         members: &[PortRequest<'_>],

@@ -328,7 +328,7 @@ impl FilterState {
 
     /// Checks the circuit breaker named `circuit`, which protects a backend from overload. Rejects
     /// the request with status 503 if the backend has too many concurrent requests, or if too many
-    /// recent requests have failed.
+    /// requests in a row have failed.
     pub(crate) fn check_circuit_breaker(
         &self,
         circuit: &str,

@@ -74,7 +74,8 @@ pub(crate) struct UpstreamCall<'a> {
 /// receive a `Content-Length`.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum RequestBuffering {
-    /// No body is buffered, not even to allow a failover to another endpoint.
+    /// No body is buffered, not even to allow a failover to another endpoint. Only configured
+    /// retries can still cause a small body to be buffered.
     Off,
     /// Buffers a body of unknown length, but waits only briefly for its data. If the body arrives
     /// slowly, like a live stream, it is forwarded as it arrives.

@@ -2,7 +2,8 @@
 //!
 //! An application may trust a token or a header because it assumes that the mesh has verified it.
 //! So if a RequestAuthentication has a field that the mesh does not support, the selected pods
-//! reject all connections and requests.
+//! reject all connections and requests. The exceptions are `timeout` and `forwardOriginalToken`,
+//! which only cause a warning.
 
 use std::sync::Arc;
 
