@@ -155,7 +155,7 @@ impl TerminalLog {
     /// Returns the log line if it should be printed now. Returns `None` if the same line appeared
     /// recently.
     ///
-    /// `is_harmless_log_line` marks a warning that also occurs in a healthy cluster. While Skiff starts, such
+    /// `is_routine` marks a warning that also occurs in a healthy cluster. While Skiff starts, such
     /// a line is saved in case the start fails or is slow. Once Skiff is ready, it is dropped.
     fn filter_line(&mut self, line: String, is_routine: bool, now: Instant) -> Option<String> {
         self.seen.retain(|_, first_seen| now.duration_since(*first_seen) < REPEAT_AFTER);

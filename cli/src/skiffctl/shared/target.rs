@@ -185,11 +185,12 @@ pub(crate) async fn parse_targets(
 /// The reason why a command needs a pod. It influences which of a workload's pods is chosen.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum PodPurpose {
-    /// The command reads logs. It prefers the pod with the most restarts, whose log is the most
-    /// interesting.
+    /// The command reads logs. Among pods that are otherwise equally suitable, it prefers the pod
+    /// with the most restarts, because that pod's log is the most interesting.
     Logs,
-    /// The pod is needed for an open connection, as in `skiffctl exec`. The workload's
-    /// longest-running pod is preferred, because it is the most likely to keep running.
+    /// The pod is needed for an open connection, as in `skiffctl exec`. Among pods that are
+    /// otherwise equally suitable, the pod with the fewest restarts is preferred, because it is the
+    /// most likely to keep running.
     Stream,
 }
 

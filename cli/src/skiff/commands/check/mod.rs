@@ -1,6 +1,6 @@
 //! `skiff check`: finds out why a machine cannot join a cluster, or why a cluster misbehaves.
 //!
-//! [`gather`] collects facts about this machine, and [`inspect_this_machine`] turns them into findings.
+//! [`gather`] collects facts about this machine, and the module `machine` turns them into findings.
 //! [`firewall`] does both for the firewall rules. If this machine is a master, [`cluster`] also
 //! checks the objects in the API. Each problem is reported together with a fix.
 
