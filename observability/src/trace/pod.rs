@@ -377,8 +377,8 @@ fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
     ))
 }
 
-/// Warns about a pending resize, or about a recent Event of the node that the pod's status does not
-/// show.
+/// Warns about a pending resize, or about a recent Event in which the node reports a problem that
+/// the pod's status does not show.
 fn warn_about_pending_resize_or_node_event(
     ReferenceLookup { cluster, answers, referrer: pod }: ReferenceLookup<'_>,
 ) -> Option<Step> {

@@ -58,9 +58,10 @@ impl TracedContainer<'_> {
                 ),
             });
         }
-        // Probes often fail while the application is still starting, and this is normal, especially
-        // for a startup probe. Use the probe's latest failure Event to recognize such an early
-        // failure, which is not reported.
+        // Probes often fail while the application is still starting, and this is normal. So a
+        // failure is not reported if it comes from a startup probe, or if the container has only
+        // just started. There are two exceptions: the container has already been restarted, or the
+        // probe's latest failure Event shows an HTTP status from 400 to 499.
         let result =
             self.newest_event(reasons::UNHEALTHY, probe_type).map_or("", |event| &event.message);
         let is_early = probe_type == STARTUP

@@ -1,8 +1,9 @@
 //! Builds the entries of the `skiffctl trace` report about the service mesh. They show whether the
 //! pods are in the mesh, and which policies and VirtualServices in the namespace apply to them.
 //!
-//! The report also lists these policies and VirtualServices in a cluster that runs Istio instead of
-//! Skiff's own mesh. DestinationRules are not shown.
+//! Policies and VirtualServices are shown only if one of the traced pods is a member of Skiff's
+//! mesh. Objects that belong to an Istio installation are then listed too. DestinationRules are not
+//! shown.
 
 use serde_json::Value;
 use skiff_api::mesh::{CONDITION, LEAVING, NAME, NAMESPACE};
