@@ -187,7 +187,8 @@ async fn parameters_come_from_the_binding() {
     };
     let denied = |why: &str| {
         format!(
-            "deployments.apps \"a\" is forbidden: ValidatingAdmissionPolicy 'replicas' with binding 'replicas' denied request: {why}"
+            "deployments.apps \"a\" is forbidden: ValidatingAdmissionPolicy 'replicas' with \
+             binding 'replicas' denied request: {why}"
         )
     };
     let missing = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";

@@ -327,8 +327,12 @@ pub async fn keep_routes(
             match ensure_routes(range, node_ips).await {
                 Ok(was_missing) => repaired |= was_missing,
                 Err(err) => {
-                    warn!(error = chain(&err), %range, "cannot update the route to the service range, so this host may be \
-                         unable to reach service addresses; will retry");
+                    warn!(
+                        error = chain(&err),
+                        %range,
+                        "cannot update the route to the service range, so this host may be unable \
+                         to reach service addresses; will retry"
+                    );
                     next_check = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
                 }
             }

@@ -91,8 +91,9 @@ struct QueuedPod {
     pod: Arc<PodInfo>,
     sort_key: SortKey,
     state: QueuedPodState,
-    /// How often the pod's binding failed, or the pod lost the room that a preemption had reserved
-    /// for it.
+    /// The number of failed attempts to place the pod. An attempt fails if the pod or its claims
+    /// cannot be bound, if an eviction fails, or if the pod loses the room that a preemption had
+    /// reserved for it.
     failures: u32,
     /// The number of attempts in which no node fitted the pod.
     refusals: u32,

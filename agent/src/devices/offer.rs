@@ -72,8 +72,11 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
                  toolkit and restart Docker and Skiff"
             ),
             Err(error) => {
-                warn!(%error, "the machine's GPUs are not offered, because the check whether Docker \
-                     supports them failed")
+                warn!(
+                    %error,
+                    "the machine's GPUs are not offered, because the check whether Docker \
+                     supports them failed"
+                )
             }
         }
     }

@@ -313,9 +313,12 @@ impl PullRecords {
         let neighbours = match self.read_pulls_of_other_lab_nodes() {
             Ok(records) => records,
             Err(error) => {
-                tracing::error!(%error, "pods may not use local images, because the pull records of another lab \
-                     node are unreadable; restore or remove the file agent/images.json in that \
-                     node's directory");
+                tracing::error!(
+                    %error,
+                    "pods may not use local images, because the pull records of another lab node \
+                     are unreadable; restore or remove the file agent/images.json in that node's \
+                     directory"
+                );
                 return Access::of([]);
             }
         };

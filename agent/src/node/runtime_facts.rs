@@ -66,8 +66,11 @@ impl RuntimeVersionAndImages {
                     Err(RuntimeError::Unavailable(format!("no answer within {limit:?}")))
                 });
                 if let Err(error) = &images {
-                    tracing::warn!(%error, "cannot update the node's list of images; check whether `docker images` \
-                         works");
+                    tracing::warn!(
+                        %error,
+                        "cannot update the node's list of images; check whether `docker images` \
+                         works"
+                    );
                 }
                 Ok((version, images.ok()))
             };

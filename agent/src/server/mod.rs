@@ -181,8 +181,11 @@ async fn serve_routes(
             },
         };
         let Some(slot) = anonymous.try_add_connection(address.ip().to_canonical()) else {
-            tracing::debug!(%address, "rejected a connection, because its address has too many connections without a \
-                 client certificate");
+            tracing::debug!(
+                %address,
+                "rejected a connection, because its address has too many connections without a \
+                 client certificate"
+            );
             continue;
         };
         let acceptor = acceptor.clone();

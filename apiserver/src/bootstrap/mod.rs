@@ -230,7 +230,8 @@ fn desired_dns_service(config: &Config) -> DesiredObject {
                 "name": "kube-dns",
                 "annotations": {
                     "kubernetes.io/description":
-                        "Each node answers DNS at this address itself, so it needs no pods or endpoints.",
+                        "Each node answers DNS at this address itself, so it needs no pods or \
+                         endpoints.",
                 },
                 "labels": {
                     "k8s-app": "kube-dns",

@@ -267,8 +267,12 @@ impl Pki {
             if path.symlink_metadata().is_err() {
                 return Err(PkiError::File { path, source: error });
             }
-            tracing::warn!(%error, "cannot renew the administrator's credentials in {}; correct the file, or move \
-                 it away", path.display());
+            tracing::warn!(
+                %error,
+                "cannot renew the administrator's credentials in {}; correct the file, or move it \
+                 away",
+                path.display()
+            );
         }
         Ok(path)
     }

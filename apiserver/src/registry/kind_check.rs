@@ -54,8 +54,11 @@ pub(crate) async fn repair_stored_kinds(store: &Store) -> Result<(), StoreError>
         for entry in Vec::from_iter(mismatched) {
             let key = &entry.key;
             let Ok(draft) = reencode_as_kind(kind, entry) else {
-                tracing::warn!(%key, "a stored object cannot be decoded as the kind that its key specifies; \
-                     delete the object");
+                tracing::warn!(
+                    %key,
+                    "a stored object cannot be decoded as the kind that its key specifies; delete \
+                     the object"
+                );
                 continue;
             };
             tracing::info!(%key, "repairing an object that is stored with the wrong kind");

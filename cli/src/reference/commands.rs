@@ -14,7 +14,7 @@ use super::generated::{check_or_update_page, code_list, escape_markdown};
 const COMMANDS_RUN_IN_PODS: [&str; 2] = ["skiff gateway", "skiff mesh"];
 
 #[test]
-fn command_reference_page_is_up_to_date() {
+fn reference_is_current() {
     let [skiff, skiffctl] =
         [crate::skiff::args::Cli::command(), crate::skiffctl::args::Cli::command()].map(
             |program| {

@@ -303,8 +303,12 @@ async fn keep_certificate_addresses_current(
     loop {
         let addresses = address::all_changed(&known).await?;
         if let Err(error) = pki.set_addresses(addresses.clone()) {
-            warn!(%error, ?addresses, "cannot add these addresses to the API server's certificate now; they are added \
-                 at its next check for renewal");
+            warn!(
+                %error,
+                ?addresses,
+                "cannot add these addresses to the API server's certificate now; they are added \
+                 at its next check for renewal"
+            );
         }
         known = addresses;
     }

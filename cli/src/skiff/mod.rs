@@ -249,8 +249,10 @@ fn run_daemon(
         (false, _) => log_to_stderr(&common.log, LogFormat::Lines),
     }?;
     if let Err(error) = skiff_agent::oom_score::protect() {
-        tracing::debug!(%error, "this process is not protected from the OOM killer, because that needs \
-             CAP_SYS_RESOURCE");
+        tracing::debug!(
+            %error,
+            "this process is not protected from the OOM killer, because that needs CAP_SYS_RESOURCE"
+        );
     }
     if let Err(error) = open_files::raise_open_files_limit() {
         tracing::warn!(

@@ -67,8 +67,14 @@ impl StopSignals {
         Self([SignalKind::terminate(), SignalKind::interrupt()].map(|kind| {
             let listening = signal(kind);
             listening
-                .inspect_err(|error| warn!(%error, ?kind, "cannot listen for this signal, so it will terminate the process without a \
-                     clean stop"))
+                .inspect_err(|error| {
+                    warn!(
+                        %error,
+                        ?kind,
+                        "cannot listen for this signal, so it will terminate the process without a \
+                         clean stop"
+                    )
+                })
                 .ok()
         }))
     }

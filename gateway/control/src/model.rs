@@ -15,7 +15,7 @@ use crate::kind::ObjectKey;
 use crate::memo::{ConfigUpdate, MissingReferences};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
-use crate::ports::{NodePortAssignments, PortUnavailable, transport_protocol};
+use crate::ports::{HostPortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
 use crate::translation::{FrontendPortGroup, Warnings};
 
@@ -33,7 +33,7 @@ pub(crate) struct GatewayModel {
     /// The groups of ports that accept traffic, oldest first. Each Gateway has one group, and all
     /// Ingresses together have another.
     pub(crate) frontends: Vec<FrontendPortGroup>,
-    pub(crate) node_ports: NodePortAssignments,
+    pub(crate) host_port_assignments: HostPortAssignments,
     /// Warnings about conflicts over host names. A conflict can occur between several Gateways,
     /// between a Gateway and the Ingresses, or between the routes of several namespaces.
     pub(crate) warnings: Warnings,
@@ -102,12 +102,13 @@ impl GatewayModel {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
         let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
-        self.frontends
-            .extend(self.ingresses.assemble_http_and_https_ports(&mut self.node_ports.holders));
+        self.frontends.extend(
+            self.ingresses.assemble_http_and_https_ports(&mut self.host_port_assignments.holders),
+        );
         self.frontends
             .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
         self.read_ownership_records(objects, &BTreeSet::new());
-        self.node_ports.assign_ports(
+        self.host_port_assignments.assign_ports(
             objects,
             &self.frontends,
             &self.gateway_api,
@@ -137,7 +138,11 @@ impl GatewayModel {
         // Always read which host names the Ingresses own, even if `self.frontends` has no entry for
         // the Ingresses yet. That information is needed to build the entry.
         let ingresses = FrontendPortGroup::ingress_key();
-        self.node_ports.holders.read_records(objects, &keys.chain([&ingresses]).collect(), changed)
+        self.host_port_assignments.holders.read_records(
+            objects,
+            &keys.chain([&ingresses]).collect(),
+            changed,
+        )
     }
 
     pub(crate) fn frontend(&self, key: &ObjectKey) -> Option<&FrontendPortGroup> {
@@ -173,16 +178,17 @@ impl GatewayModel {
         };
         let ingresses = FrontendPortGroup::ingress_key();
         let ingresses_use_balancer =
-            self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_node_ports(objects));
+            self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_host_ports(objects));
         // First add the sockets that listen on the configured port numbers on the node. If several
         // Gateways, or a Gateway and the Ingresses, use the same port, they share its sockets.
         for frontend in &self.frontends {
-            let wants_node_ports = frontend.wants_node_ports(objects);
+            let wants_host_ports = frontend.wants_host_ports(objects);
             for port in &frontend.ports {
                 let name = format!("{}/{}", transport_protocol(port), port.number);
-                let shared = self.node_ports.assigned_port(&frontend.key, port);
-                let shared_port = self.node_ports.shared_port_for_ingress_service(objects, port);
-                let node = if !wants_node_ports {
+                let shared = self.host_port_assignments.assigned_port(&frontend.key, port);
+                let shared_port =
+                    self.host_port_assignments.shared_port_for_ingress_service(objects, port);
+                let node = if !wants_host_ports {
                     Err(PortUnavailable::OwnAddresses)
                 } else if ingresses_use_balancer && shared_port.is_some() && shared.is_ok() {
                     Err(PortUnavailable::Balanced)

@@ -73,7 +73,7 @@ impl FrontendPortGroup {
     /// Returns whether these ports should be opened directly on the nodes. That is not the case if
     /// the user has requested IP addresses or a LoadBalancer Service. A load balancer without an
     /// address pool needs the nodes' ports for itself.
-    pub(crate) fn wants_node_ports(&self, objects: &WatchedObjects) -> bool {
+    pub(crate) fn wants_host_ports(&self, objects: &WatchedObjects) -> bool {
         self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
     }
 }

@@ -34,8 +34,12 @@ impl Listeners {
         };
         let address = SocketAddr::new(private, bound.port());
         let warn = |error: &io::Error| {
-            tracing::warn!(%address, %error, "cannot listen for this machine's own pods, so they cannot connect to this \
-                 server at the machine's private address");
+            tracing::warn!(
+                %address,
+                %error,
+                "cannot listen for this machine's own pods, so they cannot connect to this server \
+                 at the machine's private address"
+            );
         };
         let second = bind_listener(address).inspect_err(warn).ok();
         Self(first, second)

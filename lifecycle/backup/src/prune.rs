@@ -92,8 +92,12 @@ impl OldBackupPruner<'_> {
                 }
             } else {
                 if let Err(error) = trim_backup(&mut path, &last_copies, self.thresholds) {
-                    warn!(%error, file = %path.display(), "cannot make an old backup smaller by removing the volumes that are no \
-                         longer needed");
+                    warn!(
+                        %error,
+                        file = %path.display(),
+                        "cannot make an old backup smaller by removing the volumes that are no \
+                         longer needed"
+                    );
                 }
                 let note = explain_kept_backup(&path, catalog.as_ref(), &last_copies);
                 info!("an old backup is kept: {note}");

@@ -70,8 +70,12 @@ pub(crate) async fn announce_addresses(
             {
                 Ok(link) => drop(links.insert(interface, link)),
                 Err(error) => {
-                    warn!(%error, ?addresses, "cannot announce load balancers on a network interface, so this node will \
-                         not answer ARP or NDP requests for these addresses")
+                    warn!(
+                        %error,
+                        ?addresses,
+                        "cannot announce load balancers on a network interface, so this node will \
+                         not answer ARP or NDP requests for these addresses"
+                    )
                 }
             }
         }
@@ -101,8 +105,11 @@ fn group_by_interface(
         match networks.iter().find(|(network, _)| network.contains(address)) {
             Some((_, interface)) => drop(grouped.entry(*interface).or_default().insert(*address)),
             None => {
-                warn!(%address, "cannot announce a load balancer, because its address is in no network of \
-                     this node; ARP and NDP work only inside the subnet of an Ethernet interface")
+                warn!(
+                    %address,
+                    "cannot announce a load balancer, because its address is in no network of \
+                     this node; ARP and NDP work only inside the subnet of an Ethernet interface"
+                )
             }
         }
     }

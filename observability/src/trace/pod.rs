@@ -55,7 +55,7 @@ pub(super) fn build_pod_trace_steps(
             [
                 unmounted_volume_warning(pod),
                 lingering_sidecar_warning(pod, answers),
-                warn_about_pending_resize_or_node_event(lookup),
+                warn_about_pending_resize_or_pod_event(lookup),
             ]
             .into_iter()
             .flatten(),
@@ -379,7 +379,7 @@ fn lingering_sidecar_warning(pod: &Object, answers: &Answers) -> Option<Step> {
 
 /// Warns about a pending resize, or about a recent Event in which the node reports a problem that
 /// the pod's status does not show.
-fn warn_about_pending_resize_or_node_event(
+fn warn_about_pending_resize_or_pod_event(
     ReferenceLookup { cluster, answers, referrer: pod }: ReferenceLookup<'_>,
 ) -> Option<Step> {
     let step = Step::new(Stage::Node, pod, "warning");

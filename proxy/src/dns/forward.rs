@@ -124,8 +124,11 @@ impl Forwarder {
         question: &DnsQuestion,
     ) -> DnsResponse {
         let Some(_permit) = self.pending_queries.try_acquire(client) else {
-            debug!(%client, "rejecting a DNS query, because too many queries are waiting for upstream name \
-                 servers");
+            debug!(
+                %client,
+                "rejecting a DNS query, because too many queries are waiting for upstream name \
+                 servers"
+            );
             return ResponseCode::ServFail.into();
         };
 

@@ -180,8 +180,12 @@ pub(super) async fn watch_dns_settings(
             skiff_files::ensure(&file, &serde_json::to_vec(&data)?, Access::Private)
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(save_settings).await {
-            warn!(%error, copy = ?settings_file, "cannot save the custom DNS settings to a file, so they may be missing or \
-                 outdated after a restart when no master can be reached");
+            warn!(
+                %error,
+                copy = ?settings_file,
+                "cannot save the custom DNS settings to a file, so they may be missing or \
+                 outdated after a restart when no master can be reached"
+            );
         }
     }
 }

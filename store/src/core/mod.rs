@@ -6,12 +6,14 @@
 //!
 //! The caller uses the core in two phases:
 //!
-//! 1. It reports what has happened. [`Core::tick`] means that 100 ms have passed, and
-//!    [`Core::step`] delivers a message from another member. [`Core::propose`],
-//!    [`Core::queue_client_reads`] and [`Core::propose_membership_change`] deliver the requests of
-//!    clients. These calls only record their input.
-//! 2. It calls [`Core::turn`]. A *turn* does all the work that is possible now, and passes the
-//!    resulting messages and answers to [`RaftMemberEffects`], in order.
+//! 1. It reports what has happened. These calls only record their input:
+//!    - [`RaftMemberCore::tick`] means that 100 ms have passed.
+//!    - [`RaftMemberCore::receive_peer_message`] delivers a message from another member.
+//!    - [`RaftMemberCore::propose`], [`RaftMemberCore::queue_client_reads`] and
+//!      [`RaftMemberCore::propose_membership_change`] deliver the requests of clients.
+//! 2. It calls [`RaftMemberCore::process_pending_work`]. This call does all the work that is
+//!    possible now, and passes the resulting messages and answers to [`RaftMemberEffects`], in
+//!    order. One such call is a *turn*.
 //!
 //! The core reaches the disk only through the traits [`LogStore`] and [`Checkpointer`].
 //!

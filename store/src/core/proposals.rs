@@ -363,8 +363,12 @@ impl<L: LogStore> RaftMemberCore<L> {
                 // Raft has not appended the forwarded transactions. Do not mark the message as
                 // handled, so that the leader tries again when the follower resends it.
                 Err(error) => {
-                    tracing::debug!(%error, from, "cannot propose a forwarded batch, so the writes that a follower has sent \
-                         are not added to the Raft log now")
+                    tracing::debug!(
+                        %error,
+                        from,
+                        "cannot propose a forwarded batch, so the writes that a follower has sent \
+                         are not added to the Raft log now"
+                    )
                 }
             },
             ProposalPayload::Change(data) => {

@@ -1,7 +1,6 @@
 //! Opens a data directory and restores the store from its files.
 //!
 //! ```text
-//! ```text
 //! DIR/FORMAT     format version of all these files, fingerprint of the encryption key
 //! DIR/MEMBER     id that the group assigned to this member; absent on the first member
 //! DIR/FORCED     exists after `force_new_group` took effect

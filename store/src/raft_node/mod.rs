@@ -344,8 +344,8 @@ impl<L: LogStore> RaftNode<L> {
             handler.send(message);
         }
 
-        // 2. Persist the snapshot, the entries and the hard state (the term and the vote). If
-        //    only the commit index has changed, no sync is needed.
+        // Persist the snapshot, the entries and the hard state (the term and the vote). If
+        // only the commit index has changed, no sync is needed.
         let hard_state = self.raw.raft.hard_state();
         if !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();

@@ -9,7 +9,7 @@
 //! were not synced, and a later power cut may still remove those writes.
 //!
 //! A sync may take seconds. The messages that the process sent before the sync are already in
-//! transit, but all later messages wait until the sync has finished ([`Disk::is_in_slow_sync`]).
+//! transit, but all later messages wait until the sync has finished ([`Disk::has_slow_fsync_started`]).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -67,8 +67,12 @@ impl DevicePlugins {
         let read = std::fs::read(&file).and_then(|text| Ok(serde_json::from_slice(&text)?));
         let mut state: State = read.unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
-                warn!(%error, ?file, "cannot read the saved device assignments; delete the pods that use devices \
-                     of plug-ins, or the agent may give their devices to other pods too");
+                warn!(
+                    %error,
+                    ?file,
+                    "cannot read the saved device assignments; delete the pods that use devices \
+                     of plug-ins, or the agent may give their devices to other pods too"
+                );
             }
             State::default()
         });

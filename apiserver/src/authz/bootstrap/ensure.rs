@@ -21,7 +21,7 @@ pub async fn ensure(client: &Client) -> Result<(), kube::Error> {
     ensure_default_roles_and_bindings(client, ServerMode::Cluster).await
 }
 
-/// Like [`ensure`], but if the API server runs without a cluster (`Mode::Alone`), Skiff's own
+/// Like [`ensure`], but if the API server runs without a cluster (`Mode::Standalone`), Skiff's own
 /// `skiff:…` roles and bindings are left out.
 pub(crate) async fn ensure_default_roles_and_bindings(
     client: &Client,

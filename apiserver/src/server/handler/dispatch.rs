@@ -7,7 +7,7 @@
 //! - Resources with special handlers, such as the resource metrics that `kubectl top` shows.
 //! - Resources of aggregated API servers. These servers run outside Skiff, and requests are
 //!   forwarded to them.
-//! - All other resources. A request for such a resource becomes a `Call` to the registry.
+//! - All other resources. A request for such a resource becomes a `ResourceCall` to the registry.
 
 use std::sync::Arc;
 

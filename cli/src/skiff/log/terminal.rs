@@ -69,7 +69,7 @@ impl<S: Subscriber> Layer<S> for TerminalWarningsLayer {
         let _ = DefaultFields::new().format_fields(Writer::new(&mut text), event);
         let line = format!("{}: {text}", if level == Level::ERROR { "error" } else { "warning" });
         let mut log = self.0.lock();
-        let is_routine = is_harmless_log_line(level, target, log.phase);
+        let is_routine = is_routine_log_line(level, target, log.phase);
         let shown = log.filter_line(line, is_routine, Instant::now());
         drop(log);
         if let Some(line) = shown {
@@ -121,7 +121,7 @@ pub(crate) async fn print_reason_if_start_is_slow() {
 
 /// Whether a log line is routine, and so is normally hidden. All lines from third-party libraries
 /// are routine, because Skiff reports their failures itself.
-fn is_harmless_log_line(level: Level, target: &str, phase: StartPhase) -> bool {
+fn is_routine_log_line(level: Level, target: &str, phase: StartPhase) -> bool {
     let is_in = |modules: &[&str]| modules.iter().any(|module| target.starts_with(*module));
     if !target.starts_with("skiff") {
         return true;
@@ -209,11 +209,11 @@ mod tests {
             (Level::ERROR, "hickory_server::server", true),
         ] {
             assert_eq!(
-                is_harmless_log_line(level, target, StartPhase::Ready),
+                is_routine_log_line(level, target, StartPhase::Ready),
                 expected,
                 "{level} {target}"
             );
         }
-        assert!(is_harmless_log_line(Level::WARN, "skiff_apiserver::error", StartPhase::Starting));
+        assert!(is_routine_log_line(Level::WARN, "skiff_apiserver::error", StartPhase::Starting));
     }
 }

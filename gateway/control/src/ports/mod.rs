@@ -62,7 +62,7 @@ pub(crate) enum PortUnavailable {
 /// Records which ports of the nodes are assigned to each Gateway and to the Ingresses. Every node
 /// opens these ports, unless it needs a port for another purpose.
 #[derive(Default)]
-pub(crate) struct NodePortAssignments {
+pub(crate) struct HostPortAssignments {
     pub(crate) holders: PortAndHostAssignments,
     /// The result of each request for a port of the nodes: either the port to open, or the reason
     /// for the refusal. The key consists of the requester (a Gateway or the Ingresses) and a port
@@ -88,7 +88,7 @@ struct PortRequest<'a> {
     is_shared_address: bool,
 }
 
-impl NodePortAssignments {
+impl HostPortAssignments {
     /// Returns the outcome of a request to listen on `port` of the nodes. The outcome is either the
     /// port to open or the reason for the refusal. `frontend` identifies the requester, which is a
     /// Gateway or the group of all Ingresses.
@@ -134,7 +134,7 @@ impl NodePortAssignments {
                 let is_shared_address = has_shared_address && key.kind != Kind::Gateway;
                 let is_internal =
                     !is_shared_address && frontend.service_type(objects) == "ClusterIP";
-                let wants_ports = is_shared_address || frontend.wants_node_ports(objects);
+                let wants_ports = is_shared_address || frontend.wants_host_ports(objects);
                 let is_hidden = |port: &Port| {
                     has_shared_address && is_internal && is_shareable_port_80_or_443(port)
                 };

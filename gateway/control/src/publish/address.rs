@@ -139,7 +139,7 @@ impl Reachability {
         reach.nodes.sort();
         reach.nodes.dedup();
         reach.nodes.truncate(MAX_NODE_ADDRESSES);
-        if !frontend.wants_node_ports(objects) {
+        if !frontend.wants_host_ports(objects) {
             return reach;
         }
         // Warn about each unavailable port of the nodes, and suggest the Service's addresses
@@ -332,9 +332,9 @@ impl WritePlanner<'_> {
         let reasons = bound.filter_map(|bound| {
             Some((format!("{UNAVAILABLE}{}", port_name(&bound.port)), bound.unavailable.clone()?))
         });
-        let ownership_record = self
-            .is_leader()
-            .then(|| self.model.node_ports.holders.format_assigned_ports_and_hosts(frontend));
+        let ownership_record = self.is_leader().then(|| {
+            self.model.host_port_assignments.holders.format_assigned_ports_and_hosts(frontend)
+        });
         let annotations: BTreeMap<String, String> =
             reasons.chain([(HOLDS.to_owned(), ownership_record.unwrap_or_default())]).collect();
         json!({

@@ -56,8 +56,13 @@ impl Body {
             if let Some(data) = frame.data_ref() {
                 let Err(error) = spilled.append(data.clone()).await else { continue };
                 let bytes = spilled.length;
-                tracing::warn!(backend, bytes, %error, "cannot buffer an upload in a file, so the backend receives it as a stream \
-                     without a Content-Length");
+                tracing::warn!(
+                    backend,
+                    bytes,
+                    %error,
+                    "cannot buffer an upload in a file, so the backend receives it as a stream \
+                     without a Content-Length"
+                );
             }
             let mut unwritten = BodyPrefix::default();
             unwritten.push(&frame);

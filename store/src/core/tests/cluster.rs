@@ -86,7 +86,7 @@ pub(super) fn start_new_member(id: u64, members: &Members) -> Member {
     start_member_from_log(id, log, applied)
 }
 
-/// Returns the arguments for `Core::new`, for a member with this log and this applied position.
+/// Returns the arguments for `RaftMemberCore::new`, for a member with this log and this applied position.
 pub(super) fn core_parts(
     id: u64,
     log: MemoryLog,

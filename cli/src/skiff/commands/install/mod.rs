@@ -143,7 +143,7 @@ fn read_settings(service: Service) -> anyhow::Result<Option<String>> {
 }
 
 /// Checks that the `wanted` service can be installed on this machine. For the meaning of
-/// `has_cluster`, see [`Service::conflict`].
+/// `has_cluster`, see [`Service::conflict_with_installed_services`].
 fn check_machine_allows_service(wanted: Service, has_cluster: bool) -> anyhow::Result<()> {
     preflight::require_root("skiff install")?;
     if !systemd::is_running() {

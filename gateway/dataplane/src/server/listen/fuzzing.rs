@@ -88,7 +88,7 @@ fn fuzz_request_lines(input: &[u8]) -> Option<()> {
             let mut lines = RequestLineScanner::default();
             let pieces = input.chunks(size);
             Vec::from_iter(pieces.flat_map(|piece| {
-                lines.escape_request_lines(piece).unwrap_or_else(|| piece.to_vec())
+                lines.mask_request_lines(piece).unwrap_or_else(|| piece.to_vec())
             }))
         });
     assert_eq!(masked, bytewise);

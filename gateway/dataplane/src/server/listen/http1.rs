@@ -104,7 +104,7 @@ impl AsyncRead for ClientStream {
         if self.masked.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-            let Some(masked) = self.lines.escape_request_lines(&buffer.filled()[start..]) else {
+            let Some(masked) = self.lines.mask_request_lines(&buffer.filled()[start..]) else {
                 return Poll::Ready(Ok(()));
             };
             buffer.set_filled(start);

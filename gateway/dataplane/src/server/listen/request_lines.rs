@@ -41,7 +41,7 @@ impl RequestLineScanner {
     /// Scans the next bytes of the stream. Looks in request lines for bytes that hyper would
     /// reject. Returns a copy of `input` with placeholder characters instead of these bytes, or
     /// `None` if there are no such bytes.
-    pub(super) fn escape_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn mask_request_lines(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let mut output = Vec::new();
         let mut copied = 0;
         let mut start = 0;
@@ -150,7 +150,7 @@ mod tests {
                 let mut lines = RequestLineScanner::default();
                 let pieces = stream.as_bytes().chunks(size);
                 let output = pieces.flat_map(|piece| {
-                    lines.escape_request_lines(piece).unwrap_or_else(|| piece.to_vec())
+                    lines.mask_request_lines(piece).unwrap_or_else(|| piece.to_vec())
                 });
                 let output = String::from_utf8(output.collect()).unwrap();
                 assert_eq!(output, stream.replace('<', "\u{10FE3C}"), "{size}");

@@ -88,8 +88,12 @@ async fn identify_client_and_destination(
     }
     let addresses = proxy_protocol::read_proxy_header(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::Other {
-            tracing::warn!(%proxy, %error, "a trusted proxy sent no valid PROXY header, although the setting \
-                 use-proxy-protocol requires one");
+            tracing::warn!(
+                %proxy,
+                %error,
+                "a trusted proxy sent no valid PROXY header, although the setting \
+                 use-proxy-protocol requires one"
+            );
         }
     })?;
     match addresses {

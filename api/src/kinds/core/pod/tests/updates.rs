@@ -13,7 +13,10 @@ fn only_a_few_pod_fields_may_change() {
             ("/spec/containers/0/image", json!("nginx:2"), &[
                 // The new tag changes the default pull policy, which is immutable. A real client
                 // would send the stored policy with the update, but this test does not.
-                "spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)",
+                "spec: Forbidden: pod updates may not change fields other than \
+                 `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` \
+                 (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` \
+                 (allow it to be set to 1 if it was previously negative)",
             ]),
             ("/spec/containers/0/image", json!("apache"), &[]),
             ("/spec/containers/0/image", json!(""), &["spec.containers[0].image: Required", "spec: Forbidden"]),
@@ -119,7 +122,8 @@ fn subresources_change_their_part() {
                 &[
                     "spec.ephemeralContainers[0].name: Duplicate",
                     "spec.ephemeralContainers[0].targetContainerName: NotFound",
-                    "spec.ephemeralContainers[0].ports: Forbidden: cannot be set for an Ephemeral Container",
+                    "spec.ephemeralContainers[0].ports: Forbidden: cannot be set for an Ephemeral \
+                     Container",
                 ],
             ),
         ],
@@ -201,7 +205,8 @@ fn terminated_containers_stay_terminated() {
         {"name": "web", "image": "i", "imageID": "", "ready": true, "restartCount": 1, "state": {"running": {}}},
     ]});
     let refused: &[&str] = &[
-        "status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state",
+        "status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated \
+         state",
     ];
     for (policy, code, expected) in [
         ("Always", 0, &[][..]),
