@@ -378,7 +378,7 @@ mod tests {
         const SHARED: [(&str, &[&str]); 3] = [
             ("SelectArgs", &["filename", "field_selector", "all", "all_namespaces"]),
             ("FileArgs", &["recursive", "kustomize"]),
-            ("WriteArgs", &["show_managed_fields"]),
+            ("WriteObjectArgs", &["show_managed_fields"]),
         ];
         let has_group = |name: &str| command.get_groups().any(|group| group.get_id() == name);
         let is_shared =

@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn the_first_matching_row_applies() {
         assert_eq!(decided_by("replicaset", "create pods").function, "plan_pods");
-        assert_eq!(decided_by("replicaset", "patch pods").function, "plan_claim");
+        let claim_step = decided_by("replicaset", "patch pods");
+        assert_eq!(claim_step.function, "plan_adoptions_and_releases");
         assert_eq!(decided_by("replicaset", "update replicasets/status").function, "plan_status");
         assert_eq!(subjects("job", "Job(a/b)")[0], ["batch", "jobs", "a", "b"]);
         assert_eq!(subjects("node-lifecycle", "\"node-1\""), [["", "nodes", "", "node-1"]]);
