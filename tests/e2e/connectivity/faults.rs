@@ -92,6 +92,25 @@ pub(crate) fn inject_each_fault(world: &mut TestCluster) {
     }
     wait_for_matrix_with_policy(world, "ufw enabled");
     assert_eq!(world.kubectl(containers).ok(), before, "no repair restarts or renumbers a pod");
+
+    // A cluster of one machine needs no open port.
+    if world.standalone.is_none() {
+        check_that_a_closed_port_causes_an_event(world);
+    }
+}
+
+/// Closes the agent's port in an ordinary firewall. The next start of the agent must report that.
+fn check_that_a_closed_port_causes_an_event(world: &TestCluster) {
+    let chain = "chain input { type filter hook input priority 0; tcp dport 10250 drop; }";
+    world.sh("node-1", &format!("nft 'table inet closed {{ {chain}; }}'"));
+    restart_node(world);
+    eventually("the Event about the closed port", LIMIT, || {
+        let node = world.kubectl("describe node node-1").result()?;
+        let is_event = |line: &str| line.contains("HostFirewall") && line.contains("10250/tcp");
+        if node.lines().any(is_event) { Ok(()) } else { Err(node) }
+    });
+    world.sh("node-1", "nft delete table inet closed");
+    wait_for_matrix_with_policy(world, "the port is open again");
 }
 
 fn restart_agent(world: &mut TestCluster) {

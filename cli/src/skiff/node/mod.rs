@@ -99,8 +99,14 @@ pub(super) fn start_agent_and_proxy(
         let follow = skiff_agent::slow_motion::follow(cluster.client.clone());
         supervisor.spawn_cancellable("slow motion", follow.map(|_| Ok(())));
     }
-    let watch = super::commands::check::watch_firewall(data_dir.into(), ips, proxy.cluster_cidr);
-    supervisor.spawn_cancellable("firewall check", watch);
+    let firewall_watch = super::commands::check::FirewallWatch {
+        client: cluster.client.clone(),
+        data_dir: data_dir.to_owned(),
+        node_ips: ips,
+        pod_ranges: proxy.cluster_cidr,
+        is_master: issuer.is_some(),
+    };
+    supervisor.spawn_cancellable("firewall check", firewall_watch.run());
     let events = machine_problems::record_as_events(cluster.client.clone(), name.clone());
     supervisor.spawn_cancellable("machine problems", events.map(Ok));
     let (ready_tx, ready_rx) = watch::channel(false);

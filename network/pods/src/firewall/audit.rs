@@ -95,6 +95,9 @@ impl Firewall {
         let listings = observe_foreign_tables(can_drop_packets, &["list", "table"]).await;
         for listing in listings.map_err(io::Error::other)? {
             let table = parse_table_family_and_name(&listing);
+            if table.name == super::FIREWALLD_RELOAD_TABLE {
+                continue;
+            }
             let is_same_table = |other: &&Value| {
                 let other = parse_table_family_and_name(other);
                 other.family == table.family && other.name == table.name

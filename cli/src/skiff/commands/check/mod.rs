@@ -16,7 +16,7 @@ mod running;
 mod shims;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,7 +45,7 @@ use crate::skiff::{access, certificates};
 use cluster::ClusterState;
 use finding::{Finding, Level};
 use firewall::MachineNetwork;
-pub(crate) use firewall_watch::watch_firewall;
+pub(crate) use firewall_watch::FirewallWatch;
 use running::ProcessFlags;
 
 /// Time-out for one request to a master, including a request that the master forwards to a node.
@@ -240,11 +240,15 @@ fn describe_machine_network(
         nodes.iter().filter(|node| !skiff_api::node::is_hollow(node)).filter_map(internal_ips);
     let nodes: Vec<_> = nodes.flat_map(Ips::iter).collect();
     let is_node = nodes.iter().any(|ip| interface(*ip).is_some());
+    // If no Node is known, then any master may also be a node.
+    let has_no_node = |master: &IpAddr| !nodes.is_empty() && !nodes.contains(master);
+    let masters_without_node = masters.iter().map(SocketAddr::ip).filter(has_no_node).collect();
     let peers = masters.iter().map(SocketAddr::ip).chain(nodes);
     MachineNetwork {
         cluster: pods,
         addresses: addresses.collect(),
         peers: peers.filter(|ip| interface(*ip).is_none()).collect(),
+        masters_without_node,
         api_port: flags.get("api-port").or(masters.first().map(SocketAddr::port)).unwrap_or(6443),
         agent_port: flags.get("agent-port").unwrap_or(10250),
         may_be_master: masters.is_empty(),

@@ -25,6 +25,8 @@ pub(in super::super) struct MachineNetwork {
     pub(in super::super) addresses: Vec<(String, IpAddr)>,
     /// The addresses of the cluster's other machines, as far as they are known.
     pub(in super::super) peers: Vec<IpAddr>,
+    /// The peers that are known to be masters without a Node. They are not in the pod network.
+    pub(in super::super) masters_without_node: Vec<IpAddr>,
     pub(in super::super) api_port: u16,
     pub(in super::super) agent_port: u16,
     pub(in super::super) may_be_master: bool,
@@ -154,13 +156,14 @@ fn traffic_between_machines(
     let remote_pod = (peer.0, made_up_address_in_same_subnet(site.cluster.primary().network(), 4));
     let master = site.may_be_master;
     let node = site.may_be_node;
+    let both_are_nodes = node && !site.masters_without_node.contains(&peer.1);
     let gateway = site.has_gateway;
     let ports = [
         (master, peer, this_host, site.api_port, "tcp"),
         (master, remote_pod, this_host, site.api_port, "tcp"),
         (node, peer, this_host, site.agent_port, "tcp"),
-        (node, peer, this_host, TUNNEL_PORT, "udp"),
-        (node, peer, this_host, PROBE_PORT, "udp"),
+        (both_are_nodes, peer, this_host, TUNNEL_PORT, "udp"),
+        (both_are_nodes, peer, this_host, PROBE_PORT, "udp"),
         (site.exports_volumes, peer, this_host, NFS_PORT, "tcp"),
         (gateway, peer, this_host, 80, "tcp"),
         (gateway, peer, this_host, 443, "tcp"),
@@ -168,8 +171,8 @@ fn traffic_between_machines(
         (site.has_mesh, peer, this_host, mesh::ADMIN_PORT, "tcp"),
         (true, this_host, peer, site.api_port, "tcp"),
         (true, this_host, peer, site.agent_port, "tcp"),
-        (node, this_host, peer, TUNNEL_PORT, "udp"),
-        (node, this_host, peer, PROBE_PORT, "udp"),
+        (both_are_nodes, this_host, peer, TUNNEL_PORT, "udp"),
+        (both_are_nodes, this_host, peer, PROBE_PORT, "udp"),
         (gateway, this_host, peer, ADMIN_PORT, "tcp"),
         (site.has_mesh, this_host, peer, mesh::ADMIN_PORT, "tcp"),
     ];

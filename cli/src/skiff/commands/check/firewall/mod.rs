@@ -11,12 +11,26 @@ use skiff_pod_network::firewall::Firewall;
 
 use super::finding::{Finding, Level};
 use fix::TrafficBlockedByFirewall;
-use flows::AcceptRule;
 pub(super) use flows::MachineNetwork;
+use flows::{AcceptRule, RequiredTraffic};
 
 /// Checks all firewalls of the machine. The result is a single finding, so that one command line
-/// fixes everything.
+/// fixes everything. The check includes the packets of machines that may join later.
 pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
+    check_traffic(site, flows::plan_required_traffic(site)).await
+}
+
+/// Like [`check_firewalls`], but checks only the packets that the cluster needs at present. A
+/// cluster of one machine needs no packets from other machines.
+pub(super) async fn check_present_traffic(site: &MachineNetwork) -> Finding {
+    let mut flows = flows::plan_required_traffic(site);
+    if site.peers.is_empty() {
+        flows.retain(|flow| flow.is_needed_alone);
+    }
+    check_traffic(site, flows).await
+}
+
+async fn check_traffic(site: &MachineNetwork, flows: Vec<RequiredTraffic>) -> Finding {
     let firewall = match Firewall::observe(site.cluster).await {
         Ok(firewall) => firewall,
         Err(error) => {
@@ -24,7 +38,6 @@ pub(super) async fn check_firewalls(site: &MachineNetwork) -> Finding {
             return Finding::warning("firewall", format!("cannot be read: {error}"), fix);
         }
     };
-    let flows = flows::plan_required_traffic(site);
     let mut blocked = Vec::new();
     for flow in &flows {
         for by in firewall.obstacles(&flow.packet) {
@@ -125,12 +138,12 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn the_cure_fits_the_firewall() {
-        let flows = flows::plan_required_traffic(&MachineNetwork {
+    fn machine_with_one_peer() -> MachineNetwork {
+        MachineNetwork {
             cluster: "10.244.0.0/16".parse().unwrap(),
             addresses: vec![("eth1".into(), [192, 0, 2, 7].into())],
             peers: vec![[192, 0, 2, 8].into()],
+            masters_without_node: Vec::new(),
             api_port: 6443,
             agent_port: 10250,
             may_be_master: true,
@@ -138,7 +151,24 @@ mod tests {
             has_gateway: false,
             has_mesh: false,
             exports_volumes: true,
-        });
+        }
+    }
+
+    #[test]
+    fn a_master_without_a_node_needs_no_tunnel() {
+        let needs_tunnel = |site: &MachineNetwork| {
+            flows::plan_required_traffic(site).iter().any(|flow| flow.name.contains("8472/udp"))
+        };
+        let mut site = machine_with_one_peer();
+        assert!(needs_tunnel(&site));
+
+        site.masters_without_node = site.peers.clone();
+        assert!(!needs_tunnel(&site));
+    }
+
+    #[test]
+    fn the_cure_fits_the_firewall() {
+        let flows = flows::plan_required_traffic(&machine_with_one_peer());
         let port = "10250/tcp";
         let zone = "filter_IN_home_allow";
         let cases = [
