@@ -339,6 +339,9 @@ pub async fn keep_routes(
         }
         if repaired {
             pace.repaired(Instant::now());
+            if let Some(warning) = pace.conflict_warning() {
+                skiff_client::machine_problems::report("NetworkRulesRemoved", warning);
+            }
         }
     }
 }

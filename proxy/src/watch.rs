@@ -447,7 +447,13 @@ impl ProxyState {
                 "cannot apply the rules for Services, will load all rules again: {}",
                 chain(&err)
             );
-            skiff_client::machine_problems::warn("ServiceRulesFailed", warning);
+            // A single failure is usually a race with another program, and needs no Event.
+            let has_failed_before = self.schedule.retry_delay > FIRST_RETRY_DELAY;
+            if has_failed_before {
+                skiff_client::machine_problems::warn("ServiceRulesFailed", warning);
+            } else {
+                tracing::warn!("{warning}");
+            }
             passes::failed();
             self.request_reload_of_all_rules();
             self.schedule.pause_after_failure();
@@ -478,6 +484,9 @@ impl ProxyState {
             host::open_loopback()?;
         }
         self.schedule.repair_back_off.repaired(Instant::now());
+        if let Some(warning) = self.schedule.repair_back_off.conflict_warning() {
+            skiff_client::machine_problems::report("NetworkRulesRemoved", warning);
+        }
         Ok(())
     }
 

@@ -115,7 +115,8 @@ impl HostCgroups {
         let warn = |error: &std::io::Error| {
             let warning = format!(
                 "cannot watch cgroups with inotify, so an OOM kill will stop only one process of \
-                 a container: {error}"
+                 a container: {error}. Raise the sysctls fs.inotify.max_user_instances and \
+                 fs.inotify.max_user_watches, and then restart Skiff"
             );
             skiff_client::machine_problems::warn("CgroupWatchFailed", warning);
         };

@@ -60,7 +60,9 @@ pub async fn find(facts: &Facts, runtime: &dyn Runtime, config: &Config) -> Offe
         }
     };
     let mut pools = group_cdi_devices(&known);
-    if !facts.nvidia.is_empty() && !pools.contains_key(NVIDIA_GPU) {
+    let is_offered =
+        pools.contains_key(NVIDIA_GPU) || config.extended_resources.contains_key(NVIDIA_GPU);
+    if !facts.nvidia.is_empty() && !is_offered {
         match supports_nvidia_driver(runtime, config).await {
             Ok(true) => {
                 pools

@@ -46,7 +46,8 @@ impl Layout {
             && let Err(why) = Self::at_standard_paths().take_ownership(data_dir)
         {
             let warning = format!(
-                "this node cannot use /var/lib/kubelet; its pods get {} instead: {why}",
+                "this node cannot use /var/lib/kubelet; its pods get {} instead: {why}. Skiff \
+                 redirects the hostPath volumes of pods, so most add-ons need no change",
                 private_dir.display()
             );
             skiff_client::machine_problems::warn("KubeletDirectory", warning);

@@ -127,10 +127,11 @@ pub(super) async fn keep_certificate_renewed(
             Ok(new) => identity = new,
             Err(error) => {
                 SERVER_RENEW_ERRORS.add(&[], 1);
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "cannot renew the serving certificate"
+                let warning = format!(
+                    "cannot renew the serving certificate, which `kubectl logs` and \
+                     `kubectl exec` need; the node will try again: {error:#}"
                 );
+                skiff_client::machine_problems::warn("CertificateRenewalFailed", warning);
             }
         }
         // If this node's clock differs from the signer's clock, even a new certificate can be due

@@ -94,7 +94,7 @@ impl Shutdown {
     }
 
     /// Handles shutdowns of the machine until `cancel` fires. If logind is not available, this only
-    /// logs a warning, and Docker stops the pods at a shutdown.
+    /// reports a warning, and Docker stops the pods at a shutdown.
     pub async fn run(self, cancel: CancellationToken) {
         let work = async {
             if self.periods.is_off() {
@@ -104,11 +104,14 @@ impl Shutdown {
                 Err(error) if *self.begun_tx.borrow() => {
                     info!("{error:#}, because the machine is shutting down")
                 }
-                Err(error) => warn!(
-                    error = format!("{error:#}"),
-                    "cannot watch for shutdowns of this machine, so its pods will be stopped \
-                     without their grace periods"
-                ),
+                Err(error) => {
+                    let warning = format!(
+                        "cannot watch for shutdowns of this machine, so its pods will be stopped \
+                         without their grace periods: {error:#}. Check that systemd-logind and \
+                         D-Bus are running, and then restart Skiff"
+                    );
+                    skiff_client::machine_problems::warn("ShutdownWatchFailed", warning);
+                }
                 Ok(()) => {}
             }
         };
@@ -185,7 +188,9 @@ impl Shutdown {
             let wanted = wanted.as_secs();
             let warning = format!(
                 "logind allows a shorter delay than the grace periods ({granted} s instead of \
-                 {wanted} s), so pods get less time to stop when this machine shuts down"
+                 {wanted} s), so pods get less time to stop when this machine shuts down. \
+                 `systemd-analyze cat-config systemd/logind.conf` shows which file sets \
+                 InhibitDelayMaxSec last. Raise the value there, and reboot"
             );
             skiff_client::machine_problems::warn("ShutdownDelayTooShort", warning);
         }

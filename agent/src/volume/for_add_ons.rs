@@ -40,8 +40,11 @@ impl KubeletDir {
         let share =
             |layout: Layout| in_host_namespace(|| ensure_on_shared_mount(&layout.kubelet_dir()));
         if let Err(error) = Layout::create(data_dir).and_then(share) {
-            let warning =
-                format!("cannot set up the kubelet's directories, so add-ons may fail: {error}");
+            let warning = format!(
+                "cannot create {} on a shared mount, so add-ons such as CSI drivers may fail: \
+                 {error}. Remove that cause, and then restart Skiff",
+                Layout::of(data_dir).kubelet_dir().display()
+            );
             skiff_client::machine_problems::warn("KubeletDirectory", warning);
         }
         Self(Layout::of(data_dir))

@@ -2,7 +2,7 @@
 //!
 //! A missing route or rule is normally restored at once. If it is removed again within seconds,
 //! another process is probably removing it on purpose. The delay between repairs then grows, and
-//! one log message reports the conflict.
+//! a warning reports the conflict.
 
 use std::time::Duration;
 
@@ -26,6 +26,13 @@ const MAX_DELAY: Duration = Duration::from_secs(30);
 /// time is `BACK_OFF_RESET_TIME + 2 * current_delay`.
 const BACK_OFF_RESET_TIME: Duration = Duration::from_secs(10);
 
+/// The number of repairs in a row after which Skiff first warns about the other process.
+const REPAIRS_BEFORE_WARNING: u32 = IMMEDIATE_REPAIRS + 3;
+
+/// Events are deleted after an hour, so Skiff repeats the warning after this many further repairs.
+/// At the maximum delay, these repairs take 30 minutes.
+const REPAIRS_BETWEEN_WARNINGS: u32 = 60;
+
 /// The back-off state for the repairs of one thing, such as a route or an nftables table.
 #[derive(Debug)]
 pub struct Pace {
@@ -37,7 +44,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Creates the back-off state. `description` says what is repaired, for the log message.
+    /// Creates the back-off state. `description` says what is repaired, for the warning.
     pub fn new(description: &'static str) -> Self {
         Self { description, consecutive_repairs: 0, last_repair: None }
     }
@@ -56,14 +63,24 @@ impl Pace {
         self.consecutive_repairs =
             if last_repair_lasted { 1 } else { self.consecutive_repairs.saturating_add(1) };
         self.last_repair = Some(now);
-        if self.consecutive_repairs == IMMEDIATE_REPAIRS + 3 {
-            warn!(
-                "another program keeps removing {}; Skiff restores what is missing with a \
-                 growing delay of up to {} s",
-                self.description,
-                MAX_DELAY.as_secs()
-            );
+        if let Some(warning) = self.conflict_warning() {
+            warn!("{warning}");
         }
+    }
+
+    /// Returns the warning that the last call of [`repaired`](Self::repaired) has logged, if any.
+    /// The caller can then also report the warning as an Event.
+    pub fn conflict_warning(&self) -> Option<String> {
+        if self.consecutive_repairs % REPAIRS_BETWEEN_WARNINGS != REPAIRS_BEFORE_WARNING {
+            return None;
+        }
+        Some(format!(
+            "another program keeps removing {}; Skiff restores what is missing with a growing \
+             delay of up to {} s. To find that program, run `sudo nft monitor` or \
+             `ip monitor route` on this machine",
+            self.description,
+            MAX_DELAY.as_secs()
+        ))
     }
 
     fn current_delay(&self) -> Duration {
@@ -96,5 +113,20 @@ mod tests {
         assert_eq!(pace.next(calm), calm);
         pace.repaired(calm);
         assert_eq!(pace.next(calm), calm, "it lasted, so it starts over");
+    }
+
+    #[test]
+    fn a_lasting_conflict_is_reported_again() {
+        let mut pace = Pace::new("a test's route");
+        let mut now = Instant::now();
+        let mut repairs_with_warning = Vec::new();
+        for repair in 1..=130 {
+            now = pace.next(now);
+            pace.repaired(now);
+            if pace.conflict_warning().is_some() {
+                repairs_with_warning.push(repair);
+            }
+        }
+        assert_eq!(repairs_with_warning, [7, 67, 127]);
     }
 }

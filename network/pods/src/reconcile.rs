@@ -123,12 +123,21 @@ impl RepairSchedule {
                 self.retry_delay = FIRST_RETRY_DELAY;
                 if has_repaired {
                     self.back_off.repaired(Instant::now());
+                    if let Some(warning) = self.back_off.conflict_warning() {
+                        machine_problems::report("NetworkRulesRemoved", warning);
+                    }
                 }
             }
             Err(err) => {
                 let warning =
                     format!("cannot restore {}, will retry: {}", self.description, chain(&err));
-                machine_problems::warn("PodNetworkFailed", warning);
+                // A single failure is usually a race with another program, and needs no Event.
+                let has_failed_before = self.retry_delay > FIRST_RETRY_DELAY;
+                if has_failed_before {
+                    machine_problems::warn("PodNetworkFailed", warning);
+                } else {
+                    warn!("{warning}");
+                }
                 let retry_time = after(Instant::now(), self.retry_delay);
                 self.schedule_no_later_than(retry_time);
                 self.retry_delay = (self.retry_delay * 2).min(LONGEST_RETRY_DELAY);
@@ -496,12 +505,11 @@ impl PodNetwork {
             let ProbePlan { peers_to_probe, probe_routes } =
                 plan_node_connectivity_probes(unprobed_next_hops, observed);
             if let Err(error) = prober.set_nodes_to_probe(peers_to_probe).await {
-                warn!(
-                    %error,
-                    port = PROBE_PORT,
-                    "cannot probe whether this subnet needs the tunnel (VXLAN), because the \
-                     agent cannot open the probe's UDP port"
+                let warning = format!(
+                    "the agent cannot open UDP port {PROBE_PORT}, so it cannot test whether other \
+                     nodes need the tunnel (VXLAN): {error}. Stop the program that uses this port"
                 );
+                machine_problems::warn("ProbePortUnavailable", warning);
             }
             desired = probe_routes;
         }
@@ -708,9 +716,9 @@ fn warn_if_address_is_shared(node_ip: IpAddr, peers: &BTreeSet<Peer>) {
     let nodes_with_address = peers.iter().filter(|peer| peer.ips.primary() == node_ip).count();
     if nodes_with_address > 1 {
         let warning = format!(
-            "another Node has this address ({node_ip}), so its pods are unreachable; give each \
-             machine its own address with --node-ip, or delete the Node of a machine that no \
-             longer exists"
+            "another Node has the same address as this node ({node_ip}), so this node cannot \
+             reach the pods of that Node; give each machine its own address with --node-ip, or \
+             delete the Node of a machine that no longer exists"
         );
         machine_problems::warn("DuplicateNodeAddress", warning);
     }

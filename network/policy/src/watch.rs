@@ -90,7 +90,7 @@ impl Watches {
         {
             let warning = format!(
                 "NetworkPolicies are not enforced on this node, because the API server refused \
-                 a watch; upgrade the masters: {refusal}"
+                 a watch: {refusal}. The masters are probably older than this node, so upgrade them"
             );
             skiff_client::machine_problems::warn("NetworkPoliciesNotEnforced", warning);
         }

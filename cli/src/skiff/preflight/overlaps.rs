@@ -68,9 +68,13 @@ pub(crate) fn report_overlaps(ranges: Ranges, used: &[Used]) {
         return;
     }
     let descriptions: Vec<String> = overlaps.iter().map(ToString::to_string).collect();
+    let mut flags: Vec<&str> = overlaps.iter().map(|overlap| overlap.flag).collect();
+    flags.dedup();
     let warning = format!(
-        "{}; an address that is used in both ranges can be reached in only one of them",
-        descriptions.join("; ")
+        "{}; an address that is used in both ranges can be reached in only one of them. Give \
+         the machine's network another address range, or create the cluster with another {}",
+        descriptions.join("; "),
+        flags.join(" and another ")
     );
     machine_problems::warn("AddressRangeOverlap", warning);
 }
