@@ -1,4 +1,4 @@
-//! Tests the manual by running the commands in the README and in the first lesson. Each page runs
+//! Tests the manual by running the commands in the README and in the tutorial. Each page runs
 //! in a separate network namespace.
 //!
 //! The test reads a page by these rules:

@@ -74,8 +74,8 @@ pub(crate) async fn run(args: DownArgs) -> anyhow::Result<()> {
             ),
         };
         eprintln!(
-            "skiff: this command does not stop test clusters, so the {kind} in {} is separate \
-             and still runs; `{command}` removes it, with its volumes",
+            "skiff: the {kind} in {} is a separate cluster, and it still runs; `{command}` removes \
+             it, with its volumes",
             lab.display()
         );
     }
