@@ -22,6 +22,7 @@ end_steps() {
     echo "in all: $SECONDS s" >>"$times"
     cat "$times"
     print_counts $status
+    scripts/hand-back-test-files
 }
 
 # print_counts STATUS. Rust's harness counts a skipped test as passed. A group or step that

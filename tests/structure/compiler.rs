@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::{files_below, repository};
@@ -31,6 +32,13 @@ fn optimization_levels(manifest: &str) -> impl Iterator<Item = char> {
     values.map(|rest| rest.chars().find(char::is_ascii_alphanumeric).unwrap())
 }
 
+/// Returns the compiler of the toolchain that has built this test. Under `sudo`, that compiler is
+/// not in `PATH`.
+fn rustc() -> PathBuf {
+    let beside_cargo = Path::new(env!("CARGO")).with_file_name("rustc");
+    if beside_cargo.exists() { beside_cargo } else { PathBuf::from("rustc") }
+}
+
 #[test]
 fn no_profile_has_a_level_that_drops_a_comparison() {
     let mut used = BTreeSet::new();
@@ -50,8 +58,12 @@ fn no_profile_has_a_level_that_drops_a_comparison() {
     fs::write(directory.path().join("main.rs"), MISCOMPILED_PROGRAM).unwrap();
     for level in used {
         assert!("01sz".contains(level), "level {level} is unsafe; see the profiles in Cargo.toml");
-        let script = format!("rustc -Awarnings -Copt-level={level} main.rs && ./main");
-        let status = Command::new("sh").args(["-c", &script]).current_dir(&directory).status();
-        assert!(status.unwrap().success(), "level {level}");
+        let mut compile = Command::new(rustc());
+        compile.args(["-Awarnings", &format!("-Copt-level={level}"), "main.rs"]);
+        let compiled = compile.current_dir(&directory).status().expect("cannot start rustc");
+        assert!(compiled.success(), "the program does not compile at level {level}");
+
+        let ran = Command::new(directory.path().join("main")).status().unwrap();
+        assert!(ran.success(), "the program is miscompiled at level {level}");
     }
 }
