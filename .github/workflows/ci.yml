@@ -35,6 +35,7 @@ jobs:
         with:
           persist-credentials: false
       - run: .github/prepare-runner
+      - uses: ./.github/actions/languages
       - run: .github/as-root .ci/run
       - if: failure()
         uses: actions/upload-artifact@v6

@@ -19,6 +19,7 @@ jobs:
         with:
           persist-credentials: false
       - run: .github/prepare-runner
+      - uses: ./.github/actions/languages
       - run: .github/as-root make test-all
       - if: failure()
         uses: actions/upload-artifact@v6

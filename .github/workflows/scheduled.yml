@@ -51,6 +51,7 @@ jobs:
           persist-credentials: false
           fetch-depth: 0 # `make upgrade` builds the released commit
       - run: .github/prepare-runner ${{ matrix.rust }}
+      - uses: ./.github/actions/languages
       - run: .github/as-root make ${{ matrix.before }} ${{ matrix.suite }}
       - if: failure()
         uses: actions/upload-artifact@v6

@@ -11,9 +11,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
-T = TypeVar("T")
 NETWORK = "172.30.13"
 # Seconds for a command, and for anything that a step waits for.
 PATIENCE = 90
@@ -30,7 +28,7 @@ def host(script: str) -> str:
     return subprocess.run(["bash", "-ec", script], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
-def eventually(what: str, check: Callable[[], T]) -> T:
+def eventually[T](what: str, check: Callable[[], T]) -> T:
     """Repeats `check` until it passes its assertions and returns something true."""
     deadline = time.monotonic() + PATIENCE
     while True:
@@ -44,7 +42,7 @@ def eventually(what: str, check: Callable[[], T]) -> T:
         time.sleep(0.5)
 
 
-def each(machines: Iterable["Machine"], action: Callable[["Machine"], T]) -> list[T]:
+def each[T](machines: Iterable[Machine], action: Callable[[Machine], T]) -> list[T]:
     with ThreadPoolExecutor() as pool:
         return list(pool.map(action, machines))
 

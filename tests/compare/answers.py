@@ -54,7 +54,7 @@ class Answer:
         except ValueError:
             return self.data.decode(errors="replace")
 
-    def with_body(self, body: Json) -> "Answer":
+    def with_body(self, body: Json) -> Answer:
         return Answer(self.code, json.dumps(body).encode(), self.warnings)
 
     def summary(self) -> str:

@@ -14,7 +14,6 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 if "PRIVATE_ADDRESS" not in os.environ:
     raise SystemExit("this program needs a network namespace of its own; run it through scripts/with-upstream")
@@ -23,7 +22,6 @@ SKIFF = os.environ["SKIFF"]
 PATIENCE_SECONDS = 420
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
 
-T = TypeVar("T")
 
 
 def output(*words: str | Path, stdin: str = "") -> str:
@@ -33,7 +31,7 @@ def output(*words: str | Path, stdin: str = "") -> str:
     return done.stdout
 
 
-def until(what: str, test: Callable[[], T], pause: float = 0.1) -> T:
+def until[T](what: str, test: Callable[[], T], pause: float = 0.1) -> T:
     """Returns the first true result of `test`. Failed requests count as false."""
     deadline, last = time.monotonic() + PATIENCE_SECONDS, None
     while time.monotonic() < deadline:

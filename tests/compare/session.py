@@ -7,17 +7,13 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from answers import Answer, Difference, compare
 from client import JSON, Client
 from values import Json
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-def in_parallel(work: Callable[[T], R], items: Iterable[T], threads: int = 6) -> list[R]:
+def in_parallel[T, R](work: Callable[[T], R], items: Iterable[T], threads: int = 6) -> list[R]:
     with ThreadPoolExecutor(threads) as pool:
         return list(pool.map(work, items))
 
@@ -33,7 +29,7 @@ class Session:
     def wants(self, name: str) -> bool:
         return bool(re.search(self.only, name))
 
-    def both(self, work: Callable[[Client], R]) -> list[R]:
+    def both[R](self, work: Callable[[Client], R]) -> list[R]:
         return [work(self.upstream), work(self.skiff)]
 
     def record(self, part: str, kind: str, name: str, found: list[Difference], request: Json = None) -> None:

@@ -12,7 +12,7 @@ REPOSITORY = HERE.parent.parent
 ABSENT = "<absent>"
 
 
-class Loader(yaml.CSafeLoader):
+class Loader(yaml.SafeLoader):
     """Leaves dates and a lone `=` as text, as kubectl does."""
 
 
