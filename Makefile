@@ -15,8 +15,9 @@ WRAPPED_CARGO = $(if $(CLIPPY),RUSTC_WORKSPACE_WRAPPER=clippy-driver) $(CARGO)
 
 # Builds and tests use your Rust if it is new enough. Checks use the oldest supported one, because each
 # release of Clippy has new warnings. rustup fetches that one if it is not the default.
-OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
-INSTALLED := $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null))
+# These versions have no patch number, so any patch release is accepted.
+OLDEST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+INSTALLED := $(basename $(word 2,$(shell RUSTUP_AUTO_INSTALL=0 scripts/with-rust rustc --version 2>/dev/null)))
 IS_CHECK := $(CLIPPY)$(filter test-deps lint% weight doc course,$(MAKECMDGOALS))
 WANTED := $(if $(IS_CHECK),$(OLDEST),$(lastword $(shell printf '%s\n' $(OLDEST) $(INSTALLED) | sort -V)))
 ifneq ($(WANTED),$(INSTALLED))

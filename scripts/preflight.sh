@@ -33,7 +33,7 @@ need_rust() {
     oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
     # rustup installs a missing toolchain at this call.
     version=$("${CARGO:-scripts/cargo}" --version | cut -d ' ' -f 2) ||
-        die "Skiff needs Rust $oldest or newer; with rustup, \`rustup toolchain install $oldest.0\` installs it"
+        die "Skiff needs Rust $oldest or newer; with rustup, \`rustup toolchain install $oldest\` installs it"
     printf '%s\n' "$oldest" "$version" | sort --version-sort --check=quiet ||
         die "Skiff needs Rust $oldest or newer, and this is $version; install Rust with rustup, from https://rustup.rs"
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use rustls::{
     ClientConfig, ServerConfig,
-    crypto::ring,
     server::{ClientHello, ResolvesServerCert},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -76,7 +75,7 @@ pub(crate) fn server_config(
     ca_pem: &str,
     certificate: Arc<ServingCertificate>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(skiff_http::crypto_provider());
     let roots = Arc::new(read_roots(ca_pem.as_bytes())?);
     let verifier = Arc::new(KnownClient::new(roots)?.or_anonymous());
     let mut config = ServerConfig::builder_with_provider(provider)

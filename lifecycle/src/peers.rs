@@ -57,7 +57,7 @@ pub fn client(
         .context("the CA certificate is damaged")?;
     let certificate = CertificateDer::from_pem_slice(user.certificate_pem.as_bytes())?;
     let key = PrivateKeyDer::from_pem_slice(user.key_pem.as_bytes())?;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = skiff_http::crypto_provider();
     let key = CertifiedKey::from_der(vec![certificate], key, &provider)?;
     let credentials = Credentials::Certificate(Arc::new(SingleCertAndKey::from(key)));
     Ok(skiff_client::connect(url.parse()?, ca, credentials, program)?)

@@ -1,6 +1,6 @@
 # Skiff with a Docker of its own. The context is the checkout; image.yaml sets the arguments.
 ARG BASE=debian:13-slim
-ARG RUST=rust:1.95-slim-trixie
+ARG RUST=rust:1.100-slim-trixie
 ARG PACKAGE
 ARG IMAGES
 ARG PUBLISHED

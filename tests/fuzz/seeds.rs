@@ -1,7 +1,7 @@
 //! Builds the seeds (the initial inputs) of the fuzz targets from the samples that other tests use.
 //! Seeds are needed because random bytes would hardly ever form a valid object.
 
-use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;

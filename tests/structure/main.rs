@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod annotations;
-mod compiler;
 mod deadlines;
 mod errors;
 mod features;

@@ -15,8 +15,8 @@ CEILINGS = Path(__file__).with_name("ceilings.ini")
 
 
 def built_with(program: Path) -> str:
-    """The name of the program's section in ceilings.ini."""
-    version = re.search(rb"rustc version (\S+)", program.read_bytes())
+    """The name of the program's section in ceilings.ini. All patch releases of a compiler share a section."""
+    version = re.search(rb"rustc version (\d+\.\d+)", program.read_bytes())
     if not version:
         sys.exit(f"{program} does not name its compiler; build it with `make build`")
     return f"{platform.machine()}, rustc {version[1].decode()}"

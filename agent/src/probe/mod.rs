@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Probe};
-use rand::Rng;
+use rand::RngExt;
 use skiff_api::{messages, reasons};
 use skiff_clock::after;
 use skiff_panics::{Work, catch, guard};

@@ -31,8 +31,12 @@ impl ApiVersion {
         format!("/v1.{}{path}", self.0)
     }
 
-    /// Adds this API version as a prefix to the request's path. The Docker client library accepts a
-    /// version setting, but does not send it.
+    /// Returns this API version in the form that the Docker client library expects.
+    pub(super) fn for_client(self) -> bollard::ClientVersion {
+        bollard::ClientVersion { major_version: 1, minor_version: self.0 }
+    }
+
+    /// Adds this API version as a prefix to the request's path, which must not have a version yet.
     pub fn pin<B>(self, mut request: Request<B>) -> Request<B> {
         let mut parts = request.uri().clone().into_parts();
         // Adding the prefix fails only if the path becomes too long. Then the original path is

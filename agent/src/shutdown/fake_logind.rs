@@ -1,8 +1,6 @@
 //! A fake logind for tests, which runs on a private `dbus-daemon`. It counts delay locks, and sends
 //! shutdown signals when a test requests them.
 
-#![expect(missing_docs, reason = "zbus makes a trait of the signals that has none")]
-
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

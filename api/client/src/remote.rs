@@ -137,7 +137,8 @@ pub fn connect_through(
     identity: Option<CertifiedKey>,
 ) -> kube::Result<Client> {
     let proxy = config.proxy_url.as_ref().map(|url| {
-        let proxy = Matcher::builder().all(url.to_string()).build().intercept(&config.cluster_url);
+        let rules = Matcher::builder().all(url.to_string()).build_lossy();
+        let proxy = rules.intercept(&config.cluster_url);
         let why =
             "the proxy's URL in proxy-url or HTTPS_PROXY must begin with http:// or socks5://";
         proxy.ok_or_else(|| kube::Error::Service(why.into()))
@@ -195,7 +196,6 @@ mod tests {
 
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use rustls::ServerConfig;
-    use rustls::crypto::ring;
     use rustls::server::WebPkiClientVerifier;
     use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use rustls_pki_types::PrivateKeyDer;
@@ -242,7 +242,7 @@ mod tests {
             response: impl Into<String>,
         ) -> (http::Uri, tokio::task::JoinHandle<ReceivedRequest>) {
             let response = response.into();
-            let provider = Arc::new(ring::default_provider());
+            let provider = Arc::new(skiff_http::crypto_provider());
             let mut roots = RootCertStore::empty();
             roots.add(self.1.clone()).unwrap();
             let roots = Arc::new(roots);
@@ -299,7 +299,7 @@ mod tests {
         let authority = new_authority();
         let (server, served) = authority.serve_one_request(OK_RESPONSE).await;
         let (certificate, key) = authority.issue_certificate();
-        let provider = ring::default_provider();
+        let provider = skiff_http::crypto_provider();
         let key = CertifiedKey::from_der(vec![certificate], key, &provider).unwrap();
         let certificate = Credentials::Certificate(Arc::new(SingleCertAndKey::from(key)));
         let client = connect(server, authority.1, certificate, "program").unwrap();
@@ -339,7 +339,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_proxy_gets_its_password_and_relays_the_request() {
-        let _ = ring::default_provider().install_default();
+        let _ = skiff_http::crypto_provider().install_default();
         // Each pair has a part of a message that the client must send, and the proxy's response to
         // that message.
         let http = [("Proxy-Authorization: Basic YTpiQA==", "HTTP/1.1 200 OK\r\n\r\n")];

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::config::nth_address;
 

@@ -14,7 +14,6 @@ use parking_lot::RwLock;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SignatureScheme,
     client::ResolvesClientCert,
-    crypto::ring,
     server::{ClientHello, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
 };
@@ -101,7 +100,7 @@ pub fn server_config(
     certificate: Arc<CurrentCertificate>,
     verifier: Arc<ClientVerifier>,
 ) -> Result<Arc<ServerConfig>, PkiError> {
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(skiff_http::crypto_provider()))
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(Arc::new(AnyClient(verifier.0.root_hint_subjects().to_vec())))
         .with_cert_resolver(certificate);

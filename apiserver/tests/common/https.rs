@@ -58,7 +58,7 @@ fn new_certificate_authority() -> CertificateAuthority {
 /// Builds a TLS acceptor that presents the certificate `issued`. If `client_ca_pem` is given,
 /// clients must present a certificate from that certificate authority.
 pub fn acceptor(issued: &Issued, client_ca_pem: Option<&str>) -> TlsAcceptor {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skiff_http::crypto_provider());
     let chain = vec![CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
     let builder = rustls::ServerConfig::builder_with_provider(provider.clone())

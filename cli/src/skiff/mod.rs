@@ -321,6 +321,6 @@ fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     tracing_subscriber::registry().with(targets).with(format).init();
     // Select the cryptography library of rustls. The call fails harmlessly if a library is already
     // selected.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = skiff_http::crypto_provider().install_default();
     Ok(())
 }

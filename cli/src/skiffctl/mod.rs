@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
     };
     // Select the cryptography library of rustls. The error is ignored, because it only means that a
     // library was selected earlier.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = skiff_http::crypto_provider().install_default();
     let code = match runtime.block_on(open_session_and_run_verb(&matches)) {
         Ok(code) => code,
         Err(error) => report_error(&error),

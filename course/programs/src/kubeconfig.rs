@@ -28,7 +28,10 @@ fn read(path: &str) -> Result<HttpClient> {
     let authority = Certificate::from_pem(&decode(cluster, "certificate-authority-data")?)?;
     let certificate = Certificate::from_pem(&decode(user, "client-certificate-data")?)?;
     let key = PrivateKey::from_pem(&decode(user, "client-key-data")?)?;
+    #[expect(deprecated, reason = "Dinghy needs no post-quantum key exchange, which `ring` lacks")]
+    let cryptography = rustls::crypto::ring::default_provider();
     let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(cryptography.into())
         .root_certs(RootCerts::new_with_certs(&[authority]))
         .client_cert(Some(ClientCert::new_with_certs(&[certificate], key)));
     Ok(HttpClient::new(server, tls.build()))

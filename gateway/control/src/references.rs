@@ -107,7 +107,7 @@ pub(crate) fn load_ca_bundle(
     let mut first_problem = None;
     for reference in references.list() {
         match read(reference) {
-            Ok(pem) => bundle.extend(pem.into_iter().chain([b'\n'])),
+            Ok(pem) => bundle.extend(pem.into_iter().chain(*b"\n")),
             Err(problem) => _ = first_problem.get_or_insert(problem),
         }
     }

@@ -14,6 +14,7 @@ mod trust;
 mod body;
 mod clients;
 mod connection;
+mod crypto;
 mod executor;
 pub mod grpc;
 mod listeners;
@@ -26,6 +27,7 @@ pub use clients::{AnyClient, KnownClient};
 pub use connection::{
     Http2Sender, IDLE, Pool, Stream, connect_http2, limited_pool, pool, send_once,
 };
+pub use crypto::crypto_provider;
 pub use executor::Executor;
 pub use listeners::Listeners;
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};

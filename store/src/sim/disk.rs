@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::{Entry, HardState};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::plan::SimulationPlan;
 use super::planted::{PlantedBug, is_bug_injected};

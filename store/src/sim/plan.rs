@@ -2,7 +2,7 @@
 //! and the kinds and rates of faults.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The parameters of one simulation run. Rates are given per second of simulated time.
 #[derive(Debug, Clone)]

@@ -22,7 +22,7 @@ use kube::api::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use skiff_lab::netns;
 use skiff_store::checker::{Change, Operation, Outcome};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clients::{Clients, Location, NAMESPACE};
 use fault::Round;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use skiff_lab::Plan;
 use skiff_tests::{Lab, SmallDisk, eventually, step};
 

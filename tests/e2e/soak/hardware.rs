@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use skiff_tests::{run, words};
 

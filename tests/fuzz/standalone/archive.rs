@@ -128,7 +128,8 @@ impl Drop for ScratchDirectory {
 /// find them.
 fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut data = data.to_vec();
-    for block in data.chunks_exact_mut(TAR_BLOCK_BYTES).filter(|block| block[257] == b'u') {
+    let (blocks, _rest) = data.as_chunks_mut::<TAR_BLOCK_BYTES>();
+    for block in blocks.iter_mut().filter(|block| block[257] == b'u') {
         block[148..156].fill(b' ');
         let sum: u32 = block.iter().copied().map(u32::from).sum();
         block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());

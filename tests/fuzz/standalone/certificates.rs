@@ -45,7 +45,7 @@ pub fn check(data: &[u8]) -> bool {
         name_constraints: None,
     }]));
     let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW as u64));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skiff_http::crypto_provider());
 
     let host = server_name("a.test").expect("a name");
     if Trust::Roots(roots.clone()).verify_server_cert(leaf, others, &host, &[], now).is_ok() {

@@ -168,7 +168,7 @@ impl Runtime for Docker {
 
     async fn start(&self, id: &str) -> Result<()> {
         let started_at = Instant::now();
-        let result = self.client().await?.start_container(id, None).await;
+        let result = self.client().await?.start_container(id, None).await.map(drop);
         operations::record_runtime_call("start_container", started_at, result)
             .map_err(to_runtime_error)
     }
@@ -190,7 +190,7 @@ impl Runtime for Docker {
         let options = query::StopContainerOptionsBuilder::new().t(grace_seconds).build();
 
         let started_at = Instant::now();
-        let result = ignore_not_found(client.stop_container(id, Some(options)).await);
+        let result = ignore_not_found(client.stop_container(id, Some(options)).await.map(drop));
         operations::record_runtime_call("stop_container", started_at, result)
     }
 
@@ -264,7 +264,7 @@ impl Runtime for Docker {
     }
 
     async fn image(&self, name: &str) -> Result<Option<Image>> {
-        match self.client().await?.inspect_image(name).await {
+        match self.client().await?.inspect_image(name, None::<query::InspectImageOptions>).await {
             Ok(details) => Ok(convert::image_from_inspect(details)),
             Err(error) if is_empty_image_error(&error) => Ok(None),
             Err(error) => match to_runtime_error(error) {
@@ -275,7 +275,9 @@ impl Runtime for Docker {
     }
 
     async fn declared_volumes(&self, image: &str) -> Result<Vec<String>> {
-        let details = self.client().await?.inspect_image(image).await.map_err(to_runtime_error)?;
+        let options = None::<query::InspectImageOptions>;
+        let details =
+            self.client().await?.inspect_image(image, options).await.map_err(to_runtime_error)?;
         Ok(details.config.and_then(|config| config.volumes).unwrap_or_default())
     }
 
@@ -292,9 +294,9 @@ impl Runtime for Docker {
         credentials: Option<&Credentials>,
         on_progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<Image> {
-        let (client, api_version) = self.client_and_api_version().await?;
+        let client = self.client().await?;
         let started_at = Instant::now();
-        let result = pull::pull_image(client, api_version, name, credentials, on_progress).await;
+        let result = pull::pull_image(client, name, credentials, on_progress).await;
         operations::record_runtime_call("pull_image", started_at, result)?;
 
         // The pull does not return the image's details, so look the image up.
@@ -311,7 +313,11 @@ impl Runtime for Docker {
 
     async fn save(&self, name: &str) -> Result<Tar> {
         let client = self.client().await?.with_timeout(TRANSFER_TIMEOUT);
-        Ok(Box::pin(client.export_images(&[name]).map_err(to_runtime_error)))
+        Ok(Box::pin(
+            client
+                .export_images(&[name], None::<query::ExportImagesOptions>)
+                .map_err(to_runtime_error),
+        ))
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {

@@ -31,6 +31,7 @@ mod terminal;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
+use http::uri::{PathAndQuery, Uri};
 use parking_lot::Mutex;
 
 use super::{
@@ -106,23 +107,31 @@ impl Docker {
             return Ok(connection);
         }
 
-        // The library bollard requires an API version here, but does not send it to Docker.
-        let socket = self.socket.to_string_lossy();
-        let timeout_seconds = CALL_TIMEOUT.as_secs();
-        let unused_version = bollard::API_DEFAULT_VERSION;
-        let client = bollard::Docker::connect_with_unix(&socket, timeout_seconds, unused_version)
-            .map_err(to_runtime_error)?;
-
-        // Choose an API version from the range that this Docker daemon supports.
-        let daemon = client.version().await.map_err(to_runtime_error)?;
-        let api_version =
-            ApiVersion::within(daemon.min_api_version.as_deref(), daemon.api_version.as_deref());
-
-        // Make the client send the chosen API version with every later request, and keep the client
-        // for the next calls.
-        let client = client.with_request_modifier(move |request| api_version.pin(request));
+        let api_version = self.negotiate_api_version().await?;
+        let client = self.new_client(&api_version.for_client())?;
         *self.connection.lock() = Some((client.clone(), api_version));
         Ok((client, api_version))
+    }
+
+    /// Chooses an API version from the range that the Docker daemon supports.
+    async fn negotiate_api_version(&self) -> Result<ApiVersion> {
+        // The client puts its API version into the path of each request. This request must have no
+        // version, because Docker refuses a version that it does not support.
+        let client = self.new_client(bollard::API_DEFAULT_VERSION)?;
+        let client = client.with_request_modifier(|mut request| {
+            let mut parts = request.uri().clone().into_parts();
+            parts.path_and_query = Some(PathAndQuery::from_static("/version"));
+            *request.uri_mut() = Uri::from_parts(parts).expect("only the path has changed");
+            request
+        });
+        let daemon = client.version().await.map_err(to_runtime_error)?;
+        Ok(ApiVersion::within(daemon.min_api_version.as_deref(), daemon.api_version.as_deref()))
+    }
+
+    fn new_client(&self, version: &bollard::ClientVersion) -> Result<bollard::Docker> {
+        let socket = self.socket.to_string_lossy();
+        bollard::Docker::connect_with_unix(&socket, CALL_TIMEOUT.as_secs(), version)
+            .map_err(to_runtime_error)
     }
 
     /// Sets whether a container that specifies no seccomp profile gets Docker's default profile.

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use super::errors::to_runtime_error;
-use crate::runtime::{ApiVersion, Credentials, Progress, Result, RuntimeError, image_name};
+use crate::runtime::{Credentials, Progress, Result, RuntimeError, image_name};
 
 /// A pull fails if it makes no progress for this long. Docker reports progress for each part that
 /// it downloads or unpacks.
@@ -23,7 +23,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) async fn pull_image(
     mut client: bollard::Docker,
-    api: ApiVersion,
     name: &str,
     credentials: Option<&Credentials>,
     on_progress: &(dyn Fn(Progress) + Send + Sync),
@@ -33,10 +32,7 @@ pub(super) async fn pull_image(
             .map_err(|error| RuntimeError::Refused(error.to_string()))?;
         client = client.with_request_modifier(move |mut request| {
             request.headers_mut().insert("x-registry-auth", header.clone());
-            // The Docker client allows only one callback that edits outgoing requests. This
-            // callback replaces the earlier callback, which added the API version to each request.
-            // So add the version here too.
-            api.pin(request)
+            request
         });
     }
     let options = CreateImageOptionsBuilder::new().from_image(name).build();

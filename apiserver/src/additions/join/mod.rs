@@ -17,7 +17,7 @@ use kube::{
     Client,
     api::{DeleteParams, ListParams, ObjectMeta, PostParams},
 };
-use rand::Rng;
+use rand::RngExt;
 use skiff_client::Api;
 
 use crate::authn::bootstrap_token::{self, NAMESPACE, SECRET_TYPE};

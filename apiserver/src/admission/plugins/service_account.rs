@@ -2,7 +2,7 @@
 //! cluster's CA certificate and the namespace's name into the pod's containers. The mount is at the
 //! path that clients expect.
 
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 use skiff_api::messages::NOT_FOUND;
 use skiff_api::pod::CONFIG_MIRROR;

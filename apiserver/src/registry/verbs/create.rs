@@ -18,7 +18,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::StatusCode;
 use jiff::Timestamp;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 use skiff_api::catalogue::FieldError;
 use skiff_api::custom::Kind;

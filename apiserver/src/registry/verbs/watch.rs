@@ -24,7 +24,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http::Response;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::{Value, json};
 use skiff_api::catalogue::Resource;
 use skiff_api::untyped::Place as _;

@@ -44,7 +44,7 @@ impl TargetServer {
             CertificateDer::pem_slice_iter(&decode_pem("/users/0/user/client-certificate-data")?)
                 .collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(&decode_pem("/users/0/user/client-key-data")?)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(skiff_http::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

@@ -49,7 +49,7 @@ pub(crate) async fn run_hello_server(dir: &Path) -> anyhow::Result<()> {
         .collect::<Result<Vec<_>, _>>()
         .context("cannot parse the API server's certificate")?;
     let key = PrivateKeyDer::from_pem_slice(&read("apiserver.key")?)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(skiff_http::crypto_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

@@ -135,8 +135,11 @@ impl ProxyTarget {
         } else {
             let mut roots = rustls::RootCertStore::empty();
             roots.add(self.root_certificate.clone())?;
-            let mut config =
-                rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+            let provider = Arc::new(skiff_http::crypto_provider());
+            let mut config = rustls::ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(roots)
+                .with_no_client_auth();
             let alpn = if protocol == Protocol::Http2 { "h2" } else { "http/1.1" };
             config.alpn_protocols.push(alpn.into());
             let connector = tokio_rustls::TlsConnector::from(Arc::new(config));

@@ -160,7 +160,7 @@ fn bypasses_proxy(server: &http::Uri, exceptions: &str) -> bool {
         let entry = entry.strip_suffix(&port).unwrap_or(entry).trim_matches(['[', ']']);
         entry.strip_prefix("*.").unwrap_or(entry)
     }));
-    let rules = Matcher::builder().https("http://proxy").no(entries.join(",")).build();
+    let rules = Matcher::builder().https("http://proxy").no(entries.join(",")).build_lossy();
     host == "localhost"
         || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
         || entries.contains(&"*")

@@ -249,7 +249,7 @@ impl NginxSnippetState {
         path: &str,
         rival: &PathMatch,
     ) -> Result<Option<&'a Snippet>, RequestRefusal> {
-        let rival = Some(rival).filter(|_| snippet.is_outside_location_block());
+        let rival = snippet.is_outside_location_block().then_some(rival);
         let min_length =
             rival.map_or(0, |rival| rival.required_prefix().trim_end_matches('/').len());
         // In nginx, a `^~` prefix takes precedence over a regular expression of any length.

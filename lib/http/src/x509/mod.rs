@@ -22,13 +22,15 @@ use std::sync::{Arc, LazyLock};
 
 pub use pem::{PemBlock, read_blocks, read_certificates, read_key};
 pub use request::{AltName, RequestError, SigningRequest};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::{CertificateError, Error};
 pub use subject::Subject;
 use x509_parser::certificate::X509Certificate;
 
+use crate::crypto::crypto_provider;
+
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(ring::default_provider()));
+    LazyLock::new(|| Arc::new(crypto_provider()));
 
 pub(crate) fn signature_algorithms() -> &'static rustls::crypto::WebPkiSupportedAlgorithms {
     &PROVIDER.signature_verification_algorithms

@@ -199,7 +199,7 @@ impl Hub {
 
     async fn accept_proxies(self: Arc<Self>, listener: UnixListener) {
         let mut links = JoinSet::new();
-        for proxy_id in 0.. {
+        for proxy_id in 0..=u64::MAX {
             match listener.accept().await {
                 Ok((stream, _)) => _ = links.spawn(self.clone().serve_proxy(stream, proxy_id)),
                 Err(error) => {

@@ -313,7 +313,7 @@ fn nft_safe_name(name: &Name) -> String {
         return name;
     }
     let start: String = name.chars().filter(is_plain).take(MAX_NAME_LENGTH - 33).collect();
-    format!("{start}_{:.32x}", Sha256::digest(&name))
+    format!("{start}_{}", hex::encode(&Sha256::digest(&name)[..16]))
 }
 
 #[cfg(test)]

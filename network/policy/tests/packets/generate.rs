@@ -1,7 +1,7 @@
 //! Generates random namespaces, pods and NetworkPolicies for the tests.
 
 use ipnet::IpNet;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 

@@ -140,7 +140,9 @@ pub fn answer(name: &Name, kind: RecordType, zone: &Zone, view: &View) -> Answer
     let labels: Vec<&str> = labels.split('.').collect();
     match labels.as_slice() {
         ["dns-version"] => {
-            answer_with_single_record(name, kind, RData::TXT(TXT::new(vec!["1.1.0".to_owned()])))
+            let version =
+                TXT::try_from("1.1.0".to_owned()).expect("the text is short enough for a record");
+            answer_with_single_record(name, kind, RData::TXT(version))
         }
         ["ns", "dns"] => {
             answer_with_single_record(name, kind, address_record_data(zone.cluster_dns))

@@ -1,7 +1,7 @@
 //! Injects faults into the simulated processes, machines, networks and disks. Also adds and removes
 //! members while clients use the group.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{
     PendingRequest, SimEvent, SimulatedFaultKind, SimulatedRaftMember, SimulatedWorld,

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::MessageType;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::callers::{Caller, SimulatedWatchClient};
 use super::oracle::InvariantChecker;

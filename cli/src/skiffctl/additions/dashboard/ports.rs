@@ -64,7 +64,7 @@ struct ServiceBackend {
 
 impl ServiceBackend {
     async fn accept_and_forward(self: Rc<Self>, listener: TcpListener) {
-        for connection_number in 0.. {
+        for connection_number in 0..=usize::MAX {
             let stream = super::accept_with_retry(&listener).await;
             let backend = Rc::clone(&self);
             let forwarding = async move {

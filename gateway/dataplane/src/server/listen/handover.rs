@@ -41,8 +41,8 @@ pub(super) fn bind_or_take_over_socket(
     let Some(secret) = secret.filter(|_| address.port() != 0) else {
         return Ok((bind()?, Either::Left(pending())));
     };
-    let name =
-        format!("skiff-gateway/{:.32x}", Sha256::digest(format!("{secret} {address} {is_udp}")));
+    let digest = Sha256::digest(format!("{secret} {address} {is_udp}"));
+    let name = format!("skiff-gateway/{}", hex::encode(&digest[..16]));
     let (socket, listener) = match bind() {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             match receive_socket_from_old_gateway(&name) {

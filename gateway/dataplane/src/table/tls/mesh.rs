@@ -31,7 +31,7 @@ pub const MESH_TCP: &str = "skiff-mesh-tcp";
 
 static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..skiff_http::crypto_provider() })
 });
 
 /// The TLS settings of one SPIFFE identity in the mesh. The settings remain valid when the

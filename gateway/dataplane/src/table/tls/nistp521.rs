@@ -49,7 +49,7 @@ pub(super) struct WithP521<V>(pub(super) V);
 /// Returns the crypto provider of `ring`, extended so that it can verify chains whose certificate
 /// authorities have P-521 keys.
 pub(super) fn provider_with_p521() -> CryptoProvider {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = skiff_http::crypto_provider();
     let mut algorithms = provider.signature_verification_algorithms.all.to_vec();
     algorithms.extend(
         ALGORITHMS.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm),
