@@ -11,8 +11,8 @@ void *__libc_realloc(void *block, size_t size);
 
 static _Atomic uint64_t before_main, *count = &before_main;
 
-__attribute__((constructor)) static void map_count(void) {
-    count = mmap(NULL, sizeof *count, PROT_READ | PROT_WRITE, MAP_SHARED, 0, 0);
+[[gnu::constructor]] static void map_count(void) {
+    count = mmap(nullptr, sizeof *count, PROT_READ | PROT_WRITE, MAP_SHARED, 0, 0);
     if (count == MAP_FAILED) abort();
 }
 

@@ -307,7 +307,7 @@ fn new_binary() -> PathBuf {
 fn compile_slow_sync(dir: &Path) -> PathBuf {
     let library = dir.with_extension("so");
     let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
+    cc.args(["-std=gnu23", "-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
     cc.arg(format!("-DSLOW_DIR=\"{}\"", dir.display()));
     run(cc, Some(include_str!("slow_sync.c"))).ok();
     library

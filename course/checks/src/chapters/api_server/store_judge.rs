@@ -139,7 +139,7 @@ impl Judge {
                 if !self.may_refuse && !is_expected {
                     self.trial.fail(&WORKS, format!("{call} fails with {error:?}."));
                 }
-                self.uncertain.extend(Some(write).filter(|_| !is_missing));
+                self.uncertain.extend((!is_missing).then_some(write));
                 self.check_content(&FAILED_WRITES, &format!("After the failed {call}"));
                 self.check_revision(&format!("After the failed {call}"));
             }

@@ -25,7 +25,7 @@ pub fn headless(mut service: Service) -> Service {
 pub fn port(name: &str, port: u16, target: &str) -> ServicePort {
     let by_name = |_| NumberOrText::Text(target.to_owned());
     let target_port = target.parse().map_or_else(by_name, NumberOrText::Number);
-    let target_port = Some(target_port).filter(|_| !target.is_empty());
+    let target_port = (!target.is_empty()).then_some(target_port);
     ServicePort { name: name.to_owned(), port, target_port, ..ServicePort::default() }
 }
 
