@@ -24,7 +24,11 @@ fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<Strin
     for (kind, group) in spellings.into_iter().zip(groups) {
         params.distinguished_name.push(kind, *group);
     }
-    let pem = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+    let pem = params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap()
+        .pem()
+        .unwrap();
     let spec =
         json!({"request": BASE64_STANDARD.encode(pem), "signerName": signer, "usages": [usage]});
     json!({"metadata": {"name": name}, "spec": spec})

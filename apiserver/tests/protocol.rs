@@ -105,7 +105,7 @@ async fn events_are_served_by_two_api_groups() {
 async fn certificate_requests_have_approval_and_status_subresources() {
     let server = start().await;
     let requests = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
     let request = json!({"metadata": {"generateName": "csr-"}, "spec": {
         "request": base64::engine::general_purpose::STANDARD.encode(pem),

@@ -31,12 +31,12 @@ struct SharedTlsConfig {
 
 impl SharedTlsConfig {
     fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap();
         let issuer = Issuer::new(params, key);
-        let leaf_key = KeyPair::generate().unwrap();
+        let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let leaf = CertificateParams::new(vec!["127.0.0.1".into()]).unwrap();
         let leaf = leaf.signed_by(&leaf_key, &issuer).unwrap();
         let chain: Vec<CertificateDer<'static>> = vec![leaf.der().clone()];

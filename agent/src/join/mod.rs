@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_token_is_needed_until_the_node_is_in_its_cluster() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "system:node:n1");
         let certificate = params.self_signed(&key).unwrap();

@@ -92,7 +92,11 @@ mod tests {
     fn authority() -> CertifiedIssuer<'static, KeyPair> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+        CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap()
     }
 
     fn verify(
@@ -128,7 +132,7 @@ mod tests {
         let ours = authority();
         let foreign = authority();
         let leaf = |ca: &CertifiedIssuer<'_, KeyPair>| {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let params = CertificateParams::new(vec!["api.example".to_owned()]).unwrap();
             params.signed_by(&key, ca).unwrap().der().clone()
         };

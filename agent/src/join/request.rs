@@ -107,7 +107,7 @@ pub(super) async fn obtain_certificate(
     node: &str,
     purpose: CertificatePurpose,
 ) -> Result<IssuedCertificate, RequestError> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
     let refused = |error| RequestError::Refused(Box::new(error));
     let request = new_signing_request(&key, node, purpose)?;
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn requests_are_decided_by_status() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut request =
             new_signing_request(&key, "n1", CertificatePurpose::Serving(Vec::new())).unwrap();
         let outcome = |request: &CertificateSigningRequest| {

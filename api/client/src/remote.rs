@@ -219,7 +219,7 @@ mod tests {
     struct TestCertificateAuthority(Issuer<'static, KeyPair>, CertificateDer<'static>);
 
     fn new_authority() -> TestCertificateAuthority {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new([]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).unwrap().der().clone();
@@ -228,7 +228,7 @@ mod tests {
 
     impl TestCertificateAuthority {
         fn issue_certificate(&self) -> (CertificateDer<'static>, PrivateKeyDer<'static>) {
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
             let certificate = params.signed_by(&key, &self.0).unwrap();
             (certificate.der().clone(), PrivateKeyDer::try_from(key.serialize_der()).unwrap())

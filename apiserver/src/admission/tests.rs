@@ -327,7 +327,7 @@ async fn certificate_requests_record_the_real_requester() {
         "/apis/certificates.k8s.io/v1/certificatesigningrequests",
         "c",
     );
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = rcgen::CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
     let request = k8s_openapi::ByteString(pem.into());
     let forged = json!({ "spec": { "request": request, "signerName": "example.com/x", "username": "system:node:n1", "groups": ["system:nodes"] } });

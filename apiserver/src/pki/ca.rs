@@ -182,7 +182,7 @@ impl CertificateAuthority {
 
     /// Generates the self-signed certificate and the key of a new CA.
     pub fn generate(now: Timestamp) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let name = format!("{NAME_PREFIX}{}", now.as_second());
         let certificate = ca_certificate_params(&name, now, now).self_signed(&key)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
@@ -236,7 +236,7 @@ impl CertificateAuthority {
 
     /// Generates a key and issues a certificate for it.
     pub fn issue(&self, leaf: &Leaf, now: Timestamp) -> Result<Issued, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = leaf_certificate_params(leaf, now)?.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }

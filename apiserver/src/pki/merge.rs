@@ -289,7 +289,8 @@ mod tests {
 
     #[test]
     fn a_renewal_converts_the_key_of_an_earlier_release() {
-        let key_pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let key_pem =
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         let mut file = skiff_yaml::read(&original_kubeconfig()).unwrap();
         file["users"][0]["user"]["client-key-data"] = STANDARD.encode(&key_pem).into();
         let same = Issued { key_pem, ..fake_identity("old") };

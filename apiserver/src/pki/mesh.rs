@@ -51,7 +51,7 @@ impl Pki {
     /// Its client certificate is valid for one day.
     pub fn mesh_client_config(&self) -> Result<Arc<ClientConfig>, PkiError> {
         let authority = derive_mesh_ca(self.ca())?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate_pem = issue_spiffe_certificate(
             &authority,
             &key,

@@ -57,7 +57,7 @@ mod tests {
 
     #[test]
     fn the_key_keeps_its_value_and_names_its_curve() {
-        let pair = rcgen::KeyPair::generate().unwrap();
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let pem = pkcs8_to_sec1_pem(&pair.serialize_pem());
         let der = PrivateSec1KeyDer::from_pem_slice(pem.as_bytes()).unwrap();
         let [_, _, curve, public] = split_der_sequence(der.secret_sec1_der()).unwrap();

@@ -39,7 +39,7 @@ impl ServiceAccountKey {
             return Self::from_pem(&pem)
                 .map_err(|why| PkiError::Damaged { path: path.to_owned(), why: why.to_string() });
         }
-        let pem = KeyPair::generate()?.serialize_pem();
+        let pem = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
         files::write(path, pem.as_bytes(), Access::Private)?;
         Self::from_pem(&pem)
     }
@@ -116,7 +116,10 @@ mod tests {
     use super::*;
 
     fn generate_key() -> ServiceAccountKey {
-        ServiceAccountKey::from_pem(&KeyPair::generate().unwrap().serialize_pem()).unwrap()
+        ServiceAccountKey::from_pem(
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem(),
+        )
+        .unwrap()
     }
 
     #[test]

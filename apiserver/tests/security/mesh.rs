@@ -45,7 +45,9 @@ async fn client_in_pod(server: &Server, name: &str) -> kube::Client {
 fn excessive_certificate_request() -> Value {
     let mut params = CertificateParams::new(["kubernetes".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let request = params.serialize_request(&KeyPair::generate().unwrap()).unwrap();
+    let request = params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap();
     json!({"request": request.pem().unwrap()})
 }
 

@@ -15,7 +15,11 @@ use super::*;
 fn new_authority() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new(["a.test".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap()
 }
 
 fn issue_certificate(
@@ -23,7 +27,7 @@ fn issue_certificate(
     name: &str,
     last_year: i32,
 ) -> CertifiedKey {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
     let chain = params.signed_by(&key, ca).unwrap().pem() + &ca.pem();

@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn certificate_and_key_have_to_match() {
-        let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let [key, other] =
+            [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let leaf = CertificateParams::default().self_signed(&key).unwrap().pem();
         let key = key.serialize_pem();
         let other = other.serialize_pem();

@@ -31,11 +31,11 @@ impl MemberTls {
     /// Creates a CA and the members' certificate, and saves them in `dir`, where the other members
     /// can read them.
     pub(crate) fn create(dir: &Path) -> anyhow::Result<Self> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new(vec![])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let authority = params.self_signed(&key)?;
-        let member_key = KeyPair::generate()?;
+        let member_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let member = CertificateParams::new(vec![HOST.into()])?
             .signed_by(&member_key, &Issuer::new(params, key))?;
         let content =

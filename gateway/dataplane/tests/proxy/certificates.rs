@@ -215,7 +215,7 @@ fn certificate_params(name: &str) -> CertificateParams {
 
 fn new_authority(name: &str, issuer: Option<&Authority>) -> Authority {
     let mut params = certificate_params(name);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     match issuer {
         Some(issuer) => CertifiedIssuer::signed_by(params, key, issuer).unwrap(),
@@ -224,7 +224,7 @@ fn new_authority(name: &str, issuer: Option<&Authority>) -> Authority {
 }
 
 fn issue_certificate(name: &str, issuers: &[&Authority]) -> Certificate {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut chain = certificate_params(name).signed_by(&key, issuers[0]).unwrap().pem();
     chain.extend(issuers.iter().rev().map(|issuer| issuer.pem()));
     Certificate::from_pem(chain.as_bytes(), key.serialize_pem().as_bytes()).unwrap()

@@ -57,7 +57,8 @@ fn chains_get_the_verdicts_of_go() {
 #[tokio::test]
 async fn version_1_peers_must_prove_their_keys() {
     let identity = read_identity(&sample_pem("v1"), &sample_pem("key")).unwrap();
-    let other = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let other =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
     assert!(read_identity(&sample_pem("v1"), other.as_bytes()).is_err());
     let other = PROVIDER.key_provider.load_private_key(read_key(other.as_bytes()).unwrap());
     let keyless = CertifiedKey::new(identity.cert.clone(), other.unwrap());

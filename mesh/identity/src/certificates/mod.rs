@@ -206,7 +206,7 @@ impl RenewalTask {
         &self,
         client: &Client,
     ) -> Result<Timestamp, Box<dyn std::error::Error>> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let signing_request =
             json!({"request": CertificateParams::default().serialize_request(&key)?.pem()?});
         let response: Value =

@@ -27,7 +27,7 @@ impl FakeMaster {
         let id = skiff_api::mesh::spiffe_id("shop", "web");
         csr.params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
         csr.params.not_after = (SystemTime::from(skiff_clock::now()) + 24 * HOUR).into();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let ca = CertifiedIssuer::self_signed(CertificateParams::default(), key).unwrap();
         let certificate = csr.signed_by(&ca).unwrap().pem();
         json!({"certificate": certificate, "roots": ca.pem(), "lifetimeSeconds": 24 * 3600})

@@ -59,7 +59,7 @@ pub(super) fn generate_ca_secret(now: Timestamp) -> Result<Secret, rcgen::Error>
     let mut params = base_params_for_new_certificate(&name, now.min(EARLIEST_PLAUSIBLE), until);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let data = [("tls.crt", params.self_signed(&key)?.pem()), ("tls.key", key.serialize_pem())];
     Ok(new_secret(NAME, "kubernetes.io/tls", secret_data(data)))
 }
@@ -145,7 +145,7 @@ impl Signer {
         let keeps_certificates = current.is_some();
         let (key, issued) = match current {
             Some(current) => current,
-            None => (KeyPair::generate()?, now),
+            None => (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, now),
         };
         let mut data =
             secret_data([(KEY_ENTRY, key.serialize_pem()), (CHAIN_ENTRY, self.chain.clone())]);
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn a_ca_whose_certificates_clients_would_reject_is_refused() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let [mut twice, mut unfit] =
             [(); 2].map(|()| base_params_for_new_certificate("a", NOW, later(NOW, VALIDITY)));
         twice.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "b");

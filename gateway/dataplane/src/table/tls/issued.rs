@@ -84,7 +84,8 @@ mod tests {
     fn a_name_goes_before_a_wildcard_of_one_label() {
         let issued = Arc::new(Issued::default());
         let fallback = Certificate::self_signed().unwrap().unless_issued(issued.clone());
-        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let key =
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
         for (number, host) in [(0, "*.a.test"), (1, "b.a.test")] {
             issued.set(number, key.as_bytes(), b"", [(host.to_owned(), vec![number])].into());
         }

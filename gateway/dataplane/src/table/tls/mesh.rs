@@ -113,10 +113,13 @@ impl MeshIdentity {
         let issue = || -> Result<(), Box<dyn std::error::Error>> {
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+            let authority = CertifiedIssuer::self_signed(
+                params,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+            )?;
             for identity in &identities {
                 let mut params = CertificateParams::default();
-                let key = KeyPair::generate()?;
+                let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
                 params.subject_alt_names = vec![SanType::URI((*identity.id).try_into()?)];
                 let chain = params.signed_by(&key, &authority)?.pem();
                 let key = key.serialize_pem();

@@ -80,13 +80,12 @@ impl Certificate {
 
     /// Generates a self-signed certificate, which is served for hosts that have no certificate.
     pub fn self_signed() -> Result<Self, String> {
-        let generated =
-            rcgen::generate_simple_self_signed(vec!["skiff-gateway.invalid".to_owned()])
-                .map_err(|err| format!("cannot generate a certificate: {err}"))?;
-        Self::from_pem(
-            generated.cert.pem().as_bytes(),
-            generated.signing_key.serialize_pem().as_bytes(),
-        )
+        let describe = |error: rcgen::Error| format!("cannot generate a certificate: {error}");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(describe)?;
+        let certificate = rcgen::CertificateParams::new(["skiff-gateway.invalid".to_owned()])
+            .and_then(|params| params.self_signed(&key))
+            .map_err(describe)?;
+        Self::from_pem(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
     }
 
     /// Returns whether one of the certificate's DNS names, which may be a wildcard, matches `host`.
