@@ -43,7 +43,10 @@ pub fn normalized(name: &str) -> Option<String> {
             && text.ends_with(|c: char| c.is_ascii_alphanumeric())
     };
     let is_valid_host = |text: &str| {
-        text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '[' | ']'))
+        let is_allowed =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '[' | ']');
+        // The first test refuses the paths `./app` and `../app`.
+        !text.starts_with('.') && text.chars().all(is_allowed)
     };
     let (registry, path) = split_registry(path);
     if !registry.is_none_or(is_valid_host) || !path.split('/').all(is_valid_component) {
@@ -114,6 +117,8 @@ mod tests {
             ("redis:", None),
             ("redis@sha256:xyz", None),
             ("-redis", None),
+            ("./app", None),
+            ("../app", None),
         ];
         for (name, expected) in cases {
             assert_eq!(normalized(name).as_deref(), expected, "{name}");

@@ -18,6 +18,7 @@ pub(super) fn to_runtime_error(error: Error) -> RuntimeError {
         }
         Error::DockerStreamError { error } => RuntimeError::Refused(error),
         Error::DockerContainerWaitError { error, .. } => RuntimeError::Refused(error),
+        error @ Error::InvalidRequestPathError { .. } => RuntimeError::Refused(error.to_string()),
         Error::SocketNotFoundError(path) => {
             RuntimeError::Unavailable(format!("Docker's socket {path} does not exist"))
         }

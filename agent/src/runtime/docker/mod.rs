@@ -21,6 +21,7 @@ mod files;
 mod line_times;
 mod list;
 mod load;
+mod log_frames;
 #[cfg(test)]
 mod mock_server;
 mod open_files;

@@ -5,13 +5,10 @@ use std::collections::HashMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE;
+use bollard::auth::DockerCredentials;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures::{Stream, TryStreamExt};
-use http::HeaderValue;
-use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use super::errors::to_runtime_error;
@@ -22,39 +19,31 @@ use crate::runtime::{Credentials, Progress, Result, RuntimeError, image_name};
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) async fn pull_image(
-    mut client: bollard::Docker,
+    client: bollard::Docker,
     name: &str,
     credentials: Option<&Credentials>,
     on_progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<()> {
-    if let Some(credentials) = credentials {
-        let header = HeaderValue::try_from(registry_auth_header(name, credentials))
-            .map_err(|error| RuntimeError::Refused(error.to_string()))?;
-        client = client.with_request_modifier(move |mut request| {
-            request.headers_mut().insert("x-registry-auth", header.clone());
-            request
-        });
-    }
+    let login = credentials.map(|credentials| registry_login(name, credentials));
     let options = CreateImageOptionsBuilder::new().from_image(name).build();
     follow_pull_progress(
         name,
-        client.create_image(Some(options), None, None).map_err(to_runtime_error),
+        client.create_image(Some(options), None, login).map_err(to_runtime_error),
         on_progress,
     )
     .await
 }
 
-/// Encodes the credentials for the header `X-Registry-Auth` in URL-safe base64. The client library
-/// would use standard base64, and Docker would then ignore the credentials.
-fn registry_auth_header(
-    name: &str,
-    Credentials { username, password, .. }: &Credentials,
-) -> String {
-    // Send the image's own registry host. The containerd image store uses credentials only if the
-    // host matches exactly, so a pattern such as `*.example.com` would not work.
-    let host = image_name::registry(name);
-    let auth = json!({"username": username, "password": password, "serveraddress": host});
-    URL_SAFE.encode(auth.to_string())
+/// Returns the credentials in the form that Docker needs for a pull of the image `name`.
+fn registry_login(name: &str, credentials: &Credentials) -> DockerCredentials {
+    DockerCredentials {
+        username: Some(credentials.username.clone()),
+        password: Some(credentials.password.clone()),
+        // Send the image's own registry host. The containerd image store uses credentials only if
+        // the host matches exactly, so a pattern such as `*.example.com` would not work.
+        serveraddress: Some(image_name::registry(name).to_owned()),
+        ..DockerCredentials::default()
+    }
 }
 
 /// Reads Docker's progress messages until the pull finishes. Fails if the pull stalls.
@@ -114,23 +103,38 @@ impl LayerProgress {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE;
     use futures::StreamExt;
+    use serde_json::json;
 
     use super::*;
 
-    #[test]
-    fn credentials_use_the_url_alphabet() {
-        let username = "u".into();
-        let password = "???~~~".into();
-        let registry = "*.example".into();
-        let auth =
-            registry_auth_header("r.example/a:1", &Credentials { username, password, registry });
-        let read: serde_json::Value =
-            serde_json::from_slice(&URL_SAFE.decode(auth).unwrap()).unwrap();
-        assert_eq!(
-            read,
-            json!({"username": "u", "password": "???~~~", "serveraddress": "r.example"})
-        );
+    /// Docker ignores credentials that are encoded with the standard alphabet of base64.
+    #[tokio::test]
+    async fn credentials_use_the_url_alphabet() {
+        let socket = tempfile::NamedTempFile::new().unwrap();
+        let path = socket.path().to_str().unwrap();
+        let (sender, headers) = std::sync::mpsc::channel();
+        let client = bollard::Docker::connect_with_unix(path, 1, bollard::API_DEFAULT_VERSION)
+            .unwrap()
+            .with_request_modifier(move |request| {
+                sender.send(request.headers()["x-registry-auth"].clone()).unwrap();
+                request
+            });
+        let login = Credentials {
+            username: "u".into(),
+            password: "???~~~".into(),
+            registry: "*.example".into(),
+        };
+        // The pull fails after the request was made, because the file is not a socket.
+        pull_image(client, "r.example/a:1", Some(&login), &|_| {}).await.unwrap_err();
+
+        let header = URL_SAFE.decode(headers.try_recv().unwrap()).unwrap();
+        let sent: serde_json::Value = serde_json::from_slice(&header).unwrap();
+        assert_eq!(sent["username"], "u");
+        assert_eq!(sent["password"], "???~~~");
+        assert_eq!(sent["serveraddress"], "r.example");
     }
 
     #[tokio::test(start_paused = true)]

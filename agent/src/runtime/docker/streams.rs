@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use bollard::container::LogOutput;
 use bollard::{
-    errors::Error, exec::StartExecResults, models::ExecConfig, query_parameters as query,
+    errors::Error,
+    exec::{StartExecOptions, StartExecResults},
+    models::ExecConfig,
+    query_parameters as query,
 };
-use futures::{StreamExt, future, stream, stream::BoxStream};
+use futures::{StreamExt, TryStreamExt, future, stream, stream::BoxStream};
 use tokio::time::sleep;
 
-use super::{Docker, convert, errors::to_runtime_error, terminal};
+use super::{Docker, convert, errors::to_runtime_error, log_frames, terminal};
 use super::{line_times::OneTimestampPerLine, repeated_lines::RepeatedLineFilter};
 use crate::runtime::{
     AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
@@ -29,24 +32,16 @@ pub(super) async fn open_log_stream(
 ) -> Result<BoxStream<'static, Result<Output>>> {
     let (client, api) = docker.client_and_api_version().await?;
     if has_terminal(&client, id).await? {
-        return terminal::open_raw_log(&docker.socket, api, id, options).await;
+        let log = terminal::open_raw_log(&docker.socket, api, id, options).await?;
+        return Ok(log.map_ok(Output::Stdout).boxed());
     }
     let mut repeat_filter = options.follow.then(|| RepeatedLineFilter::new(options.timestamps));
     let mut timestamp_filter = options.timestamps.then(OneTimestampPerLine::default);
-    // Docker's parameter `since` takes whole seconds.
-    let since =
-        options.since.map_or(0, |time| i32::try_from(time.as_second().max(0)).unwrap_or(i32::MAX));
-    let tail = options.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
-    let options = query::LogsOptionsBuilder::new()
-        .follow(options.follow)
-        .stdout(options.stdout)
-        .stderr(options.stderr)
-        .since(since)
-        .timestamps(options.timestamps || repeat_filter.is_some())
-        .tail(&tail)
-        .build();
-    let pieces =
-        client.logs(id, Some(options)).filter_map(|piece| async { convert_docker_output(piece) });
+    // The filter recognizes a repeated line by its timestamp.
+    let timestamps = options.timestamps || repeat_filter.is_some();
+    let options = LogOptions { timestamps, ..options.clone() };
+    let log = terminal::open_raw_log(&docker.socket, api, id, &options).await?;
+    let pieces = log_frames::split_into_frames(log);
     let without_repeats = pieces.filter_map(move |piece| {
         future::ready(match (piece, &mut repeat_filter) {
             (Ok(piece), Some(repeat_filter)) => repeat_filter.drop_if_repeated(piece).map(Ok),
@@ -82,7 +77,9 @@ pub(super) async fn start_exec_session(
     if options.tty {
         return terminal::start_exec(&docker.socket, api, &created.id).await;
     }
-    match client.start_exec(&created.id, None).await.map_err(to_runtime_error)? {
+    // Without options, the library would send another request to ask whether there is a terminal.
+    let no_terminal = StartExecOptions { tty: false, ..Default::default() };
+    match client.start_exec(&created.id, Some(no_terminal)).await.map_err(to_runtime_error)? {
         StartExecResults::Attached { output: pieces, input } => Ok(Session {
             id: created.id,
             output: Box::pin(pieces.filter_map(|piece| async { convert_docker_output(piece) })),

@@ -1,12 +1,15 @@
 //! Opens the log, exec and attach streams of processes that have a terminal.
 //!
 //! With a terminal, Docker sends the raw bytes, without the frames that separate stdout from
-//! stderr. The Docker client library tries to guess the format. It treats the bytes 0, 1 and 2 as
-//! the start of a frame. It also buffers a log until the end of a line. So this module sends these
-//! requests without the library.
+//! stderr. The Docker client library buffers such a log until the end of a line. So this module
+//! sends these requests without the library.
+//!
+//! [`open_raw_log`] also serves containers without a terminal. The module `log_frames` then splits
+//! its bytes into frames.
 
 use std::path::Path;
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::request::Builder;
@@ -38,14 +41,11 @@ pub(super) async fn open_raw_log(
     api: ApiVersion,
     id: &str,
     options: &LogOptions,
-) -> Result<BoxStream<'static, Result<Output>>> {
+) -> Result<BoxStream<'static, Result<Bytes>>> {
     let response =
         send_docker_request(socket, Request::get(api.path(&log_request_path(id, options))), "")
             .await?;
-    Ok(BodyDataStream::new(response.into_body())
-        .map_ok(Output::Stdout)
-        .map_err(runtime_unavailable)
-        .boxed())
+    Ok(BodyDataStream::new(response.into_body()).map_err(runtime_unavailable).boxed())
 }
 
 /// Starts the exec session `id`, which has a terminal, and returns its streams.
