@@ -54,3 +54,24 @@ remove_tree() (
     fi
     rm -rf --one-file-system -- "$tree"
 )
+
+# Stops unless python3 has at least the version in .python-version.
+need_python() {
+    local wanted found
+    wanted=$(cat .python-version)
+    found=$(python3 --version 2>/dev/null) || found="no Python"
+    [[ $found == Python* ]] && printf '%s\n' "$wanted" "${found#Python }" | sort --version-sort --check=quiet ||
+        die "this command needs Python $wanted or newer as python3, but found $found;" \
+            "install that version, and put its directory first in PATH"
+}
+
+# install_python_packages DIRECTORY REQUIREMENT...: makes a virtual environment with these packages.
+# The environment is made again if the requirements or the version of Python have changed.
+install_python_packages() {
+    local directory=$1 wanted
+    wanted="$(python3 --version) ${*:2}"
+    [ "$(cat "$directory/installed" 2>/dev/null)" != "$wanted" ] || return 0
+    python3 -m venv --clear "$directory" &&
+        "$directory/bin/python" -m pip install --quiet --disable-pip-version-check "${@:2}" &&
+        echo "$wanted" >"$directory/installed"
+}

@@ -1,5 +1,5 @@
 name: Install the other languages
-description: Installs the versions of Python, Node.js, Go and Java that the linters and the slow suites need.
+description: Installs the versions of Python, Node.js, Go, Java and C that the linters and the slow suites need.
 runs:
   using: composite
   steps:
@@ -17,3 +17,12 @@ runs:
       with:
         distribution: temurin
         java-version: "25"
+    # The runner's default compiler does not know C23, and its Maven may be too old.
+    - shell: bash
+      run: |
+        sudo update-alternatives --install /usr/bin/cc cc /usr/bin/gcc-14 100
+        mvn --quiet --batch-mode dependency:unpack \
+          -Dartifact=org.apache.maven:apache-maven:3.10.3:tar.gz:bin -DoutputDirectory="$RUNNER_TEMP" \
+          -DmarkersDirectory="$RUNNER_TEMP/markers"
+        echo "$RUNNER_TEMP/apache-maven-3.10.3/bin" >>"$GITHUB_PATH"
+      working-directory: ${{ runner.temp }}
