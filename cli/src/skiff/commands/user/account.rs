@@ -16,7 +16,6 @@ use skiff_client::Api;
 use super::grants::{AllRoleBindings, UserInRoleBindings};
 use super::objects::{self, ACCOUNTS, LABEL, LISTED_QUOTA_RESOURCES, OBJECT_NAME};
 use crate::skiff::access::ignore_status_code;
-use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::output::align_columns;
 
 /// The maximum number of attempts to empty the RoleBindings of a namespace. A client in the
@@ -194,7 +193,7 @@ async fn clear_role_binding_subjects(client: &Client, user: &str) -> anyhow::Res
         }
         for binding in granting {
             let name = binding.name_any();
-            let emptied = api.patch(&percent_encode(&name), &PatchParams::default(), &nobody).await;
+            let emptied = api.patch(&name, &PatchParams::default(), &nobody).await;
             ignore_status_code(404, emptied.map(drop))?;
             for subject in binding.subjects.iter().flatten().filter(|_| name != OBJECT_NAME) {
                 println!(

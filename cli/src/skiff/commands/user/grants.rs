@@ -12,8 +12,6 @@ use skiff_api::meta;
 use skiff_client::Api;
 use skiff_lifecycle::access::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 
-use crate::skiffctl::shared::discover::percent_encode;
-
 /// The maximum number of attempts to remove a user from a RoleBinding or ClusterRoleBinding. An
 /// attempt fails if another client changes the binding at the same time.
 const MAX_PATCH_ATTEMPTS: usize = 20;
@@ -123,9 +121,8 @@ async fn remove_from_binding(
     name: &str,
     holder: UserInRoleBindings<'_>,
 ) -> anyhow::Result<()> {
-    let name = percent_encode(name);
     for _ in 0..MAX_PATCH_ATTEMPTS {
-        let Some(object) = api.get_opt(&name).await? else { return Ok(()) };
+        let Some(object) = api.get_opt(name).await? else { return Ok(()) };
         let binding = Binding::of(&object);
         let (removed, remaining): (Vec<&Subject>, Vec<&Subject>) =
             binding.subjects.iter().partition(|subject| holder.matches_subject(&binding, subject));
@@ -133,7 +130,7 @@ async fn remove_from_binding(
         // the meantime.
         let version = meta::resource_version(&object);
         let patch = json!({"metadata": {"resourceVersion": version}, "subjects": remaining});
-        match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
+        match api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => continue,
             patched => patched?,
         };
