@@ -328,7 +328,7 @@ async fn send_request(
         let is_removable =
             ["user-agent", "accept"].iter().any(|removable| name.eq_ignore_ascii_case(removable));
         if !(is_removable && value.is_empty()) {
-            builder = builder.header(name, value);
+            builder = builder.header(name, value.as_bytes());
         }
     }
     let body = builder.body(Empty::<Bytes>::new());
@@ -368,7 +368,7 @@ mod tests {
                 String::from_utf8(request[..read].to_vec()).unwrap()
             });
             let headers = json!([
-                {"name": "X-A", "value": "b"}, {"name": "X-B", "value": ""}, {"name": "Accept", "value": ""},
+                {"name": "X-A", "value": "bé"}, {"name": "X-B", "value": ""}, {"name": "Accept", "value": ""},
             ]);
             let action = json!({"path": "healthz?x=1", "port": "web", "httpHeaders": headers});
             let container = json!({"name": "c", "ports": [{"name": "web", "containerPort": port}]});
@@ -380,7 +380,7 @@ mod tests {
             assert_eq!(answer.status, expected);
             let seen = server.await.unwrap().to_lowercase();
             assert!(
-                seen.starts_with("get /healthz?x=1 http/1.1") && seen.contains("x-a: b"),
+                seen.starts_with("get /healthz?x=1 http/1.1") && seen.contains("x-a: bé"),
                 "{seen}"
             );
             assert!(seen.contains("x-b:") && !seen.contains("accept"), "{seen}");

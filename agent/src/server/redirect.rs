@@ -11,5 +11,5 @@ pub(super) async fn redirect_to_trailing_slash(uri: Uri) -> Response {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let prefix = if last_segment.contains(':') { "./" } else { "" };
     let location = format!("{prefix}{last_segment}/{query}");
-    (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, location)]).into_response()
+    (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, location.into_bytes())]).into_response()
 }

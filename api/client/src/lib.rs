@@ -42,6 +42,7 @@ mod compat;
 mod error;
 mod events;
 pub mod failover;
+mod impersonation;
 pub mod machine_problems;
 mod object;
 mod pod;

@@ -159,6 +159,8 @@ fn client_from_config(
         user.client_key = None;
         user.client_key_data = None;
     }
+    let impersonation = crate::impersonation::take_headers(&mut config.auth_info);
+    config.headers.extend(impersonation.map_err(kube::Error::HttpError)?);
     // Set up authentication before TLS. Both steps can run a credential plug-in, and in this order
     // a failing plug-in runs only once.
     let authentication = config.auth_layer()?;

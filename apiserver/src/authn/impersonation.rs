@@ -134,7 +134,7 @@ mod tests {
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let mut map = HeaderMap::new();
         for (key, value) in pairs {
-            map.append(*key, value.parse().unwrap());
+            map.append(*key, value.as_bytes().try_into().unwrap());
         }
         map
     }

@@ -66,7 +66,7 @@ fn user_agent_for(user: &UserInfo) -> HeaderValue {
         Some(component) => component,
         None => &user.name,
     };
-    HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static("skiff"))
+    HeaderValue::from_bytes(name.as_bytes()).unwrap_or(HeaderValue::from_static("skiff"))
 }
 
 /// Treats a write as successful if it only lost a race (status 404 or 409). This means that another

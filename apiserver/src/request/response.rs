@@ -61,8 +61,23 @@ pub(crate) fn encode_response(
 pub(crate) fn add_warning_headers(headers: &mut HeaderMap, warnings: &[String]) {
     for warning in warnings.iter().take(100) {
         let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{escaped}\"")) {
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{escaped}\"").as_bytes()) {
             headers.append(header::WARNING, value);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_may_contain_any_letters() {
+        let mut headers = HeaderMap::new();
+        add_warning_headers(&mut headers, &["unknown field \"größe\"".to_owned()]);
+        assert_eq!(
+            headers[header::WARNING].as_bytes(),
+            r#"299 - "unknown field \"größe\"""#.as_bytes()
+        );
     }
 }

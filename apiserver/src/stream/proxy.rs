@@ -99,7 +99,7 @@ pub(super) fn redirect_to_trailing_slash(
         return None;
     }
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let location = HeaderValue::from_str(&format!("{}/{query}", uri.path())).ok()?;
+    let location = HeaderValue::from_bytes(format!("{}/{query}", uri.path()).as_bytes()).ok()?;
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
     response.headers_mut().insert(header::LOCATION, location);
@@ -193,7 +193,7 @@ pub(super) async fn forward_to_pod_or_service(
     } else {
         None
     };
-    let uri = HeaderValue::from_str(request.uri().path()).ok();
+    let uri = HeaderValue::from_bytes(request.uri().path().as_bytes()).ok();
     let path = target_path_and_query(info, request.uri());
     let forwarding = request.extensions().get().copied();
     let mut forwarded = forwarded_request(request, &path)?;

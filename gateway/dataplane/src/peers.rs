@@ -44,7 +44,7 @@ impl Peers {
     }
 
     pub(crate) fn set_token(&self, token: &str) -> io::Result<()> {
-        let token = HeaderValue::from_str(token).map_err(io::Error::other)?;
+        let token = HeaderValue::from_bytes(token.as_bytes()).map_err(io::Error::other)?;
         self.0.write().token = Some(token).filter(|token| !token.is_empty());
         Ok(())
     }

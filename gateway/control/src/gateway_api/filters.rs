@@ -6,7 +6,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use http::StatusCode;
+use http::{HeaderValue, StatusCode};
 use serde_json::Value;
 use skiff_gateway::table::{
     AuthTarget, ConfigResult, Cors, ExternalAuth, Filter, HeaderEdits, PathRewrite, Redirect,
@@ -95,12 +95,17 @@ pub(super) fn parse_json_string<T: FromStr<Err: Display>>(value: &Value) -> Conf
     value.text().parse().map_err(|error| invalid!("{value}: {error}"))
 }
 
+/// Unlike [`parse_json_string`], this function also accepts letters that are not ASCII.
+fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
+    HeaderValue::from_bytes(value.text().as_bytes()).map_err(|error| invalid!("{value}: {error}"))
+}
+
 fn parse_header_edits(spec: &Value) -> ConfigResult<HeaderEdits> {
     let pairs = |field: &str| -> ConfigResult<_> {
         let headers = spec[field].list().iter();
         headers
             .map(|header| {
-                Ok((parse_json_string(&header["name"])?, parse_json_string(&header["value"])?))
+                Ok((parse_json_string(&header["name"])?, parse_header_value(&header["value"])?))
             })
             .collect()
     };
@@ -135,4 +140,16 @@ fn cors_filter(spec: &Value) -> Filter {
         credentials: spec["allowCredentials"] == true,
         max_age_seconds: spec["maxAge"].number().unwrap_or(5),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_value_may_contain_any_letters() {
+        let spec = serde_json::json!({"set": [{"name": "x-shop", "value": "café"}]});
+        let edits = parse_header_edits(&spec).unwrap();
+        assert_eq!(edits.set[0].1.as_bytes(), "café".as_bytes());
+    }
 }

@@ -76,7 +76,8 @@ pub(crate) fn request_target(uri: &Uri) -> &str {
 /// Converts text to a header value. Returns an empty value if the text contains control characters
 /// that a header cannot have.
 pub(crate) fn header_value_or_empty(text: String) -> HeaderValue {
-    text.try_into().unwrap_or(HeaderValue::from_static(""))
+    // The conversion from a string would accept only ASCII.
+    text.into_bytes().try_into().unwrap_or(HeaderValue::from_static(""))
 }
 
 /// Returns whether the header `Transfer-Encoding` contains `chunked` and no other coding.
@@ -157,4 +158,15 @@ fn split_header_values(
         .into_iter()
         .flat_map(move |value| value.as_bytes().split(move |&byte| byte == separator));
     items.filter_map(|item| str::from_utf8(item.trim_ascii()).ok()).filter(|item| !item.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_value_may_contain_any_letters_but_no_line_break() {
+        assert_eq!(header_value_or_empty("café".into()).as_bytes(), "café".as_bytes());
+        assert_eq!(header_value_or_empty("a\r\nb: c".into()), "");
+    }
 }

@@ -111,7 +111,7 @@ impl Edge {
         };
         let port = origin.port.or_else(port_in_host);
         request.port = port.and_then(|port| port.parse().ok()).unwrap_or(request.port);
-        request.forwarded_host = host.and_then(|host| host.parse().ok());
+        request.forwarded_host = host.and_then(|host| host.as_bytes().try_into().ok());
     }
 
     /// Returns the client's address and the requested origin. They come from either `Forwarded` or

@@ -45,7 +45,7 @@ pub fn explain(table: &Table, question: &Question) -> http::Result<Vec<Explanati
         .headers
         .iter()
         .take(100)
-        .fold(builder, |builder, (name, value)| builder.header(name, value));
+        .fold(builder, |builder, (name, value)| builder.header(name, value.as_bytes()));
     let (mut head, ()) = builder.body(())?.into_parts();
     let tls = head.uri.scheme_str() == Some("https");
     let port_number = head.uri.port_u16().unwrap_or(if tls { 443 } else { 80 });

@@ -55,8 +55,10 @@ pub(in crate::skiffctl) fn parse_http_request(
     let authority = uri.authority().with_context(|| format!("{url:?} has no host"))?;
     let target = format!("{}?{}", uri.path(), uri.query().unwrap_or_default());
     let start = http::Request::builder().method(&*question.method).uri(target);
-    let request =
-        question.headers.iter().fold(start, |builder, (name, value)| builder.header(name, value));
+    let request = question
+        .headers
+        .iter()
+        .fold(start, |builder, (name, value)| builder.header(name, value.as_bytes()));
     let (mut head, ()) = request.body(()).context("the request is invalid")?.into_parts();
     head.headers.entry(HOST).or_insert(authority.as_str().parse()?);
     Ok(Some((format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(80)), head)))

@@ -192,7 +192,8 @@ fn cors_filter(spec: &Value) -> Filter {
 }
 
 fn parse_header_value(value: &Value) -> ConfigResult<HeaderValue> {
-    value.text().parse().map_err(|_| invalid!("{value} is not a valid header value"))
+    HeaderValue::from_bytes(value.text().as_bytes())
+        .map_err(|_| invalid!("{value} is not a valid header value"))
 }
 
 /// Escapes each `$` in `text`, so that the result is a template without variables.
