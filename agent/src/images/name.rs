@@ -45,7 +45,7 @@ pub fn normalized(name: &str) -> Option<String> {
     let is_valid_host = |text: &str| {
         let is_allowed =
             |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '[' | ']');
-        // The first test refuses the paths `./app` and `../app`.
+        // A host cannot start with a dot, so the paths `./app` and `../app` are refused.
         !text.starts_with('.') && text.chars().all(is_allowed)
     };
     let (registry, path) = split_registry(path);

@@ -5,11 +5,14 @@
 //! and pod. Flags and files write such a pair as `A,B`, with the primary family first. A single
 //! value is parsed and printed without a comma.
 
+mod leading_zeros;
+
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
+pub use leading_zeros::range_without_leading_zeros;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Returns true if a node with this address is not connected to any network. Such a node has a
@@ -171,7 +174,10 @@ impl<T: Copy + Into<IpNet> + FromStr<Err: fmt::Display>> FromStr for PerFamily<T
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse = |part: &str| part.trim().parse().map_err(|error: T::Err| error.to_string());
+        let parse = |part: &str| {
+            let part = range_without_leading_zeros(part.trim());
+            part.parse().map_err(|error: T::Err| error.to_string())
+        };
         let values = text.split(',').map(parse).collect::<Result<Vec<T>, _>>()?;
         Self::first_of(values.iter().copied())
             .filter(|parsed| parsed.iter().count() == values.len())

@@ -315,7 +315,9 @@ impl Session {
     /// is skipped.
     fn print_server_warnings(&self, headers: &HeaderMap) {
         for header in headers.get_all(http::header::WARNING) {
-            let Some(text) = header.to_str().ok().and_then(warning_text) else { continue };
+            let Some(text) = str::from_utf8(header.as_bytes()).ok().and_then(warning_text) else {
+                continue;
+            };
             if self.printed_warnings.lock().insert(text.clone()) {
                 warn(&text);
             }

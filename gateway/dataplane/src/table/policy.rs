@@ -160,7 +160,8 @@ impl BasicAuth {
 
 /// Parses a CIDR range. A single IP address is parsed as a range that contains only that address.
 pub fn parse_range(text: &str) -> Result<IpNet, AddrParseError> {
-    text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse())
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    address.or_else(|_| skiff_ip::range_without_leading_zeros(text).parse())
 }
 
 /// Rejects a password hash if its algorithm is unknown. Also rejects a hash that is so slow to

@@ -31,7 +31,10 @@ pub const MESH_TCP: &str = "skiff-mesh-tcp";
 
 static MESH_CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..skiff_http::crypto_provider() })
+    // Both ends are Skiff, so one key exchange is enough. `rustls` would prefer P-384, which needs
+    // about ten times as much CPU time for each new connection.
+    let kx_groups = vec![ring::kx_group::X25519];
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..skiff_http::crypto_provider() })
 });
 
 /// The TLS settings of one SPIFFE identity in the mesh. The settings remain valid when the
