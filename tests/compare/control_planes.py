@@ -21,6 +21,8 @@ ADDRESS = os.environ["PRIVATE_ADDRESS"]
 SKIFF = os.environ["SKIFF"]
 PATIENCE_SECONDS = 420
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
+# Python refuses a certificate authority that does not state the usage of its key.
+CA_KEY_USAGE = ["-addext", "keyUsage=critical,keyCertSign"]
 
 
 
@@ -171,7 +173,7 @@ class Upstream(ControlPlane):
         for name, subject in subjects.items():
             certificate, key = f"{pki}/{name}.crt", f"{pki}/{name}.key"
             output("openssl", "req", "-x509", *NEW_KEY, "-days", "2", "-subj", subject, "-keyout", key,
-                   "-out", certificate, *([] if name == "ca" else signed))
+                   "-out", certificate, *(CA_KEY_USAGE if name == "ca" else signed))
             (pki / f"{name}.conf").write_text(json.dumps({
                 "apiVersion": "v1",
                 "kind": "Config",
