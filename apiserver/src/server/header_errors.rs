@@ -15,7 +15,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::{ApiError, serialize_status};
@@ -74,23 +74,36 @@ impl<S: AsyncWrite + Unpin> OversizedHeaderResponseRewriter<S> {
     }
 }
 
+/// Refuses headers whose names and values have more than `limit` bytes in total.
+///
+/// The HTTP library only limits its buffer. One read can put more into that buffer than the limit,
+/// so without this check the result would depend on how the network divides the request.
+pub(super) fn check_header_bytes(headers: &HeaderMap, limit: usize) -> Result<(), ApiError> {
+    let sizes = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+    if sizes.sum::<usize>() > limit { Err(headers_too_large()) } else { Ok(()) }
+}
+
+fn headers_too_large() -> ApiError {
+    ApiError::new(
+        StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+        "RequestHeaderFieldsTooLarge",
+        "the headers of the request are too many or too long: the limit is 100 headers with a \
+         total size of 1 MiB",
+    )
+}
+
 /// If `head` is a 414 or 431 response without a body, returns a response with the same code and a
 /// `Status` body. Returns `None` for all other data.
 fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
     // Recognize the status code, 414 or 431, at the start of the response.
-    let (code, reason, why) = match head.strip_prefix(b"HTTP/1.1 4")? {
-        [b'1', b'4', b' ', ..] => (
+    let error = match head.strip_prefix(b"HTTP/1.1 4")? {
+        [b'1', b'4', b' ', ..] => ApiError::new(
             StatusCode::URI_TOO_LONG,
             "RequestURITooLong",
             "the URL of the request is too long: the limit is 65534 bytes, which includes the \
              command of an exec and the selectors of a list",
         ),
-        [b'3', b'1', b' ', ..] => (
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            "RequestHeaderFieldsTooLarge",
-            "the headers of the request are too many or too long: the limit is 100 headers with \
-             a total size of 1 MiB",
-        ),
+        [b'3', b'1', b' ', ..] => headers_too_large(),
         _ => return None,
     };
 
@@ -103,7 +116,8 @@ fn error_response_with_body(head: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
 
-    let body = serialize_status(&ApiError::new(code, reason, why).to_value());
+    let code = error.code;
+    let body = serialize_status(&error.to_value());
     let response = format!(
         "HTTP/1.1 {code}\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()

@@ -50,7 +50,7 @@ use crate::monitoring::audit::ClientAddress;
 use crate::pki::tls::PEER_PROTOCOL;
 use crate::pki::{PEER_USER, Pki};
 use crate::server::handler::ApiService;
-use crate::server::header_errors::OversizedHeaderResponseRewriter;
+use crate::server::header_errors::{OversizedHeaderResponseRewriter, check_header_bytes};
 use crate::server::io_timeout::{IoTimeout, TunnelFlag};
 
 /// The maximum time that a new connection may take for its TLS handshake with the API server.
@@ -398,11 +398,15 @@ impl ConnectionHandler {
             None
         };
 
-        let pending_response = self.service.clone().call(request);
+        let pending_response = check_header_bytes(request.headers(), MAX_HTTP1_HEADER_BYTES)
+            .map(|()| self.service.clone().call(request));
         let tunnel = self.tunnel.clone();
         let pass_through = self.pass_through.clone();
         async move {
-            let mut response = pending_response.await?;
+            let mut response = match pending_response {
+                Ok(response) => response.await?,
+                Err(refusal) => return Ok(refusal.into_response()),
+            };
             let status = response.status();
 
             if status == StatusCode::SWITCHING_PROTOCOLS {
