@@ -1,5 +1,5 @@
-//! Opens Docker's streams for logs, exec and attach. If the process has a terminal, the module
-//! `terminal` opens the stream instead.
+//! Opens Docker's streams for logs, exec and attach. The module `terminal` sends the requests for
+//! all logs, and for the streams of a process that has a terminal.
 
 use std::time::Duration;
 

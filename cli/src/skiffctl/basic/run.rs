@@ -173,7 +173,7 @@ async fn attach_and_wait_for_exit(
     let tty = args.tty;
     let quiet = args.quiet;
     let backlog = &mut OutputBacklog::new(session, name, &container);
-    // The session's own exit code is not needed, because the code below reads the pod's status.
+    // Ignore the exit code of the attach session. The code below chooses the command's exit code.
     let _: ExitCode =
         attach::attach_or_print_log(session, backlog, &pod, &container, stdin, tty, quiet).await?;
     if args.restart == "Always" || args.leave_stdin_open {
