@@ -51,6 +51,7 @@ mod quorum;
 mod reflector;
 mod remote;
 mod target;
+mod token;
 mod tunnel;
 mod watch;
 

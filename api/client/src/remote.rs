@@ -161,6 +161,12 @@ fn client_from_config(
     }
     let impersonation = crate::impersonation::take_headers(&mut config.auth_info);
     config.headers.extend(impersonation.map_err(kube::Error::HttpError)?);
+    let bearer = crate::token::take_header(&mut config.auth_info).map_err(|_| {
+        let why = "the token is damaged: it contains a line break or another control character; \
+                   copy the token again";
+        kube::Error::Service(why.into())
+    })?;
+    config.headers.extend(bearer.map(|bearer| (AUTHORIZATION, bearer)));
     // Set up authentication before TLS. Both steps can run a credential plug-in, and in this order
     // a failing plug-in runs only once.
     let authentication = config.auth_layer()?;
@@ -294,6 +300,31 @@ mod tests {
         assert!(head.contains("authorization: bearer abc.def\r\n"), "{head}");
         assert!(head.contains("user-agent: program\r\n"), "{head}");
         assert_eq!(certificates, 0);
+    }
+
+    fn config_with_token(server: http::Uri, token: &str) -> kube::Config {
+        let mut config = kube::Config::new(server);
+        config.auth_info.token = Some(token.into());
+        config
+    }
+
+    #[tokio::test]
+    async fn the_token_of_a_kubeconfig_is_sent_once_and_unchanged() {
+        let authority = new_authority();
+        let (server, served) = authority.serve_one_request(OK_RESPONSE).await;
+        let mut config = config_with_token(server, "“abc”");
+        config.root_cert = Some(vec![authority.1.to_vec()]);
+        connect_with(config).unwrap().request_text(version_request()).await.unwrap();
+        let head = served.await.unwrap().head;
+        assert!(head.contains("authorization: bearer “abc”\r\n"), "{head}");
+        assert_eq!(head.matches("authorization").count(), 1, "{head}");
+    }
+
+    #[tokio::test]
+    async fn a_token_with_a_line_break_is_refused() {
+        let server = http::Uri::from_static("https://127.0.0.1:1");
+        let error = connect_with(config_with_token(server, "a\nb")).err().unwrap();
+        assert!(error.to_string().contains("the token is damaged"), "{error}");
     }
 
     #[tokio::test]
