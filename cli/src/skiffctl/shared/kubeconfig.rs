@@ -122,6 +122,8 @@ pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
                 out.status,
                 String::from_utf8_lossy(&out.stderr).trim()
             ),
+            // This error repeats its cause, so print only the cause.
+            (kube::Error::Service(cause), _) => bail!("{cause}"),
             _ => Err(error.into()),
         }
     })
@@ -414,6 +416,15 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_damaged_token_is_reported_once() {
+        let mut config = kube::Config::new("https://a.test".parse().unwrap());
+        config.auth_info.token = Some("a\nb".into());
+        let message = format!("{:#}", build_client(&config).err().unwrap());
+        assert!(message.starts_with("the token is damaged"), "{message}");
+        assert_eq!(message.matches("damaged").count(), 1, "{message}");
     }
 
     #[test]
