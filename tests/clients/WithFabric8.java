@@ -5,6 +5,9 @@ import io.fabric8.kubernetes.client.KubernetesClientBuilder;
 import io.fabric8.kubernetes.client.Watcher;
 import io.fabric8.kubernetes.client.WatcherException;
 import io.fabric8.kubernetes.client.dsl.PodResource;
+import io.fabric8.kubernetes.client.http.HttpClient;
+import io.fabric8.kubernetes.client.jdkhttp.JdkHttpClientFactory;
+import io.fabric8.kubernetes.client.vertx5.Vertx5HttpClientFactory;
 import java.io.ByteArrayInputStream;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
@@ -19,11 +22,23 @@ import java.util.concurrent.LinkedBlockingQueue;
 
 /** Driver for fabric8's client. */
 final class WithFabric8 extends Driver {
-  private final KubernetesClient client = new KubernetesClientBuilder().editOrNewConfig().withNamespace("default").endConfig().build();
+  /** Uses Vert.x, which is fabric8's default HTTP library. */
+  private final KubernetesClient client = connect(new Vertx5HttpClientFactory());
   private final PodResource box = client.pods().withName("box");
+
+  /**
+   * The same pod through the JDK's HTTP library, for the steps that read a long stream to its end. If a connection
+   * closes while the reader is behind, Vert.x sometimes drops the last messages. It does so with Kubernetes too.
+   */
+  private final PodResource boxForDownloads = connect(new JdkHttpClientFactory()).pods().withName("box");
 
   public static void main(String[] arguments) {
     new WithFabric8().serve();
+  }
+
+  private static KubernetesClient connect(HttpClient.Factory library) {
+    var builder = new KubernetesClientBuilder().withHttpClientFactory(library);
+    return builder.editOrNewConfig().withNamespace("default").endConfig().build();
   }
 
   @Override
@@ -57,9 +72,9 @@ final class WithFabric8 extends Driver {
           throw new IOException("the upload failed");
         }
       }
-      case "copy-from" -> box.file("/files/" + SOURCE).copy(result);
+      case "copy-from" -> boxForDownloads.file("/files/" + SOURCE).copy(result);
       case "download" -> {
-        try (var forward = box.portForward(9000, InetAddress.getLoopbackAddress(), 0);
+        try (var forward = boxForDownloads.portForward(9000, InetAddress.getLoopbackAddress(), 0);
             var socket = new Socket(forward.getLocalAddress(), forward.getLocalPort())) {
           socket.getOutputStream().write("get\n".getBytes());
           Files.copy(socket.getInputStream(), result);
