@@ -62,7 +62,7 @@ def define_builder(config)
       trigger.ruby { |_, guest| save_builder_state(guest, is_requested ? "requested" : "needed") }
     end
     vm.trigger.after(:up) do |trigger|
-      trigger.info = "Building Skiff and the example images; the first build takes 20 minutes or more"
+      trigger.info = "Building Skiff and the example images; the first build takes 30 minutes or more"
       trigger.ruby do |_, guest|
         build_on(guest) if is_requested || setting("SKIFF_SOURCE") || !guest.communicate.test("command -v skiff")
         next guest.action(:destroy, force_confirm_destroy: true, lock: false) unless setting("SKIFF_KEEP_BUILDER") == "1"

@@ -11,7 +11,7 @@ use secrecy::ExposeSecret as _;
 /// If `user` logs in with the field `token`, removes that token from `user` and returns it as the
 /// value of an `Authorization` header.
 pub(crate) fn take_header(user: &mut AuthInfo) -> Result<Option<HeaderValue>, InvalidHeaderValue> {
-    // `kube` prefers these two ways of logging in to a token.
+    // If the user has a password or an auth provider, `kube` ignores the token.
     let has_password = user.username.is_some() && user.password.is_some();
     if has_password || user.auth_provider.is_some() {
         return Ok(None);
