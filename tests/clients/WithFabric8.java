@@ -27,10 +27,10 @@ final class WithFabric8 extends Driver {
   private final PodResource box = client.pods().withName("box");
 
   /**
-   * The same pod through the JDK's HTTP library, for the steps that read a long stream to its end. If a connection
-   * closes while the reader is behind, Vert.x sometimes drops the last messages. It does so with Kubernetes too.
+   * The step `copy-from` reaches the pod through the JDK's HTTP library. Vert.x sometimes loses the last messages if
+   * the connection closes before the client has read them all. This also happens with Kubernetes.
    */
-  private final PodResource boxForDownloads = connect(new JdkHttpClientFactory()).pods().withName("box");
+  private final PodResource boxThroughJdk = connect(new JdkHttpClientFactory()).pods().withName("box");
 
   public static void main(String[] arguments) {
     new WithFabric8().serve();
@@ -72,9 +72,9 @@ final class WithFabric8 extends Driver {
           throw new IOException("the upload failed");
         }
       }
-      case "copy-from" -> boxForDownloads.file("/files/" + SOURCE).copy(result);
+      case "copy-from" -> boxThroughJdk.file("/files/" + SOURCE).copy(result);
       case "download" -> {
-        try (var forward = boxForDownloads.portForward(9000, InetAddress.getLoopbackAddress(), 0);
+        try (var forward = box.portForward(9000, InetAddress.getLoopbackAddress(), 0);
             var socket = new Socket(forward.getLocalAddress(), forward.getLocalPort())) {
           socket.getOutputStream().write("get\n".getBytes());
           Files.copy(socket.getInputStream(), result);
