@@ -19,7 +19,7 @@ pub(crate) fn take_header(user: &mut AuthInfo) -> Result<Option<HeaderValue>, In
     let Some(token) = user.token.take() else {
         return Ok(None);
     };
-    // Now that the token is gone, `kube` would use these two instead.
+    // Without the token, `kube` would log in with the token file or the credential plug-in.
     user.token_file = None;
     user.exec = None;
 

@@ -122,7 +122,7 @@ pub(crate) fn build_client(config: &kube::Config) -> anyhow::Result<Client> {
                 out.status,
                 String::from_utf8_lossy(&out.stderr).trim()
             ),
-            // This error repeats its cause, so print only the cause.
+            // This error's text includes its cause, so printing both would repeat the message.
             (kube::Error::Service(cause), _) => bail!("{cause}"),
             _ => Err(error.into()),
         }
