@@ -5,8 +5,8 @@
 //!
 //! This works only while the content of the table is known. The content is unknown after a failed
 //! transaction, or after another process has removed something from the table. The next update then
-//! does a *full load*: it replaces the whole table in one transaction, so that packets always see a
-//! complete table.
+//! does a *full load*: it replaces all rules and map elements in one transaction. The first update
+//! after the agent's start is a full load too.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ use crate::rules::reserved::{
     needs_external_ip_fallback_chains, plan_rule_preferring_host_servers,
 };
 use crate::rules::service::NodeContext;
-use crate::rules::{Chain, Fragment, SetType, TABLE, plan_changes, plan_reload, plan_replacement};
+use crate::rules::{Chain, Fragment, TABLE, plan_changes, plan_table_content};
 use crate::view::{ObjectName, View, lock_for_reading};
 
 /// Manages the proxy's nftables table of one IP family. Contains the parameters for planning the
@@ -72,7 +72,7 @@ impl Rules {
         }
     }
 
-    /// Returns whether the next update must replace the proxy's whole nftables table, instead of
+    /// Returns whether the next update must load the proxy's whole nftables table, instead of
     /// applying only the changes.
     pub fn is_stale(&self) -> bool {
         self.applied.is_none()
@@ -110,7 +110,7 @@ impl Rules {
             return;
         }
 
-        // Store the host's new networks and addresses, and make the next update replace the whole
+        // Store the host's new networks and addresses, and make the next update load the whole
         // nftables table.
         let is_first_read = self.host_addresses.is_none();
         self.host_networks = networks;
@@ -177,7 +177,7 @@ impl Rules {
         if table_exists {
             nft::apply(self.plan_host_rules_update(base)).await
         } else {
-            self.apply_commands_and_fill_address_sets(plan_replacement(family, &base)).await
+            self.load_table(&base).await
         }
     }
 
@@ -225,7 +225,7 @@ impl Rules {
     }
 
     /// Updates the nftables rules of the changed Services in `dirty`. If the kernel's current rules
-    /// are unknown, replaces the proxy's whole nftables table instead.
+    /// are unknown, loads the proxy's whole nftables table instead.
     pub async fn apply(
         &mut self,
         view: &RwLock<View>,
@@ -237,11 +237,11 @@ impl Rules {
 
         // `self.applied` remembers which rules are in the kernel. Take the value out, and put it
         // back only if the nftables transaction succeeds. After a failure, the next update then
-        // replaces the whole table.
+        // loads the whole table.
         let previous = self.applied.take();
 
         // Update the nftables table. Some external IPs need extra fallback chains. To add or remove
-        // these chains, the whole table must be replaced.
+        // these chains, the whole table must be loaded again.
         let with_fallback_chains = needs_external_ip_fallback_chains(&lock_for_reading(view));
         let flows_to_check = match previous {
             Some(applied) if applied.has_fallback_chains == with_fallback_chains => {
@@ -285,7 +285,7 @@ impl Rules {
         allow_packets_to_host_networks(&mut ruleset, &self.host_networks);
         masquerade_vpn_addresses(&mut ruleset, &host::vpn_addresses(self.family()));
 
-        self.replace_table(&ruleset).await?;
+        self.load_table(&ruleset).await?;
         if with_fallback_chains {
             self.add_rule_preferring_host_servers().await;
         }
@@ -308,41 +308,20 @@ impl Rules {
         }
     }
 
-    /// Replaces the proxy's whole nftables table by `ruleset`. For session affinity, the old table
-    /// remembers which client uses which endpoint. This data is kept if possible.
-    async fn replace_table(&self, ruleset: &Fragment) -> Result<(), NftError> {
+    /// Replaces the content of the proxy's nftables table by `ruleset` and the host's addresses.
+    /// For session affinity, the table remembers which client uses which endpoint. This data is
+    /// kept if possible.
+    async fn load_table(&self, ruleset: &Fragment) -> Result<(), NftError> {
         let family = self.family();
-        let uses_affinity = ruleset.sets.values().any(|set| matches!(set, SetType::Clients(_)));
-        if uses_affinity
-            && let Some(old_table) =
-                nft::observe(&["-t", "list", "table", family.nft(), TABLE]).await?
-        {
-            let commands = plan_reload(family, ruleset, &old_table);
-            match self.apply_commands_and_fill_address_sets(commands).await {
-                Ok(()) => return Ok(()),
-                // Keeping the session affinity sets can fail, for example if an older version of
-                // Skiff created such a set with another type.
-                Err(err) => warn!(
-                    error = chain(&err),
-                    "cannot keep the clients of the old nftables table, so session affinity is \
-                     reset"
-                ),
+        let table = Table::of(family, TABLE);
+        let plan_content = || {
+            let mut commands = plan_table_content(family, ruleset);
+            if let Some(addresses) = &self.host_addresses {
+                commands.extend(addresses.plan_fill(table));
             }
-        }
-        self.apply_commands_and_fill_address_sets(plan_replacement(family, ruleset)).await
-    }
-
-    /// Runs the `nft` `commands`, which must create new, empty sets for the host's addresses. The
-    /// same transaction fills these sets.
-    async fn apply_commands_and_fill_address_sets(
-        &self,
-        mut commands: Vec<Json>,
-    ) -> Result<(), NftError> {
-        if let Some(addresses) = &self.host_addresses {
-            let table = Table::of(self.family(), TABLE);
-            commands.extend(addresses.plan_fill(table));
-        }
-        nft::apply(commands).await
+            commands
+        };
+        nft::load_table(table, plan_content).await
     }
 }
 

@@ -500,7 +500,7 @@ impl ProxyState {
         }
     }
 
-    /// Makes the next update replace the proxy's whole nftables table in each IP family.
+    /// Makes the next update load the proxy's whole nftables table in each IP family.
     fn request_reload_of_all_rules(&mut self) {
         for rules in &mut self.tables {
             rules.distrust();

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod proxy;
+mod reload;
 mod scale;
 mod services;
 mod support;

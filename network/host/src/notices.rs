@@ -22,8 +22,9 @@ const TABLE_NAME_ATTRIBUTE: u16 = 1;
 /// for notifications that are queued.
 ///
 /// The notifications from loading the rules of 10,000 Services must fit. An overflow makes Skiff
-/// load the rules again, which would cause another overflow.
-const TABLE_BUFFER_BYTES: usize = 64 << 20;
+/// load the rules again, which would cause another overflow. A reload causes two notifications for
+/// each element of a map, because it deletes the element and adds it again.
+const TABLE_BUFFER_BYTES: usize = 128 << 20;
 
 /// The special interface index with which the kernel reports a setting for all interfaces.
 const ALL_INTERFACES: i32 = -1;

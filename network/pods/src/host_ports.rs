@@ -211,7 +211,7 @@ fn destinations_of_port<'a>(
     }
 }
 
-/// Returns the nftables commands that add the chains and rules for host ports to a new table.
+/// Returns the nftables commands that add the chains and rules for host ports to an empty table.
 pub(super) fn plan_host_port_chains(family: Family, forwards: &HostPortsByPod) -> Vec<Value> {
     let table = Table::of(family, TABLE);
     let mut commands = vec![table.add_chain(HOST_PORTS_CHAIN, None)];

@@ -47,7 +47,7 @@ use super::netlink::{
 use super::nodes::NodeCache;
 use super::probe::{PROBE_PORT, PeerToProbe, Prober, address_to_probe};
 use super::routes::{NextHop, Peer, apply_route_step, plan_next_hops, plan_routes};
-use super::rules::{plan_node_set_update, plan_table};
+use super::rules::{load_table, plan_node_set_update};
 use super::stack::IpFamilyStack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
@@ -293,11 +293,11 @@ impl PodNetwork {
 
     /// Loads the pod network's nftables tables into the kernel again. On success, returns
     /// `Ok(true)`, which means that something was repaired. The value is never `false`, because the
-    /// tables are replaced without comparing them first.
+    /// rules are replaced without comparing them first.
     async fn reload_nftables_tables(&self) -> Result<bool, NetworkError> {
         for stack in &self.stacks {
             let table = stack.table.lock().await;
-            nft::apply(plan_table(&table)).await?;
+            load_table(&table).await?;
         }
         Ok(true)
     }

@@ -64,7 +64,7 @@ use skiff_hostnet::local_sets::LocalSets;
 use skiff_hostnet::nft::expr::{
     comes_from, dnat, header, ip, masquerade, matches, meta, prefix, verdict,
 };
-use skiff_hostnet::nft::{Hook, Rule, Table, objects};
+use skiff_hostnet::nft::{self, Hook, NftError, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
 use skiff_ip::Family;
 
@@ -92,15 +92,18 @@ pub(super) struct DesiredTable {
     pub(super) forwards: HostPortsByPod,
 }
 
-/// Returns the nftables commands that replace the whole table by the desired table. The commands
-/// run in one transaction, so no packet ever passes through an incomplete table.
-pub(super) fn plan_table(desired: &DesiredTable) -> Vec<Value> {
+/// Replaces the whole content of the pod network's nftables table by `desired`, in one transaction.
+pub(super) async fn load_table(desired: &DesiredTable) -> Result<(), NftError> {
+    let table = Table::of(Family::of(desired.pod_cidr), TABLE);
+    nft::load_table(table, || plan_table(desired)).await
+}
+
+/// Returns the nftables commands that fill an empty table with the desired chains, sets and rules.
+fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     let family = Family::of(desired.pod_cidr);
     let table = Table::of(family, TABLE);
 
-    // Start with an empty table.
-    let mut commands = table.renew();
-    commands.extend(plan_masquerading(table, desired));
+    let mut commands = Vec::from(plan_masquerading(table, desired));
     commands.push(table.add_chain("saved", None));
 
     // Nodes send each other connectivity tests and VXLAN packets only in the IP family (IPv4 or

@@ -34,7 +34,7 @@ use super::host_ports::{
     valid_udp_destinations,
 };
 use super::netlink::{list_all_routes, list_links, list_pod_network_routes};
-use super::rules::{DesiredTable, parse_sysctls_saved_in_nft_table, plan_table};
+use super::rules::{DesiredTable, load_table, parse_sysctls_saved_in_nft_table};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
@@ -174,7 +174,7 @@ impl IpFamilyStack {
                 error = chain(&err),
                 "cannot update the rules for host ports, loading the whole nftables table instead"
             );
-            nft::apply(plan_table(&new_table)).await?;
+            load_table(&new_table).await?;
         }
         *table = new_table;
 
@@ -230,7 +230,7 @@ async fn ensure_nftables_table_and_sysctls(
         original_settings,
         forwards,
     };
-    nft::apply(plan_table(&table)).await?;
+    load_table(&table).await?;
     delete_stale_udp_flows(family, &table.forwards, old_forwards.values().flatten()).await;
 
     // Turn on packet forwarding.

@@ -5,10 +5,10 @@
 //! name, and its comment shows the expression in the normal syntax of `nft`, for IPv4.
 
 use serde_json::{Value as Json, json};
-use skiff_hostnet::nft::expr::{has_service_mark, header, ip, meta};
+use skiff_hostnet::nft::expr::{goto, has_service_mark, header, ip, meta, random};
 use skiff_ip::Family;
 
-use super::{MASQUERADE_MARK, MapName, Scope};
+use super::{MASQUERADE_MARK, MapName, Rule, Scope};
 
 /// Returns the expression that combines a packet's destination address, protocol and port:
 /// `ip daddr . meta l4proto . th dport`. The nftables maps of Services use this combination as
@@ -65,4 +65,23 @@ pub(super) fn match_connection_masquerade_mark() -> Json {
 /// Returns the connection's state in conntrack, such as `new` or `established`: `ct state`.
 pub(super) fn connection_state() -> Json {
     json!({"ct": {"key": "state"}})
+}
+
+/// Builds the rules that send a packet to one of `chains`, chosen at random:
+///
+/// ```text
+/// jhash meta random mod 3 vmap { 0 : goto A, 1 : goto B, 2 : goto C }
+/// goto A
+/// ```
+///
+/// The second rule is for a packet that passes at the moment when these rules are replaced. The
+/// first rule contains an *anonymous map*, which has no name and belongs to that rule. The kernel
+/// empties this map when the rule is deleted, so the packet finds no element. Without the second
+/// rule, its connection would be refused.
+pub(super) fn rules_for_random_choice(chains: &[String]) -> Vec<Rule> {
+    let mut rules = vec![Rule::from(vec![random(chains)])];
+    if let [first, _, ..] = chains {
+        rules.push(Rule::from(vec![goto(first)]));
+    }
+    rules
 }

@@ -23,6 +23,7 @@
 //!
 //!     chain service-pick-0-3 {             # shared by all frontends with three endpoints
 //!         jhash meta random mod 3 vmap { 0 : goto service-endpoint-0, … }
+//!         goto service-endpoint-0          # used only while the rule above is replaced
 //!     }
 //!     chain service-endpoint-0 {           # shared by all frontends with an endpoint
 //!         meta l4proto { tcp, udp, sctp } dnat to
@@ -285,56 +286,30 @@ impl Fragment {
     }
 }
 
+/// Plans the commands that fill an empty table with `desired`. The sets for the host's addresses
+/// are created too, but they stay empty.
+pub(crate) fn plan_table_content(family: Family, desired: &Fragment) -> Vec<Json> {
+    let mut commands = base::plan_host_sets(family);
+    commands.extend(plan_changes(family, &Fragment::default(), desired));
+    commands
+}
+
 /// Plans the commands that delete the proxy's table and create it again with `desired`.
+///
+/// This function exists for other programs. The proxy itself calls [`nft::load_table`].
 pub fn plan_replacement(family: Family, desired: &Fragment) -> Vec<Json> {
     let mut commands = Table::of(family, TABLE).renew();
-    commands.extend(base::plan_host_sets(family));
-    commands.extend(plan_changes(family, &Fragment::default(), desired));
+    commands.extend(plan_table_content(family, desired));
     commands
 }
 
 /// Plans the commands that replace the content of the proxy's table with `desired`. The sets of
 /// clients for session affinity are kept. `listing` is the current table in the JSON format of
 /// `nft`.
+///
+/// This function exists for other programs. The proxy itself calls [`nft::load_table`].
 pub fn plan_reload(family: Family, desired: &Fragment, listing: &Json) -> Vec<Json> {
-    let table = Table::of(family, TABLE);
-    let mut commands = Vec::new();
-
-    // nftables cannot delete an object that is still in use. Rules refer to sets and maps, so
-    // delete all rules first.
-    let old_chains: Vec<&str> = names_in_listing(listing, "chain").collect();
-    for name in &old_chains {
-        commands.push(table.named("flush", "chain", name));
-    }
-
-    // Delete the sets of the old nftables table. Keep only the sets of client addresses that
-    // session affinity still needs.
-    let mut observed = Fragment::default();
-    for name in names_in_listing(listing, "set") {
-        if let Some(&SetType::Clients(seconds)) = desired.sets.get(name) {
-            observed.sets.insert(name.to_owned(), SetType::Clients(seconds));
-        } else {
-            commands.push(table.named("delete", "set", name));
-        }
-    }
-
-    // The elements of maps refer to chains, so delete the maps before the chains.
-    for name in names_in_listing(listing, "map") {
-        commands.push(table.named("delete", "map", name));
-    }
-    for name in &old_chains {
-        commands.push(table.named("delete", "chain", name));
-    }
-
-    // Create the desired sets, maps, chains and rules, except for the sets that were kept.
-    commands.extend(base::plan_host_sets(family));
-    commands.extend(plan_changes(family, &observed, desired));
-    commands
-}
-
-/// Returns the names of all objects of one kind, such as `chain`, in a JSON listing of `nft`.
-fn names_in_listing<'a>(listing: &'a Json, kind: &'a str) -> impl Iterator<Item = &'a str> {
-    nft::objects(listing).filter_map(move |object| object[kind]["name"].as_str())
+    nft::plan_reload(Table::of(family, TABLE), listing, plan_table_content(family, desired))
 }
 
 /// Plans the commands that change `observed` into `desired`. Parts that are equal in both get no

@@ -17,10 +17,10 @@ use std::collections::HashMap;
 use ipnet::IpNet;
 use serde_json::Value as Json;
 use skiff_hostnet::local_sets::is_local;
-use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, random, verdict};
+use skiff_hostnet::nft::expr::{comes_from, goto, has_ports, matches, meta, verdict};
 use skiff_ip::Family;
 
-use super::expr::{dnat_to_endpoint_from_maps, mark_packet};
+use super::expr::{dnat_to_endpoint_from_maps, mark_packet, rules_for_random_choice};
 use super::{Chain, Fragment, MapName, Rule, Scope, SetType};
 
 /// A range of indexes in the list of endpoints of a Service port.
@@ -144,15 +144,11 @@ impl Target {
             Self::Dns | Self::Own(_) => Vec::new(),
             Self::Pick(scope, span) => {
                 // Pick a random endpoint index, and go to the chain that redirects the connection
-                // to that endpoint. For three endpoints, `nft` shows the rule as:
-                //
-                // ```text
-                // jhash meta random mod 3 vmap { 0 : goto service-endpoint-0, … }
-                // ```
+                // to that endpoint.
                 let indexes = span.from..span.end();
                 let chains: Vec<_> =
                     indexes.map(|index| endpoint_chain_name(*scope, index)).collect();
-                vec![Rule::from(vec![random(&chains)])]
+                rules_for_random_choice(&chains)
             }
             Self::External(scope, span) => {
                 // Mark the packet for masquerading, and go to the chain that selects a random

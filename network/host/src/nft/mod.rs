@@ -10,6 +10,7 @@
 //! processes that it starts, so that [`crate::notices`] can ignore Skiff's own changes.
 
 pub mod expr;
+mod reload;
 mod table;
 
 use std::collections::VecDeque;
@@ -22,6 +23,7 @@ use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+pub use reload::{load_table, plan_reload};
 pub use table::{Hook, Rule, Table};
 
 /// How long the ID of an `nft` process is remembered after the process exits, because notifications

@@ -30,8 +30,8 @@ impl From<Vec<Json>> for Rule {
 }
 
 impl Rule {
-    /// Builds the rule `return comment "TEXT"`. Its purpose is to store `text` in the kernel for as
-    /// long as the table exists.
+    /// Builds the rule `return comment "TEXT"`. Its purpose is to store `text` in the kernel, where
+    /// a restarted agent can read it.
     pub fn note(text: String) -> Self {
         Self { statements: vec![super::expr::verdict("return")], comment: Some(text) }
     }
@@ -60,6 +60,8 @@ impl<'a> Table<'a> {
 
     /// Builds the commands that replace the table with an empty table. They start with an `add`,
     /// because `delete` would fail if the table did not exist.
+    ///
+    /// A packet that passes at that moment can miss the rules. [`super::load_table`] avoids this.
     pub fn renew(self) -> Vec<Json> {
         ["add", "delete", "add"].map(|verb| self.itself(verb)).into()
     }

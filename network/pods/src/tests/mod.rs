@@ -178,6 +178,13 @@ fn host_ports_lead_to_their_pods() {
     );
     call_test_server(&outside, [192, 0, 2, 11].into()).unwrap_err();
 
+    // The kernel gives a chain a handle (a number) when it creates the chain.
+    let chains_with_handles = || {
+        let listing = node.exec("nft --handle list table ip skiff-network");
+        listing.lines().filter(|line| line.contains("{ # handle")).collect::<String>()
+    };
+    let chains_before_restart = chains_with_handles();
+
     // A restarted agent keeps the host ports of existing pods. A port on one address takes
     // precedence over the same port on all addresses. A pod's ports are removed with the pod.
     let (ports_after_restart, ports_after_attach) = node.block_on(move || async move {
@@ -187,6 +194,7 @@ fn host_ports_lead_to_their_pods() {
         (ports_after_restart, network.stacks[0].table.lock().await.forwards.len())
     });
     assert_eq!((ports_after_restart, ports_after_attach), (1, 2));
+    assert_eq!(chains_with_handles(), chains_before_restart, "the restart keeps the chains");
     call_test_server(&outside, node_ip).expect_err("b has the port and does not listen");
     node.block_on(move || async move {
         let network = PodNetwork::open(node_config()).await.unwrap();

@@ -10,6 +10,7 @@
 //!     ip saddr @clients/shop/web/tcp/80/10800/10.244.1.5/8080 goto sticky/shop/web/tcp/80/10.244.1.5/8080
 //!     …
 //!     jhash meta random mod 3 vmap { 0 : goto sticky/shop/web/tcp/80/10.244.1.5/8080, … }
+//!     goto sticky/shop/web/tcp/80/10.244.1.5/8080    # used only while these rules are replaced
 //! }
 //! chain sticky/shop/web/tcp/80/10.244.1.5/8080 {
 //!     update @clients/shop/web/tcp/80/10800/10.244.1.5/8080 { ip saddr }
@@ -24,12 +25,12 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use serde_json::json;
-use skiff_hostnet::nft::expr::{dnat, goto, has_ports, ip, matches, random, verdict};
+use skiff_hostnet::nft::expr::{dnat, goto, has_ports, ip, matches, verdict};
 use skiff_ip::Family;
 
 use super::TrafficPolicy;
 use super::choice::EndpointChoice;
-use crate::rules::expr::mark_packet;
+use crate::rules::expr::{mark_packet, rules_for_random_choice};
 use crate::rules::shared::rules_for_local_external_traffic_policy;
 use crate::rules::{Chain, Fragment, Rule, SetType};
 use crate::view::{ObjectName, ServicePort};
@@ -111,7 +112,7 @@ impl SessionAffinity {
             rules.push(Rule::from(vec![is_known_client, goto(&chain)]));
             endpoint_chains.push(chain);
         }
-        rules.push(Rule::from(vec![random(&endpoint_chains)]));
+        rules.extend(rules_for_random_choice(&endpoint_chains));
         rules
     }
 

@@ -247,7 +247,11 @@ fn affinity_has_chains_of_its_own() {
         plan_example_service(sticky, vec![endpoint(1, "here", READY), endpoint(2, "here", READY)]);
     assert_eq!(fragment.sets.len(), 2, "a set of clients for each endpoint");
     let Some(Target::Own(entry)) = fragment.targets().next() else { panic!("no own chain") };
-    assert_eq!(fragment.chains[entry].rules.len(), 3, "two known clients, then any");
+    assert_eq!(
+        fragment.chains[entry].rules.len(),
+        4,
+        "two rules for known clients, the random choice, and its fallback"
+    );
     for chain in fragment.chains.keys().chain(fragment.sets.keys()) {
         assert!(chain.contains("a/web/tcp/80"), "{chain}");
     }
