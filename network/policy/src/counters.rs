@@ -13,8 +13,7 @@ use skiff_hostnet::nft::{self, NftError};
 
 use crate::explain::{Connection, Verdict};
 use crate::policy::{Direction, Protocol};
-use crate::rules::{cache, rule_counter};
-use crate::table::TABLE_NAME;
+use crate::rules::{TABLE_NAME, cache, rule_counter};
 use crate::view::View;
 use crate::{items_or_empty, str_or_empty};
 

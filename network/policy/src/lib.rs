@@ -8,6 +8,7 @@
 //!
 //! - `policy` and `pod` reduce the API objects to the fields that matter, and `view` caches them.
 //! - `rules` plans the table's content, and `table` loads the changes into the kernel.
+//! - `reload` loads the whole table when its content in the kernel is not known.
 //! - `run` is the main loop.
 //! - `gate` delays the network setup of a new pod until its rules are loaded.
 //! - `explain` and `counters` provide the data for `skiffctl why connect` from the same view.
@@ -28,6 +29,8 @@ mod view;
 
 mod rules;
 mod table;
+
+mod reload;
 
 mod run;
 

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use crate::gate::{Gate, GateError, PodAttachmentChange, WaitingPod};
-use crate::rules::Node;
+use crate::rules::{Node, TABLE_NAME};
 use crate::table::{self, Table};
 use crate::view::View;
 use crate::watch::Watches;
@@ -148,13 +148,13 @@ impl PolicyEnforcer {
 
     async fn handle_external_nftables_change(&mut self, touched: Touched) -> io::Result<()> {
         // React only to changes of Skiff's NetworkPolicy table. Also do nothing if a reload of that
-        // table is already scheduled, because the reload replaces the whole table anyway.
+        // table is already scheduled, because the reload replaces all rules anyway.
         if !touched.own || self.not_before.is_some() {
             return Ok(());
         }
         // One change by another program can cause many notifications. Open a new netlink socket for
         // notifications, so that the rest of them are discarded with the old socket.
-        let old = self.table_notices.replace(TableNotices::subscribe(table::TABLE_NAME)?);
+        let old = self.table_notices.replace(TableNotices::subscribe(TABLE_NAME)?);
         // The netlink socket for notifications overflows after any large nftables change, even one
         // by Skiff. It then reports all tables as changed. So after an overflow, check whether the
         // NetworkPolicy table is really damaged.
@@ -186,7 +186,7 @@ impl PolicyEnforcer {
 
     async fn load_rules_and_notify_waiting_pods(&mut self) -> io::Result<()> {
         if self.table_notices.is_none() {
-            self.table_notices = Some(TableNotices::subscribe(table::TABLE_NAME)?);
+            self.table_notices = Some(TableNotices::subscribe(TABLE_NAME)?);
         }
         if !self.view.has_policies() {
             self.route_notices = None;

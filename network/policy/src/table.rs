@@ -7,15 +7,13 @@ use std::net::IpAddr;
 
 use skiff_hostnet::nft::{self, NftError};
 
+use crate::reload;
 use crate::rules::source::AllowedSources;
-use crate::rules::{Node, PodGroupCache, Ruleset, TABLE, cache, plan_ruleset};
+use crate::rules::{
+    BASE_TABLE_SCRIPT, DELETE_TABLE_SCRIPT, Node, PodGroupCache, Ruleset, TABLE, TABLE_NAME, cache,
+    plan_ruleset,
+};
 use crate::view::View;
-
-pub(crate) const TABLE_NAME: &str = "skiff-policy";
-/// The script that deletes the policy table. It first adds the table, because `delete` would fail
-/// if the table did not exist.
-const DELETE_TABLE_SCRIPT: &str = "add table inet skiff-policy\ndelete table inet skiff-policy\n";
-const BASE_TABLE_SCRIPT: &str = include_str!("rules/base.nft");
 
 /// Manages the nftables table that enforces NetworkPolicies. The table is in the network namespace
 /// of the calling thread.
@@ -55,7 +53,7 @@ impl Table {
     }
 
     /// Updates the rules in the kernel so that they match `view`. If this fails, the earlier rules
-    /// remain in effect, and the next call replaces the whole table.
+    /// remain in effect, and the next call loads the whole table.
     pub async fn sync(&mut self, view: &mut View) -> Result<(), NftError> {
         let changes = std::mem::take(&mut view.changes);
         if !view.has_policies() {
@@ -72,6 +70,7 @@ impl Table {
             || changes.policies
             || local_pods_changed;
         self.routes_changed |= local_pods_changed;
+        let is_full_load = !matches!(self.observed, ObservedPolicyTable::Loaded(_));
         let (mut script, desired) = match std::mem::take(&mut self.observed) {
             ObservedPolicyTable::Loaded(observed) if !is_affected => (String::new(), observed),
             ObservedPolicyTable::Loaded(observed) => {
@@ -104,7 +103,11 @@ impl Table {
             script += &sources.plan_changes_from(&self.sources);
             self.sources = sources;
         }
-        nft::apply_script(&script).await?;
+        if is_full_load {
+            reload::load_table(&script, &desired).await?;
+        } else {
+            nft::apply_script(&script).await?;
+        }
         self.observed = ObservedPolicyTable::Loaded(desired);
         self.routes_changed = false;
         Ok(())
@@ -131,7 +134,7 @@ impl Table {
     /// Checks that the kernel supports all nftables features that the policy table needs, without
     /// changing anything.
     pub(crate) async fn check_kernel_support(&self) -> Result<(), NftError> {
-        nft::check_script(&plan_table_without_policies()).await
+        nft::check_script(&[DELETE_TABLE_SCRIPT, &plan_table_without_policies()].concat()).await
     }
 
     /// Makes the next sync read the routes to the pods again.
@@ -139,17 +142,16 @@ impl Table {
         self.routes_changed = true;
     }
 
-    /// Makes the next call of [`Self::sync`] replace the whole nftables table for NetworkPolicies,
+    /// Makes the next call of [`Self::sync`] load the whole nftables table for NetworkPolicies,
     /// instead of loading only the changes.
     pub(crate) fn force_full_reload(&mut self) {
         self.observed = ObservedPolicyTable::Unknown;
     }
 }
 
-/// Returns the commands that replace the table with a new table that has only the base chains and
-/// an empty flow cache.
+/// Returns the commands that create a table with only the base chains and an empty flow cache.
 fn plan_table_without_policies() -> String {
-    [DELETE_TABLE_SCRIPT, BASE_TABLE_SCRIPT, &cache::plan_connection_cache_creation()].concat()
+    [BASE_TABLE_SCRIPT, &cache::plan_connection_cache_creation()].concat()
 }
 
 /// Removes the nftables table that enforces NetworkPolicies, if it exists.

@@ -69,20 +69,14 @@ fn policies_hold_through_changes_and_faults() {
     step("a restart of the agent opens no gap");
     lab.lab(&words("kill node-1")).ok();
     assert!(connectivity_is(false));
-    // A table gets a new nftables handle when it is replaced, so the handle shows when the agent
+    // A rule gets a new nftables handle when it is loaded again, so the handles show when the agent
     // has reloaded the rules.
-    let handle = || {
-        lab.exec("node-1", &words("nft -a list table inet skiff-policy"))
-            .ok()
-            .lines()
-            .next()
-            .map(str::to_owned)
-    };
-    let old = handle();
+    let handles = || lab.exec("node-1", &words("nft -a list chain inet skiff-policy deny")).ok();
+    let old = handles();
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| {
             lab.lab(&words("start node-1")).ok();
-            wait_until("reloaded", || handle() != old);
+            wait_until("reloaded", || handles() != old);
         });
         while !restart.is_finished() {
             assert!(connectivity_is(false));

@@ -45,7 +45,19 @@ use crate::policy::{Direction, Peers, PodGroup, Policy, PolicyPort, Protocol, Ru
 use crate::view::View;
 pub(crate) use groups::{PodGroupCache, SetsByName};
 
+/// The family and the name of the policy table, as `nft` commands need them.
 pub(crate) const TABLE: &str = "inet skiff-policy";
+
+/// The name of the policy table, without its family.
+pub(crate) const TABLE_NAME: &str = "skiff-policy";
+
+/// The script that deletes the policy table. It first adds the table, because `delete` would fail
+/// if the table did not exist.
+pub(crate) const DELETE_TABLE_SCRIPT: &str =
+    "add table inet skiff-policy\ndelete table inet skiff-policy\n";
+
+/// The script that creates the table with the objects that are the same for all policies.
+pub(crate) const BASE_TABLE_SCRIPT: &str = include_str!("base.nft");
 
 /// The nftables match for a packet that a policy's rule has allowed. The chain `allow` sets this
 /// bit in the packet mark.

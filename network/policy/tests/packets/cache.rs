@@ -90,7 +90,7 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
     }
 }
 
-fn pod(node: &str, host: usize, is_friend: bool) -> Value {
+pub(crate) fn pod(node: &str, host: usize, is_friend: bool) -> Value {
     let name = host.to_string();
     let labels = json!({"friend": is_friend.to_string()});
     json!({

@@ -9,4 +9,5 @@ mod gateway;
 mod generate;
 mod model;
 mod network;
+mod reload;
 mod truth_table;
