@@ -29,7 +29,7 @@ pub use connection::{
 };
 pub use crypto::crypto_provider;
 pub use executor::Executor;
-pub use listeners::Listeners;
+pub use listeners::{Listeners, enlarge_backlog};
 pub use tls::{HandshakeFailure, TlsStream, client_config, connect_tls, server_name, unchecked};
 pub use trust::{Trust, system_certificates};
 pub use x509::pem::{PemError, read_identity, read_roots};

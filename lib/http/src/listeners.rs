@@ -5,8 +5,26 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-/// The maximum number of connections that may wait until the server accepts them.
-const BACKLOG: u32 = 1024;
+/// The maximum number of connections that may wait until the server accepts them. This is also the
+/// default limit of Linux, which the setting `net.core.somaxconn` can lower.
+const BACKLOG: u16 = 4096;
+
+/// Lets more connections wait in the kernel until the server accepts them. This queue of a
+/// listening socket is called its *backlog*.
+///
+/// `TcpListener::bind` creates a backlog of only 128 connections. But many clients can connect at
+/// the same moment, for example after a restart of a master. If the backlog is full, the kernel
+/// ignores a new connection, and the client tries again only after a second.
+pub fn enlarge_backlog(listener: &TcpListener) {
+    // Calling `listen` on a socket that is already listening changes only its backlog.
+    if let Err(error) = socket2::SockRef::from(listener).listen(BACKLOG.into()) {
+        tracing::warn!(
+            %error,
+            "cannot enlarge the backlog of a listening socket, so some connections may fail if \
+             many clients connect at once"
+        );
+    }
+}
 
 /// A server's listening socket, and an optional second socket with the same port at another
 /// address.
@@ -15,6 +33,7 @@ pub struct Listeners(TcpListener, Option<TcpListener>);
 
 impl From<TcpListener> for Listeners {
     fn from(listener: TcpListener) -> Self {
+        enlarge_backlog(&listener);
         Self(listener, None)
     }
 }
@@ -27,6 +46,8 @@ impl Listeners {
     /// If the second socket cannot be opened, the failure is only logged. The reason is that
     /// several servers on one machine may use the same port, and differ only in their addresses.
     pub fn with_private(first: TcpListener, private: IpAddr) -> Self {
+        enlarge_backlog(&first);
+
         let excludes_private =
             |bound: &SocketAddr| !bound.ip().is_unspecified() && bound.ip() != private;
         let Some(bound) = first.local_addr().ok().filter(excludes_private) else {
@@ -70,5 +91,5 @@ fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
         socket2::SockRef::from(&socket).set_freebind_v6(true)?;
     }
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(BACKLOG.into())
 }

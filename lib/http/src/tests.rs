@@ -1,4 +1,4 @@
-//! Tests TLS handshakes and HTTP requests over in-memory streams.
+//! Tests TLS handshakes and HTTP requests over in-memory streams, and the backlog of listeners.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,4 +108,26 @@ async fn a_caller_that_stops_waiting_closes_the_stream() {
     let closed =
         tokio::time::timeout(scaled(Duration::from_secs(60)), there.read_to_string(&mut received));
     closed.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn hundreds_of_connections_can_wait_for_a_busy_server() {
+    use tokio::net::{TcpListener, TcpStream};
+
+    let constructors: [fn(TcpListener) -> Listeners; 2] =
+        [Listeners::from, |listener| Listeners::with_private(listener, [127, 0, 0, 1].into())];
+    for constructor in constructors {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        // The server never accepts a connection, so all of them stay in its backlog.
+        let _listeners = constructor(listener);
+
+        let mut clients = Vec::new();
+        for number in 0..300 {
+            let deadline = scaled(Duration::from_secs(10));
+            let connected = tokio::time::timeout(deadline, TcpStream::connect(address)).await;
+            assert!(matches!(connected, Ok(Ok(_))), "connection {number}: {connected:?}");
+            clients.push(connected);
+        }
+    }
 }

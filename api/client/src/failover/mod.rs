@@ -177,6 +177,7 @@ impl LoadBalancer {
 
     /// Uses a listening socket that is already open as the port of the load balancer.
     pub fn listen_on(&self, listener: TcpListener) -> std::io::Result<Frontend> {
+        skiff_http::enlarge_backlog(&listener);
         Ok(Frontend { address: listener.local_addr()?, listener, balancer: self.clone() })
     }
 
