@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use skiff_proxy::sync::Rules;
 use skiff_proxy::view::{Endpoint, ObjectName, Protocol, Service, ServicePort, Slice, View};
-use skiff_test_needs::{ROOT, skipped};
+use skiff_test_needs::{ROOT, scaled, search_size, skipped};
 use skiff_test_netns::Namespace;
 use socket2::SockRef;
 
@@ -133,7 +133,7 @@ fn connect_until(stop: &AtomicBool) -> (usize, Vec<String>) {
     while !stop.load(Ordering::Relaxed) {
         for frontend in FRONTENDS {
             let address: SocketAddr = frontend.parse().unwrap();
-            match TcpStream::connect_timeout(&address, Duration::from_secs(5)) {
+            match TcpStream::connect_timeout(&address, scaled(Duration::from_secs(20))) {
                 // Close with a reset, so that the client's port is free again at once.
                 Ok(stream) => SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap(),
                 Err(err) => failures.push(format!("{frontend}: {err}")),
@@ -144,12 +144,10 @@ fn connect_until(stop: &AtomicBool) -> (usize, Vec<String>) {
     (count, failures)
 }
 
-/// Only a packet that passes in the same microseconds as a transaction can get lost, so this search
-/// needs many restarts. Run it with `cargo test -p skiff-proxy reload:: -- --ignored --nocapture`.
+/// A connection can fail only if its first packet passes at the very moment when the rules change.
+/// That is rare, so the long search of `make test-all` restarts the proxy many more times.
 #[test]
-#[ignore = "a long search that keeps two cores busy"]
 fn no_connection_fails_during_many_restarts() {
-    const RESTARTS: usize = 200;
     if skipped(ROOT) {
         return;
     }
@@ -167,15 +165,16 @@ fn no_connection_fails_during_many_restarts() {
     node.ip("route add 10.96.0.0/16 dev skiff0000000001");
     start_proxy(&node);
 
+    let restart_count = search_size(5, 100);
     let stop = Arc::new(AtomicBool::new(false));
     let (count, failures) = thread::scope(|scope| {
         let client_stop = Arc::clone(&stop);
         let client = scope.spawn(|| client.enter(move || connect_until(&client_stop)));
-        let restarts = scope.spawn(|| (0..RESTARTS).for_each(|_| start_proxy(&node))).join();
+        let restarts = scope.spawn(|| (0..restart_count).for_each(|_| start_proxy(&node))).join();
         stop.store(true, Ordering::Relaxed);
         restarts.unwrap();
         client.join().unwrap()
     });
-    println!("{} of {count} connections failed during {RESTARTS} restarts", failures.len());
+    println!("{} of {count} connections failed during {restart_count} restarts", failures.len());
     assert_eq!(failures, Vec::<String>::new());
 }
