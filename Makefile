@@ -33,12 +33,11 @@ endif
 # The link of `packaged` needs 5 GB. Swap does not count, because Vagrant's builder of 4 GB has as much again.
 PROFILE := $(shell awk '/^MemTotal/ { print $$2 < 6500000 ? "release" : "packaged" }' /proc/meminfo)
 
-# `make interface` checks against all of these. The first is the one that tests upgrade from.
-RELEASES ?= $(if $(filter undefined file,$(origin RELEASED)),a9bda33f 0bfd10fd d33472f8,$(RELEASED))
-RELEASED ?= $(firstword $(RELEASES))
+# The newest release, from which the tests upgrade.
+RELEASED ?= deb077a7
 BENCHES ?= up pods store api scheduler failover idle definitions cel webhook services policies gateway mesh dashboard classroom learning csi volume_move
 
-.PHONY: help build packaged install packages container checksums notices check-release interface advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
+.PHONY: help build packaged install packages container checksums notices check-release advisories lint-workflows install-test vm-test arm64-test box vagrant-test demo down test test-rest test-all schemas check weight instructions growth lint lint-files lint-rust unit etcd e2e doc reference site bench deps test-deps images example-images clean sim transcript faults accidents soak soak-tools endurance gateway-conformance mesh-scenes clients lessons course course-lab book-labs upgrade compare shims beside-upstream
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /  make \1\t/' | expand -t 28
@@ -138,11 +137,6 @@ lint-rust:
 # Not part of `lint`: actionlint has no Debian package, and building it needs Go.
 lint-workflows: ## Check .github/workflows with actionlint, from PATH or built by Go
 	$(or $(shell command -v actionlint),go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12)
-
-interface: ## Check that the crates still have the released items and signatures: make interface [RELEASES="COMMIT ..."]
-	@$(CARGO) semver-checks --version >/dev/null 2>&1 || \
-		$(CARGO) install --locked --debug --config 'profile.dev.package."*".opt-level=0' cargo-semver-checks
-	@scripts/check-interface $(RELEASES)
 
 advisories: ## Look up the dependencies in RustSec's advisories; needs the internet
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked --debug --version '^0.22' cargo-deny

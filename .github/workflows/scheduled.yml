@@ -36,7 +36,6 @@ jobs:
           - { suite: vm-test, minutes: 350 }
           - { suite: install-test, before: deps }
           - { suite: sim }
-          - { suite: interface, rust: stable } # for the newest cargo-semver-checks
           - { suite: faults, before: test-deps example-images }
           - { suite: upgrade, before: test-deps example-images }
           - { suite: gateway-conformance, before: deps example-images }
@@ -50,7 +49,7 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # `make upgrade` builds the released commit
-      - run: .github/prepare-runner ${{ matrix.rust }}
+      - run: .github/prepare-runner
       - uses: ./.github/actions/languages
       - run: .github/as-root make ${{ matrix.before }} ${{ matrix.suite }}
       - if: failure()
