@@ -14,6 +14,7 @@ mod gather;
 mod machine;
 mod running;
 mod shims;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -197,7 +198,9 @@ async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Fin
             return Ok((None, vec![lost]));
         }
         let state = read_cluster_state(args, group).await?;
-        let findings = cluster::findings(&state);
+        let mut findings = cluster::findings(&state);
+        let client = access::admin_client(&args.master.data_dir)?;
+        findings.extend(upgrade::findings(&client).await?);
         anyhow::Ok((Some(state), findings))
     };
     let why = match timeout(CLUSTER_TIMEOUT, check).await {
