@@ -118,20 +118,18 @@ fn a_user_has_one_namespace_until_removed() {
         with_kubeconfig("pupil-10.kubeconfig", "get pods").result()
     });
 
-    step("bindings that refer to a user are listed, and a purge removes the user from them");
+    step("the next user with the same name does not inherit a removed user's roles");
     let subjects = "--serviceaccount=skiff-users:two --serviceaccount=two:default --user=teacher";
     for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
         master.kubectl(&format!("create {binding} --clusterrole=view {subjects}")).ok();
     }
-    for line in ["remove two", "add two"] {
-        let report = user(line).stderr;
-        assert!(report.contains("tutors") && report.contains("shop/graders"), "{line}: {report}");
-    }
-    let purged = user("remove two --purge");
+    let report = user("remove two").ok();
+    assert!(report.contains("tutors") && report.contains("shop/graders"), "{report}");
     for binding in ["clusterrolebinding tutors", "rolebinding graders -n shop"] {
         let names = master.kubectl(&format!("get {binding} -o jsonpath={{.subjects[*].name}}"));
         assert_eq!(names.ok(), "teacher");
     }
+    let purged = user("remove two --purge");
     assert!(purged.stderr.contains("from the cluster in data"), "{}", purged.stderr);
     purged.ok();
     eventually("the end of the namespace", 2 * LIMIT, || {

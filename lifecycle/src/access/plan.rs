@@ -166,7 +166,6 @@ impl Plan {
             {
                 removed_users.push(RemovedUser {
                     name: name.clone(),
-                    is_purged: action == Action::PurgeUser,
                     has_namespace: user_namespace(earlier, name).is_some(),
                     has_successor: successor.is_some(),
                 });
@@ -294,7 +293,6 @@ impl Plan {
 /// restored.
 struct RemovedUser {
     name: String,
-    is_purged: bool,
     /// Whether the backup contains the user's namespace.
     has_namespace: bool,
     has_successor: bool,
@@ -307,7 +305,7 @@ impl RemovedUser {
             return !(self.has_successor && is_user_in_own_binding(binding, subject));
         }
         let is_of_namespace = self.has_namespace && binding.is_of_namespace(subject, &self.name);
-        self.is_purged && (binding.is_account(subject, &self.name) || is_of_namespace)
+        binding.is_account(subject, &self.name) || is_of_namespace
     }
 }
 

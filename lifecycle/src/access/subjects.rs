@@ -53,6 +53,13 @@ struct RoleRef {
     name: String,
 }
 
+impl Subject {
+    /// Whether this subject is the user with this name.
+    pub fn is_user(&self, name: &str) -> bool {
+        self.kind == "User" && self.name == name
+    }
+}
+
 impl Binding {
     /// Reads a RoleBinding or a ClusterRoleBinding from its JSON object.
     pub fn of(object: &Value) -> Self {

@@ -111,7 +111,7 @@ impl TestCluster {
 async fn each_revocation_outlasts_several_restores() {
     for (action, key, subjects) in [
         (Action::RevokeKubeconfigs, ACCOUNT, [1, 1, 6]),
-        (Action::RemoveUser, ACCOUNT, [0, 0, 6]),
+        (Action::RemoveUser, ACCOUNT, [0, 0, 2]),
         (Action::PurgeUser, ACCOUNT, [0, 0, 2]),
         (Action::DeleteToken, TOKEN, [1, 1, 6]),
     ] {

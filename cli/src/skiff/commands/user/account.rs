@@ -145,8 +145,8 @@ pub(super) async fn check_user_exists(client: &Client, user: &str) -> anyhow::Re
     Ok(())
 }
 
-/// Revokes a user's access. A `purge` also deletes the user's namespace, and removes the user from
-/// the bindings in `grants`.
+/// Revokes a user's access, and removes the user from the bindings in `grants`. A `purge` also
+/// deletes the user's namespace.
 pub(super) async fn remove(
     client: &Client,
     user: &str,
@@ -160,14 +160,10 @@ pub(super) async fn remove(
     let namespace = namespace_api(client).get_opt(user).await?;
     let is_foreign = namespace.as_ref().is_some_and(|namespace| !is_user_namespace(namespace));
     let holder = UserInRoleBindings { user, owns_namespace: !is_foreign };
-    if purge {
-        // With `--purge`, remove the user from all RoleBindings and ClusterRoleBindings, and only
-        // afterwards delete the user's namespace. While the namespace exists, Skiff still knows the
-        // user, so the command can be repeated if this step fails.
-        grants.remove_user_from_all_bindings(client, holder).await?;
-    } else {
-        grants.warn_of_roles_left_by_removed_user(holder);
-    }
+    // Remove the user from all RoleBindings and ClusterRoleBindings before the user's namespace is
+    // deleted. While the namespace exists, Skiff still knows the user, so the command can be
+    // repeated if this step fails.
+    grants.remove_user_from_all_bindings(client, holder).await?;
     let Some(namespace) = namespace.filter(is_user_namespace) else { return Ok(()) };
     if purge && namespace.meta().deletion_timestamp.is_none() {
         ignore_status_code(

@@ -1,4 +1,4 @@
-//! Finds the roles that a user has outside the user's own namespace. `skiff user remove --purge`
+//! Finds the roles that a user has outside the user's own namespace. `skiff user remove`
 //! takes these roles away.
 //!
 //! A binding refers to a user by name. If the binding were kept, the next user with the same name
@@ -65,17 +65,11 @@ impl AllRoleBindings {
         }
     }
 
-    /// Prints a warning for each binding that still refers to a removed user. Such bindings remain
-    /// if `skiff user remove` runs without `--purge`.
-    pub(super) fn warn_of_roles_left_by_removed_user(&self, holder: UserInRoleBindings<'_>) {
-        for (subject, binding) in self.describe_matching_subjects(holder) {
-            eprintln!(
-                "warning: {binding} still refers to {subject}; if this name is used again, the \
-                 next user {} gets these rights, unless you change the binding or remove the \
-                 user with --purge",
-                holder.user
-            );
-        }
+    pub(super) fn has_user_subject(&self, name: &str) -> bool {
+        self.0
+            .iter()
+            .flat_map(|(_, binding)| &binding.subjects)
+            .any(|subject| subject.is_user(name))
     }
 
     /// Removes the user `holder` from all RoleBindings and ClusterRoleBindings. The other subjects

@@ -1,8 +1,7 @@
 //! `skiff user`: manages accounts for the students of a class. Each user gets a namespace, a quota
 //! and a kubeconfig.
 //!
-//! An account is a ServiceAccount, because deleting a ServiceAccount invalidates its tokens. A
-//! client certificate could not be revoked.
+//! An account is a ServiceAccount, because deleting a ServiceAccount invalidates its tokens.
 
 mod account;
 mod file;
@@ -56,7 +55,7 @@ enum Action {
     Add(Box<AddUsersArgs>),
     /// List the users, and how much of their quotas they use
     List,
-    /// Revoke the access of users, but keep their namespaces
+    /// Revoke the access of users and remove them from all bindings, but keep their namespaces
     Remove {
         /// Names of the users to remove
         #[arg(required = true, value_parser = parse_user_name)]
@@ -66,8 +65,7 @@ enum Action {
         /// For example, `student --count 3` removes the users student-1, student-2 and student-3.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: Option<u32>,
-        /// Also delete the users' namespaces with pods and volumes, and remove the users from all
-        /// bindings
+        /// Also delete the users' namespaces with pods and volumes
         #[arg(long)]
         purge: bool,
     },
@@ -139,6 +137,17 @@ async fn run_action(dir: &Path, action: Action) -> anyhow::Result<()> {
             remove_users(dir, &client, &expand_user_names(&names, count)?, purge).await
         }
     }
+}
+
+/// Whether `skiff user add` has created the user `name`, and the user has not been removed.
+pub(super) async fn has_account(client: &Client, name: &str) -> kube::Result<bool> {
+    let is_valid = dns1123_label(name).is_empty();
+    Ok(is_valid && account::service_account_api(client).get_opt(name).await?.is_some())
+}
+
+/// Whether a RoleBinding or a ClusterRoleBinding has a subject of the kind `User` with this name.
+pub(super) async fn is_named_in_binding(client: &Client, name: &str) -> anyhow::Result<bool> {
+    Ok(AllRoleBindings::read(client).await?.has_user_subject(name))
 }
 
 async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::Result<()> {
