@@ -18,7 +18,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const API_SERVER: (&str, &str) = ("kube-apiserver-kubelet-client", "system:masters");
 
 /// The user name prefix and the group in a node's client certificate.
-const NODE: (&str, &str) = ("system:node:", "system:nodes");
+pub(crate) const NODE: (&str, &str) = ("system:node:", "system:nodes");
 
 /// Reasons why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]

@@ -53,7 +53,8 @@ pub mod fuzzing;
 
 pub use additions::slow_motion::CurrentPass;
 pub use additions::{
-    backup, join, key_rotation, master_reports, members, recovery, scheduled_backups, scheduling,
+    backup, join, key_rotation, master_reports, members, node_exposure, recovery,
+    scheduled_backups, scheduling,
 };
 pub use config::Config;
 pub use discovery::KUBERNETES_VERSION;

@@ -13,7 +13,12 @@ const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningr
 
 /// Builds a CertificateSigningRequest. It requests a client certificate if `addresses` is empty,
 /// and otherwise a node's serving certificate.
-fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<String>) -> Value {
+pub(crate) fn signing_request(
+    name: &str,
+    user: &str,
+    groups: &[&str],
+    addresses: Vec<String>,
+) -> Value {
     let (signer, usage) = match addresses.is_empty() {
         true => ("kubernetes.io/kube-apiserver-client", "client auth"),
         false => ("kubernetes.io/kubelet-serving", "server auth"),
@@ -35,7 +40,7 @@ fn signing_request(name: &str, user: &str, groups: &[&str], addresses: Vec<Strin
 }
 
 /// Waits until the CertificateSigningRequest `name` is signed, and returns the certificate as PEM.
-async fn wait_for_certificate(server: &Server, name: &str) -> Vec<u8> {
+pub(crate) async fn wait_for_certificate(server: &Server, name: &str) -> Vec<u8> {
     let path = format!("{SIGNING_REQUESTS}?watch=true&fieldSelector=metadata.name={name}");
     let mut events = server.watch(&path).await;
     loop {

@@ -102,7 +102,7 @@ pub(crate) async fn query_masters(
         let text = |name: &str| String::from_utf8(keys.files.get(name)?.clone()).ok();
         let stored = text("admin.crt").zip(text("admin.key"));
         let stored = stored.map(|(certificate_pem, key_pem)| Issued { certificate_pem, key_pem });
-        let fresh = ca.issue(&pki::admin_leaf(), skiff_clock::now()).ok();
+        let fresh = pki::command_identity(&ca).ok();
         let users = fresh.into_iter().chain(stored);
         let clients = users.flat_map(|user| client(&url, ca.certificate_pem(), &user, "skiff"));
         let first_response = async {

@@ -49,6 +49,7 @@ mod pod_errors;
 mod pods;
 mod repairs;
 mod restored_claims;
+mod revocation;
 mod scheduled_backups;
 mod single_node;
 mod skiffctl;

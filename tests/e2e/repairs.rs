@@ -112,9 +112,11 @@ fn revoked_access_outlasts_a_restore() {
     for token in ["kept00", "gone00", "again0"] {
         admin(&format!("token create {token}.0123456789abcdef --ttl 0s"));
     }
+    std::fs::write(files.path().join("laptop.kubeconfig"), admin("kubeconfig")).unwrap();
     let backup = files.path().join("backup").display().to_string();
     skiff_on_master(&lab, "master-2", &format!("backup {backup}")).ok();
 
+    admin("kubeconfig revoke laptop.kubeconfig");
     admin("user add lost --revoke -o new");
     admin("user remove purged --purge");
     admin("token delete gone00");
@@ -132,7 +134,7 @@ fn revoked_access_outlasts_a_restore() {
     for file in ["old/deleted", "new/lost"] {
         eventually(file, LIMIT, || try_kubeconfig(file));
     }
-    for file in ["old/lost", "old/purged"] {
+    for file in ["old/lost", "old/purged", "laptop"] {
         assert!(try_kubeconfig(file).unwrap_err().contains("logged in"), "{file}");
     }
     let tokens = admin("token list");

@@ -5,7 +5,7 @@
 //! secret then authorize a request for a client certificate ([`request`]), and [`node_identity_error`] stores
 //! that certificate.
 //!
-//! Later starts need no token. The node renews its certificate long before it expires, and each TLS
+//! Later starts need no token, unless the node's certificate has been revoked. The node renews its certificate long before it expires, and each TLS
 //! handshake uses the current certificate.
 
 mod identity;
@@ -38,6 +38,9 @@ pub use token::{JoinToken, TokenError};
 const REJOIN_RETRIES: u32 = 15;
 /// Pause before a joining node repeats its certificate request.
 const REJOIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// A node that starts with a token waits this long to learn whether its certificate is refused.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The subdirectory of the data directory in which the node's key and certificate are stored.
 const PKI_DIR: &str = "agent/pki";
@@ -114,8 +117,14 @@ pub async fn join(
     let token = token.map(str::parse::<JoinToken>).transpose()?;
     let dir = data_dir.join(PKI_DIR);
     let now = skiff_clock::now();
-    let identity = match (load_stored_identity(&dir, node_name, token.as_ref())?, token) {
-        (Some(stored), _) if stored.is_reusable_at_node_start(now) => stored,
+    let stored = load_stored_identity(&dir, node_name, token.as_ref())?;
+    // A token can replace a revoked certificate. Without a token, there is no reason to ask.
+    let is_refused = match (&stored, &token) {
+        (Some(stored), Some(_)) => is_refused_by_master(&server, stored).await,
+        _ => false,
+    };
+    let identity = match (stored, token) {
+        (Some(stored), _) if stored.is_reusable_at_node_start(now) && !is_refused => stored,
         (stored, token) => {
             let new = match token {
                 Some(token) => {
@@ -135,9 +144,14 @@ pub async fn join(
                     new.save(&dir).map_err(|error| JoinError::node_identity_error(&dir, error))?;
                     new
                 }
-                // The machine's clock is earlier than the start of the stored certificate. Keep the
+                // A wrong clock on this machine or on the master may be the only problem. Keep the
                 // certificate, because it will work once the clock is set.
-                (Err(_), Some(stored)) if !stored.has_expired(now) => stored,
+                (Err(error), Some(stored)) if !stored.has_expired(now) => {
+                    if is_refused {
+                        tracing::warn!(%error, "the master refuses this node's certificate");
+                    }
+                    stored
+                }
                 (Err(error), Some(_)) => {
                     tracing::warn!("{}", certificate_not_valid_warning());
                     return Err(error);
@@ -159,6 +173,18 @@ pub async fn join(
     let renewal =
         Renewal { client: client.clone(), identity, current, dir, node_name: node_name.to_owned() };
     Ok(Joined { client, server_ca_pem: ca_pem, renewal })
+}
+
+/// Whether the master at `server` refuses the certificate of `identity`. A node must be able to
+/// start while its masters are down, so a missing answer is no refusal.
+async fn is_refused_by_master(server: &http::Uri, identity: &Identity) -> bool {
+    let ask = async {
+        let credentials = Credentials::Certificate(Arc::new(CurrentIdentity::new(identity).ok()?));
+        let client = new_api_client(server.clone(), &identity.ca_pem, credentials).ok()?;
+        client.apiserver_version().await.err()
+    };
+    let answer = tokio::time::timeout(REFUSAL_TIMEOUT, ask).await;
+    matches!(answer, Ok(Some(kube::Error::Api(status))) if status.code == 401)
 }
 
 /// Obtains a new identity for the node with a join token. `is_known` tells whether the node has had
@@ -185,8 +211,11 @@ async fn obtain_identity_with_token(
                 tokio::time::sleep(REJOIN_PAUSE).await;
             }
             Err(error) if error.is_unauthorized() => {
-                let old =
-                    if is_known { "the node's old certificate has expired, and " } else { "" };
+                let old = if is_known {
+                    "the node's old certificate is no longer valid, and "
+                } else {
+                    ""
+                };
                 let why = format!(
                     "{old}the token has expired or was deleted (Unauthorized); give a new token \
                      (skiff token create)"
@@ -208,7 +237,7 @@ fn certificate_not_valid_warning() -> String {
 }
 
 /// Returns whether the node in `data_dir` has already joined the cluster of `token`. If so, the
-/// node starts without using the token.
+/// node needs the token only if its certificate is revoked.
 pub fn has_joined(data_dir: &Path, token: &str) -> bool {
     let Ok(Some(name)) = crate::name::read(data_dir) else { return false };
     let Ok(token) = token.parse::<JoinToken>() else { return false };

@@ -3,8 +3,8 @@
 //!
 //! All paths except the health endpoint require the API server's client certificate. Users and
 //! other clients connect through the API server, which authorizes them. There are two exceptions.
-//! Other nodes fetch images and volumes with their node certificates. Clients with a bearer token
-//! can read metrics if the API server allows it ([`token_access`]).
+//! Other nodes fetch images and volumes with their node certificates, unless these have been revoked.
+//! Clients with a bearer token can read metrics if the API server allows it ([`token_access`]).
 //!
 //! [`backend`] gives the server access to the node. `exec` runs commands over any transport, and
 //! `websocket` and [`spdy`] are the transports.
@@ -28,6 +28,7 @@ mod pod_log_files;
 mod port_forward;
 mod redirect;
 mod request_log;
+mod revocation;
 mod service_traffic;
 mod shared_volumes;
 mod sockets;
@@ -67,6 +68,7 @@ use anonymous::{AnonymousConnection, AnonymousConnections};
 use backend::{Backend, BackendError};
 pub use certificate::Issuer;
 use certificate::{CertificateSigner, keep_certificate_renewed, load_or_request_certificate};
+use revocation::NodeCertificateCheck;
 use token_access::{ApiReviewer, Verdict};
 
 /// The longest time that a client may take for the TLS handshake, and for sending a request's
@@ -137,7 +139,7 @@ pub(crate) async fn run_with_options(
         .layer(Extension(master))
         .merge(volume_transfer::volume_transfer_router(transfers.clone()));
     tokio::join!(
-        serve_routes(listener, tls, router, cancel.clone()),
+        serve_routes(listener, tls, router, client, cancel.clone()),
         cancel.run_until_cancelled(transfers.keep_saving_claim_names()),
         cancel.run_until_cancelled(keep_certificate_renewed(
             &settings,
@@ -150,21 +152,11 @@ pub(crate) async fn run_with_options(
     Ok(())
 }
 
-/// Serves the agent's routes on `listener` with a ready TLS configuration, until it is cancelled.
-pub async fn serve(
-    listener: TcpListener,
-    tls: Arc<rustls::ServerConfig>,
-    backend: Arc<dyn Backend>,
-    reviewer: token_access::SharedReviewer,
-    cancel: CancellationToken,
-) {
-    serve_routes(listener.into(), tls, build_router(backend, reviewer), cancel).await;
-}
-
 async fn serve_routes(
     listener: Listeners,
     tls: Arc<rustls::ServerConfig>,
     router: Router,
+    client: kube::Client,
     cancel: CancellationToken,
 ) {
     let acceptor = TlsAcceptor::from(tls);
@@ -194,12 +186,13 @@ async fn serve_routes(
         };
         let acceptor = acceptor.clone();
         let router = router.clone();
+        let client = client.clone();
         let cancel = cancel.clone();
         let name = move || format!("connection of {address}");
         connections.spawn(guard(Work::Request, name, async move {
             tokio::select! {
                 () = async { cancel.cancelled().await; tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await } => {}
-                () = serve_tls_connection(stream, slot, acceptor, router) => {}
+                () = serve_tls_connection(stream, slot, acceptor, router, client) => {}
             }
         }));
     }
@@ -212,6 +205,7 @@ async fn serve_tls_connection(
     slot: AnonymousConnection,
     acceptor: TlsAcceptor,
     router: Router,
+    client: kube::Client,
 ) {
     // Turn off Nagle's algorithm, so that the small messages of a terminal are sent without delay.
     if let Err(error) = stream.set_nodelay(true) {
@@ -224,24 +218,50 @@ async fn serve_tls_connection(
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => return tracing::debug!("TLS handshake took too long"),
     };
-    let caller = Caller::new(stream.get_ref().1.peer_certificates());
+    let chain = stream.get_ref().1.peer_certificates();
+    let mut caller = Caller::new(chain);
+    let node = CallingNode::new(chain).unwrap_or_default();
+
+    // Another node's certificate may have been revoked.
+    let node_certificate = chain.and_then(<[_]>::first).filter(|_| caller == Caller::Node);
+    let check = node_certificate.map(|leaf| NodeCertificateCheck::new(client, &node.0, leaf));
+    if let Some(check) = &check {
+        match check.is_accepted().await {
+            Ok(true) => {}
+            Ok(false) => caller = Caller::Other,
+            Err(error) => {
+                let error = format!("{error:#}");
+                return tracing::warn!(node = node.0, error, "cannot check a node's certificate");
+            }
+        }
+    }
+    let revoked = async {
+        match &check {
+            Some(check) => check.wait_until_refused().await,
+            None => std::future::pending().await,
+        }
+    };
+
     // Each IP address may have only a limited number of connections without a client certificate.
     // `slot` counts this connection as one of them. If the client has a certificate, drop `slot`
     // now.
     let _slot = (caller == Caller::Anonymous).then_some(slot);
     let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
     let router = router.layer(Extension(service_traffic::NodeAddress(local)));
-    let node = CallingNode::new(stream.get_ref().1.peer_certificates());
-    let router = router.layer(Extension(node.unwrap_or_default()));
+    let router = router.layer(Extension(node));
     let service = TowerToHyperService::new(router.layer(Extension(caller)));
-    let served = hyper::server::conn::http1::Builder::new()
+    let serving = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HANDSHAKE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades()
-        .await;
-    if let Err(error) = served {
-        tracing::debug!(%error, "a client connection closed with an error");
+        .with_upgrades();
+    tokio::select! {
+        () = revoked => tracing::info!("closed the connection of a revoked node"),
+        served = serving => {
+            if let Err(error) = served {
+                tracing::debug!(%error, "a client connection closed with an error");
+            }
+        }
     }
 }
 
@@ -271,6 +291,7 @@ fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) 
         .route("/serviceTraffic", get(service_traffic::serve_service_traffic))
         .route("/sharedVolumes", axum::routing::put(shared_volumes::assign_shared_volumes_to_node))
         .route("/nasDirectories", axum::routing::put(shared_volumes::ensure_nas_directory))
+        .route("/checksRevocations", get(revocation::serve_checks_revocations))
         .route("/configz", get(configz::serve_configz))
         .route("/logs", get(redirect::redirect_to_trailing_slash))
         .route("/logs/", get(system_logs::list_log_dir))

@@ -3,7 +3,7 @@
 //!
 //! The API server authenticates the token with a TokenReview. A SubjectAccessReview then checks
 //! whether the token's user may `get` the node's subresource, such as `nodes/metrics`. The results
-//! are cached for a minute.
+//! are cached for only a few seconds, so that a revoked token soon stops working.
 //!
 //! Tokens are not accepted for any other path of the agent. Those paths are available only through
 //! the API server.
@@ -25,7 +25,7 @@ use skiff_client::Api;
 use tokio::time::Instant;
 
 /// The result of a token review is cached for this long.
-const CACHE_TTL: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of token review results in the cache.
 const MAX_CACHED_VERDICTS: usize = 256;
 
@@ -110,7 +110,7 @@ impl Reviewer for ApiReviewer {
             cache.retain(|_, (cached_at, _)| cached_at.elapsed() < CACHE_TTL);
         }
         // If the cache is still full, do not cache this result. So many different tokens within a
-        // minute are probably attempts to guess a token.
+        // few seconds are probably attempts to guess a token.
         if cache.len() < MAX_CACHED_VERDICTS {
             cache.insert(cache_key, (Instant::now(), verdict));
         }

@@ -44,6 +44,9 @@ pub struct Report {
     /// The state of the master's scheduled backups that also contain volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_backups: Option<Backups>,
+    /// The time of the newest revocation that the master has applied. A master that cannot refuse
+    /// revoked credentials leaves this field out.
+    pub newest_revocation: Option<Timestamp>,
 }
 
 /// A slow write to a master's disk.
@@ -86,11 +89,22 @@ pub(crate) struct MasterReports {
     /// The state of the two kinds of scheduled backups. Index 0 is for backups that contain only
     /// API objects. Index 1 is for backups that also contain the data of volumes.
     backups: Mutex<[Option<Backups>; 2]>,
+    newest_revocation: Mutex<Timestamp>,
 }
 
 impl MasterReports {
     pub(crate) fn new(store: Store, pki: Arc<Pki>, local_address: SocketAddr) -> Self {
-        Self { store, pki, local_address, backups: Mutex::default() }
+        Self {
+            store,
+            pki,
+            local_address,
+            backups: Mutex::default(),
+            newest_revocation: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn set_newest_revocation(&self, time: Timestamp) {
+        *self.newest_revocation.lock() = time;
     }
 
     pub(crate) fn set_backups(&self, has_volumes: bool, backups: Backups) {
@@ -127,6 +141,7 @@ impl MasterReports {
             }),
             backups,
             volume_backups,
+            newest_revocation: Some(*self.newest_revocation.lock()),
         }
     }
 

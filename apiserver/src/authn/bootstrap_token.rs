@@ -18,8 +18,17 @@ pub const NAMESPACE: &str = "kube-system";
 /// Returns the user of a bootstrap token, or `None` if the token is not valid.
 pub(super) fn authenticate(objects: &Objects, token: &str, now: Timestamp) -> Option<UserInfo> {
     let (id, secret) = split_id_and_secret(token)?;
-    let object = objects.get("", "secrets", NAMESPACE, &format!("bootstrap-token-{id}"))?;
-    verify_against_secret(&object, id, secret, now)
+    verify_against_secret(&read_secret(objects, id)?, id, secret, now)
+}
+
+/// Returns when a bootstrap token expires, if it does.
+pub(super) fn expiry(objects: &Objects, token: &str) -> Option<Timestamp> {
+    let (id, _) = split_id_and_secret(token)?;
+    secret_data_text(&read_secret(objects, id)?, "expiration")?.parse().ok()
+}
+
+fn read_secret(objects: &Objects, id: &str) -> Option<Value> {
+    objects.get("", "secrets", NAMESPACE, &format!("bootstrap-token-{id}"))
 }
 
 /// Splits a bootstrap token such as `abcdef.0123456789abcdef` into its ID and its secret part.

@@ -7,7 +7,7 @@
 //!
 //! ServiceAccounts, Pods, Nodes and Secrets are read from the store for every request, so a deleted
 //! ServiceAccount is locked out at once. Only the verification of a token's signature is cached,
-//! because its result cannot change.
+//! because its result cannot change. A revoked certificate or token is invalid.
 //!
 //! Unlike in Kubernetes, the user of a client certificate has no UID and no `credential-id`.
 
@@ -19,6 +19,7 @@ pub mod token_request;
 pub mod token_review;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use http::{HeaderMap, HeaderValue, header};
@@ -26,8 +27,9 @@ use jiff::Timestamp;
 use rustls_pki_types::CertificateDer;
 
 use crate::error::ApiError;
+use crate::pki::revocation::{ClientCertificate, ISSUED_KEY, Target};
 use crate::pki::tls::ClientVerifier;
-use crate::pki::{Pki, ca};
+use crate::pki::{Pki, PkiError};
 use crate::request::user::{self, UserInfo};
 use crate::stored::Objects;
 use service_account::VerifiedTokens;
@@ -43,14 +45,9 @@ pub enum Peer {
     /// connection. It may still send a token.
     #[default]
     Unknown,
-    /// The client has a valid certificate from the cluster's certificate authority.
-    Certificate {
-        /// The user. The certificate's common name is the user name, and its organizations are the
-        /// groups.
-        user: UserInfo,
-        /// The time at which the certificate expires. The connection may stay open for longer.
-        not_after: Timestamp,
-    },
+    /// The client has a certificate from the cluster's certificate authority. The certificate can
+    /// expire or be revoked while the connection is open.
+    Certificate(ClientCertificate),
     /// The client has presented an invalid certificate.
     Refused,
 }
@@ -68,35 +65,22 @@ impl Peer {
         }
     }
 
-    /// Whether the client has presented a certificate that is invalid or has expired at `time`.
-    pub(crate) fn is_refused_at(&self, time: Timestamp) -> bool {
-        match self {
-            Self::Unknown => false,
-            Self::Certificate { not_after, .. } => time > *not_after,
-            Self::Refused => true,
+    /// If `user` is a node with this certificate, notes the certificate's time of issue in `user`.
+    /// The time then reaches the node's signing request, and so its renewed certificate.
+    pub(crate) fn note_time_of_node_certificate(&self, user: &mut UserInfo) {
+        if let Self::Certificate(certificate) = self
+            && user.in_group(user::NODES)
+        {
+            user.extra.insert(ISSUED_KEY.to_owned(), vec![certificate.issued.to_string()]);
         }
     }
 
     fn from_certificate_chain(
         verifier: &ClientVerifier,
         chain: &[CertificateDer<'_>],
-    ) -> Result<Self, crate::pki::PkiError> {
+    ) -> Result<Self, PkiError> {
         verifier.verify(chain, skiff_clock::now())?;
-        let certificate = ca::parse(&chain[0])?;
-        let subject = ca::subject(&certificate)?;
-        if subject.common_name.is_empty() {
-            return Err(crate::pki::PkiError::Certificate(
-                "the subject has no common name, which is needed as the user name".to_owned(),
-            ));
-        }
-        let not_after = Timestamp::from_second(certificate.validity().not_after.timestamp())
-            .unwrap_or(Timestamp::MIN);
-        let user = UserInfo {
-            name: subject.common_name,
-            groups: subject.organizations,
-            ..UserInfo::default()
-        };
-        Ok(Self::Certificate { user, not_after })
+        ClientCertificate::read(&chain[0]).map(Self::Certificate)
     }
 }
 
@@ -135,6 +119,34 @@ impl Authenticator {
         self.authenticate_at_time(headers, peer, skiff_clock::now())
     }
 
+    /// Whether the client has presented a certificate that is invalid, is revoked, or has expired
+    /// at `time`.
+    pub(crate) fn refuses_certificate(&self, peer: &Peer, time: Timestamp) -> bool {
+        match peer {
+            Peer::Unknown => false,
+            Peer::Certificate(certificate) => {
+                time > certificate.not_after
+                    || self.pki.revocations().cover_certificate(certificate)
+            }
+            Peer::Refused => true,
+        }
+    }
+
+    /// Returns the next time at which one of a request's credentials expires.
+    pub(crate) fn next_expiry(&self, headers: &HeaderMap, peer: &Peer) -> Option<Timestamp> {
+        let mut times = Vec::new();
+        if let Peer::Certificate(certificate) = peer {
+            times.push(certificate.not_after);
+        }
+        if let Ok(Some(token)) = bearer_token(headers) {
+            times.extend(self.expiry_of_service_account_token(token));
+            times.extend(bootstrap_token::expiry(&self.objects, token));
+        }
+        // A credential that has already expired is not the one by which the client has access.
+        let recently = skiff_clock::earlier(skiff_clock::now(), Duration::from_secs(1));
+        times.into_iter().filter(|time| *time > recently).min()
+    }
+
     /// Prepares a second try for a rejected token. The token's ServiceAccount or pod may not be
     /// replicated to this master yet.
     ///
@@ -152,8 +164,8 @@ impl Authenticator {
         Ok(is_signed)
     }
 
-    /// Like [`Self::authenticate`], with two additions. It accepts a token that a browser sends as
-    /// a WebSocket subprotocol. It also retries a rejected token after this master has caught up
+    /// Like [`Self::authenticate`], with three additions. It refuses foreign web pages, and accepts
+    /// a token that a browser sends as a WebSocket subprotocol. It also retries a rejected token after this master has caught up
     /// with the other masters.
     pub(crate) async fn authenticate_request(
         &self,
@@ -175,10 +187,10 @@ impl Authenticator {
         peer: &Peer,
         now: Timestamp,
     ) -> Result<UserInfo, ApiError> {
-        if let Peer::Certificate { user, not_after } = peer
-            && now <= *not_after
+        if let Peer::Certificate(certificate) = peer
+            && !self.refuses_certificate(peer, now)
         {
-            return Ok(with_authenticated_group(user.clone()));
+            return Ok(with_authenticated_group(certificate.user.clone()));
         }
         if let Some(token) = bearer_token(headers)? {
             return self
@@ -188,7 +200,11 @@ impl Authenticator {
         }
         match peer {
             Peer::Unknown => Ok(UserInfo::new(user::ANONYMOUS, [user::UNAUTHENTICATED])),
-            Peer::Certificate { .. } | Peer::Refused => Err(ApiError::unauthorized()),
+            Peer::Certificate(certificate) if now <= certificate.not_after => {
+                let message = "Unauthorized: the client certificate has been revoked".to_owned();
+                Err(ApiError { message, ..ApiError::unauthorized() })
+            }
+            Peer::Certificate(_) | Peer::Refused => Err(ApiError::unauthorized()),
         }
     }
 
@@ -205,6 +221,9 @@ impl Authenticator {
         }
         // Bootstrap tokens have no audiences and are valid only for this server.
         let user = bootstrap_token::authenticate(&self.objects, token, now)?;
+        if self.pki.revocations().contains(&Target::token(token, "")) {
+            return None;
+        }
         audiences.contains(&self.issuer.as_str()).then(|| (user, vec![self.issuer.clone()]))
     }
 

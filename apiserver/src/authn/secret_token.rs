@@ -13,13 +13,14 @@ use jiff::{Timestamp, civil::Date, tz::Offset};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use skiff_api::meta;
 use tokio::sync::Notify;
 
 use super::Authenticator;
 use super::service_account::service_account_user;
+use crate::pki::revocation::Target;
 use crate::pki::{Pki, PkiError};
 use crate::request::in_process;
 use crate::request::user::UserInfo;
@@ -88,6 +89,7 @@ impl Authenticator {
             || claims.iss != ISSUER
             || claims.sub != user.name
             || claims.uid != user.uid
+            || self.is_secret_token_revoked(token, &user, &secret)
         {
             return None;
         }
@@ -97,6 +99,14 @@ impl Authenticator {
             self.token_uses.added.notify_one();
         }
         meta::label(&secret, INVALID_SINCE_LABEL).is_none_or(str::is_empty).then_some(user)
+    }
+
+    /// The token has no time of issue, so it counts as issued when its Secret was created.
+    fn is_secret_token_revoked(&self, token: &str, user: &UserInfo, secret: &Value) -> bool {
+        let issued = meta::parse_time(meta::text(secret, "creationTimestamp")).unwrap_or_default();
+        let revocations = self.pki.revocations();
+        revocations.contains(&Target::token(token, ""))
+            || revocations.cover(&Target::User(user.name.clone()), issued)
     }
 
     /// Writes today's date into the last-used label of each Secret whose token was used. Runs

@@ -1,8 +1,8 @@
 //! Verifies ServiceAccount tokens.
 //!
 //! The signature of a token is verified only once. The token's claims are then cached, with the
-//! token's digest as the key. Three things are checked for every request: the expiration time, the
-//! ServiceAccount and the token's bound object.
+//! token's digest as the key. Four things are checked for every request: the expiration time, the
+//! revocations, the ServiceAccount and the token's bound object.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -14,6 +14,8 @@ use serde_json::Value;
 use skiff_api::meta;
 
 use super::{Authenticator, secret_token};
+use crate::authz::node;
+use crate::pki::revocation::{Revocations, Target, time_in_token_id};
 use crate::request::user::UserInfo;
 use crate::stored::Objects;
 
@@ -71,6 +73,58 @@ struct Ref {
     uid: String,
 }
 
+/// An object that must exist for a token to be valid.
+struct RequiredObject<'a> {
+    resource: &'static str,
+    namespace: &'a str,
+    reference: &'a Ref,
+}
+
+impl Claims {
+    fn is_revoked(&self, token: &str, revocations: &Revocations) -> bool {
+        if revocations.is_empty() {
+            return false;
+        }
+        let valid_from = Timestamp::from_second(self.nbf).unwrap_or_default();
+        let issued = time_in_token_id(&self.jti).unwrap_or(valid_from);
+        let node_user = self.bound.node.as_ref().map(|node| node::user_name(&node.name));
+        let mut holders = std::iter::once(self.sub.clone()).chain(node_user);
+        revocations.contains(&Target::token(token, &self.jti))
+            || holders.any(|user| revocations.cover(&Target::User(user), issued))
+    }
+}
+
+impl Bound {
+    fn required_objects(&self) -> impl Iterator<Item = RequiredObject<'_>> {
+        let namespace = self.namespace.as_str();
+        // A token that is bound to a pod mentions the pod's node only for information. The Node
+        // must exist only if the token is bound to the Node itself.
+        let node = self.node.as_ref().filter(|_| self.pod.is_none());
+        let references = [
+            ("serviceaccounts", namespace, Some(&self.serviceaccount)),
+            ("pods", namespace, self.pod.as_ref()),
+            ("secrets", namespace, self.secret.as_ref()),
+            ("nodes", "", node),
+        ];
+        references.into_iter().filter_map(|(resource, namespace, reference)| {
+            Some(RequiredObject { resource, namespace, reference: reference? })
+        })
+    }
+}
+
+impl RequiredObject<'_> {
+    /// Returns `None` if the object is gone, even if another object now has its name.
+    fn read(&self, objects: &Objects) -> Option<Arc<Value>> {
+        let object = objects.get_shared("", self.resource, self.namespace, &self.reference.name)?;
+        (meta::uid(&object) == self.reference.uid).then_some(object)
+    }
+}
+
+/// If `object` is being deleted, returns the last time at which its tokens are valid.
+fn end_of_deletion_leeway(object: &Value) -> Option<Timestamp> {
+    meta::parse_time(meta::text(object, "deletionTimestamp"))?.checked_add(DELETION_LEEWAY).ok()
+}
+
 /// Caches the claims of tokens whose signature is valid. The key is the SHA-256 digest of the
 /// token.
 #[derive(Default)]
@@ -99,12 +153,27 @@ impl Authenticator {
             return None;
         }
         let user = match &*claims {
+            Token::Requested(claims) if claims.is_revoked(token, &self.pki.revocations()) => {
+                return None;
+            }
             Token::Requested(claims) => {
                 user_from_valid_claims(claims, &self.issuer, now, &self.objects)?
             }
             Token::InSecret(claims) => self.authenticate_secret_token(token, claims, now)?,
         };
         Some((user, matching_audiences))
+    }
+
+    /// Returns when a ServiceAccount token stops being valid, unless the store changes before that.
+    pub(super) fn expiry_of_service_account_token(&self, token: &str) -> Option<Timestamp> {
+        let claims = self.verified_claims(token)?;
+        let Token::Requested(claims) = &*claims else { return None };
+        let expiry = Timestamp::from_second(claims.exp.saturating_add(MAX_CLOCK_SKEW_SECONDS));
+        let after_deletions = claims.bound.required_objects().filter_map(|required| {
+            let object = required.read(&self.objects)?;
+            end_of_deletion_leeway(&object)
+        });
+        after_deletions.chain(expiry).min()
     }
 
     /// Returns the claims of a token, or `None` if the token is malformed or its signature is
@@ -146,7 +215,7 @@ fn user_from_valid_claims(
     now: Timestamp,
     objects: &Objects,
 ) -> Option<UserInfo> {
-    let Bound { namespace, serviceaccount, pod, node, secret } = &claims.bound;
+    let Bound { namespace, serviceaccount, pod, node, .. } = &claims.bound;
     let seconds = now.as_second();
     let mut user = service_account_user(namespace, &serviceaccount.name, &serviceaccount.uid);
     if claims.iss != issuer
@@ -156,24 +225,11 @@ fn user_from_valid_claims(
     {
         return None;
     }
-    let exists = |resource: &str, namespace: &str, wanted: &Ref| {
-        let object = objects.get_shared("", resource, namespace, &wanted.name)?;
-        let is_deleted = meta::parse_time(meta::text(&object, "deletionTimestamp"))
-            .is_some_and(|deletion_time| now.duration_since(deletion_time) > DELETION_LEEWAY);
-        (meta::uid(&object) == wanted.uid && !is_deleted).then_some(())
-    };
-    exists("serviceaccounts", namespace, serviceaccount)?;
-    for (resource, bound) in [("pods", pod), ("secrets", secret)] {
-        if let Some(bound) = bound {
-            exists(resource, namespace, bound)?;
+    for required in claims.bound.required_objects() {
+        let object = required.read(objects)?;
+        if end_of_deletion_leeway(&object).is_some_and(|end| now > end) {
+            return None;
         }
-    }
-    // A token that is bound to a pod mentions the pod's node only for information. The Node must
-    // exist only if the token is bound to the Node itself.
-    if let Some(node) = node
-        && pod.is_none()
-    {
-        exists("nodes", "", node)?;
     }
 
     let mut add_extra = |key: &str, value: String| {

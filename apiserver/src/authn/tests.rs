@@ -157,7 +157,9 @@ async fn invalid_certificates_are_refused_not_ignored() {
     let authenticate =
         |peer: Peer, now| fixture.authenticator.authenticate_at_time(&nothing, &peer, now);
     let user = UserInfo::new("jane", ["dev"]);
-    let peer = Peer::Certificate { user, not_after: now + Duration::from_secs(10) };
+    let not_after = now + Duration::from_secs(10);
+    let peer =
+        Peer::Certificate(ClientCertificate { user, id: "1".into(), issued: now, not_after });
     assert_eq!(authenticate(peer.clone(), now).unwrap().groups, ["dev", user::AUTHENTICATED]);
     assert_eq!(authenticate(peer, now + Duration::from_secs(11)).unwrap_err().code, 401, "expired");
     assert_eq!(authenticate(Peer::Refused, now).unwrap_err().code, 401);

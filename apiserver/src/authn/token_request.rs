@@ -7,6 +7,7 @@ use skiff_api::untyped::Place as _;
 
 use super::Authenticator;
 use crate::error::{ApiError, invalid_field};
+use crate::pki::revocation::dated_token_id;
 
 const GROUP: &str = "authentication.k8s.io";
 const DEFAULT_LIFETIME_SECONDS: i64 = 3600;
@@ -87,6 +88,7 @@ impl Authenticator {
             kubernetes_claims.put(&["warnafter"], json!(issued_at + seconds));
         }
         let valid_seconds = if is_extended { EXTENDED_LIFETIME_SECONDS } else { seconds };
+        let id = dated_token_id(self.pki.revocations().next_time(now));
         let token = self
             .pki
             .service_account()
@@ -97,7 +99,7 @@ impl Authenticator {
                 "exp": issued_at + valid_seconds,
                 "iat": issued_at,
                 "nbf": issued_at,
-                "jti": uuid::Uuid::new_v4().to_string(),
+                "jti": id,
                 "kubernetes.io": kubernetes_claims,
             }))
             .map_err(|error| {

@@ -1,13 +1,28 @@
 //! Handles TokenReview and SelfSubjectReview. Other servers use a TokenReview to check a token. A
-//! client uses a SelfSubjectReview to find out its own user.
+//! client uses a SelfSubjectReview to find out its own user. An agent can also ask whether a
+//! client's certificate has been revoked.
 
 use serde_json::{Value, json};
-use skiff_api::untyped::{Place as _, items};
+use skiff_api::untyped::{Place as _, items, text};
 
 use super::{Authenticator, with_authenticated_group};
+use crate::pki::revocation::ClientCertificate;
 use crate::request::user::UserInfo;
 
+/// A SubjectAccessReview can have the user's certificate under this key in `spec.extra`, as DER in
+/// Base64. Agents use the key, because only masters know the revocations.
+const CERTIFICATE_KEY: &str = "skiff.dev/certificate";
+
 impl Authenticator {
+    /// Whether a SubjectAccessReview contains a certificate that is revoked or cannot be read.
+    pub(crate) fn has_revoked_certificate(&self, review: &Value) -> bool {
+        items(&review["spec"]["extra"][CERTIFICATE_KEY]).iter().any(|encoded| {
+            let der = skiff_json::base64(text(encoded)).unwrap_or_default();
+            let certificate = ClientCertificate::read(&der.into()).ok();
+            certificate.is_none_or(|read| self.pki.revocations().cover_certificate(&read))
+        })
+    }
+
     /// Checks the token in a TokenReview, and returns the review with the result in its status. An
     /// invalid token is reported in the status, and is not an error.
     pub fn review_token(&self, mut review: Value) -> Value {

@@ -20,13 +20,19 @@ use crate::request::user::{NODES, UserInfo};
 
 pub use crate::compat::node::*;
 
-const NODE_USER_PREFIX: &str = "system:node:";
+/// The user name of a node is this prefix and the node's name.
+pub const NODE_USER_PREFIX: &str = "system:node:";
 
 /// Returns the node's name if the user is a node. A node has the user name `system:node:NAME` and
 /// is in the group `system:nodes`.
 pub fn node_name(user: &UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix(NODE_USER_PREFIX)?;
     (!name.is_empty() && user.in_group(NODES)).then_some(name)
+}
+
+/// Returns the user name of the node `node`.
+pub fn user_name(node: &str) -> String {
+    format!("{NODE_USER_PREFIX}{node}")
 }
 
 /// Returns the name of the node that a pod is bound to. This runs for every status update, so it

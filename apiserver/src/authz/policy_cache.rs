@@ -4,13 +4,15 @@
 //! One watch covers the whole store, not only the relevant keys. So the cache knows exactly which
 //! revision it has reached, and [`PolicyCache::catch_up`] can wait for a given revision. For an
 //! irrelevant event, the cache only has to look at the key.
+//!
+//! The same watch also reports the changes that can take access away ([`AccessChanges`]).
 
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 use serde_json::Value;
 use skiff_panics::{Work, catch};
-use skiff_store::{Entry, KeyRange, Revision, Snapshot, Store, StoreError};
+use skiff_store::{Entry, Event, KeyRange, Revision, Snapshot, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -19,12 +21,15 @@ use super::{
     node::{self, NodeGraph},
     rbac::{self, Policy},
 };
+use crate::pki::revocation::storage::is_revocation_secret;
 use crate::request::user::MASTERS;
 use crate::stored::decode;
 use crate::stored::object::{self, FieldParseMode};
 use crate::stored::object_keys::split;
 
 const CLUSTER_ROLE_KEY_PREFIX: &str = "/rbac.authorization.k8s.io/clusterroles/";
+/// The stored JSON of an object contains these bytes if the object is being deleted.
+const DELETION_MARK: &[u8] = b"\"deletionTimestamp\"";
 
 /// The roles, the bindings and the objects that pods refer to, at one revision of the store.
 #[derive(Debug, Default)]
@@ -84,6 +89,44 @@ fn decode_bound_pod(entry: &Entry) -> Option<Value> {
     object::decode_top_level_fields(&entry.value, &wanted).ok()
 }
 
+/// Signals for the changes in the store that can take access away from a client.
+#[derive(Default)]
+pub(crate) struct AccessChanges {
+    /// A role or a binding was changed or deleted.
+    pub(crate) permissions: watch::Sender<()>,
+    /// A Secret was changed, or another object on which tokens depend is being deleted.
+    pub(crate) token_objects: watch::Sender<()>,
+    /// A revocation was stored or deleted.
+    pub(crate) revocations: watch::Sender<()>,
+}
+
+impl AccessChanges {
+    fn report(&self, key: &str, event: &Event) {
+        let Some((group, resource, namespace, name)) = split(key) else { return };
+        let is_new = event.previous.is_none();
+        let is_being_deleted = || {
+            let is_marked =
+                |entry: &Arc<Entry>| memchr::memmem::find(&entry.value, DELETION_MARK).is_some();
+            event.entry.as_ref().is_none_or(is_marked)
+        };
+        let signal = match (group, resource) {
+            ("", "secrets") if is_revocation_secret(namespace, name) => &self.revocations,
+            _ if is_new => return,
+            (rbac::GROUP, _) => &self.permissions,
+            ("", "secrets") => &self.token_objects,
+            ("", "serviceaccounts" | "pods" | "nodes") if is_being_deleted() => &self.token_objects,
+            _ => return,
+        };
+        signal.send_replace(());
+    }
+
+    fn report_everything(&self) {
+        for signal in [&self.permissions, &self.token_objects, &self.revocations] {
+            signal.send_replace(());
+        }
+    }
+}
+
 /// Caches the RBAC roles and bindings, and the objects that pods refer to. Also tracks the store
 /// revision that the cache has reached.
 pub struct PolicyCache {
@@ -91,6 +134,7 @@ pub struct PolicyCache {
     state: RwLock<AuthorizationState>,
     seen_revision: watch::Sender<Revision>,
     roles_changed: watch::Sender<Revision>,
+    changes: AccessChanges,
 }
 
 impl PolicyCache {
@@ -104,6 +148,7 @@ impl PolicyCache {
             state,
             seen_revision: watch::Sender::new(revision),
             roles_changed: watch::Sender::new(revision),
+            changes: AccessChanges::default(),
         }
     }
 
@@ -124,6 +169,7 @@ impl PolicyCache {
                         *self.state.write() = state;
                         self.seen_revision.send_replace(snapshot.revision());
                         self.roles_changed.send_replace(snapshot.revision());
+                        self.changes.report_everything();
                     }
                     _ => return,
                 },
@@ -149,6 +195,7 @@ impl PolicyCache {
                     if let Some(entry) = event.entry.as_ref().or(event.previous.as_ref()) {
                         roles_changed |= entry.key.starts_with(CLUSTER_ROLE_KEY_PREFIX);
                         state.apply_catching_panic(&entry.key, event.entry.as_ref());
+                        self.changes.report(&entry.key, event);
                     }
                 }
             }
@@ -210,6 +257,10 @@ impl PolicyCache {
     /// fast, because updates of the cache wait for the lock.
     pub fn policy<T>(&self, read: impl FnOnce(&Policy) -> T) -> T {
         read(&self.state.read().policy)
+    }
+
+    pub(crate) fn changes(&self) -> &AccessChanges {
+        &self.changes
     }
 
     /// Returns a receiver that is notified whenever a ClusterRole has changed.

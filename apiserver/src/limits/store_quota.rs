@@ -14,6 +14,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::Value;
 use skiff_api::catalogue::Resource;
+use skiff_api::meta;
 use skiff_store::{Compare, Draft, Entry, Snapshot, Store, StoreError, Txn, Write};
 
 use crate::authz::node;
@@ -21,7 +22,8 @@ use crate::config::Limits;
 use crate::error::ApiError;
 use crate::limits::in_flight::is_system_user;
 use crate::masters::cluster_id::Stamp;
-use crate::request::user::UserInfo;
+use crate::pki::revocation::storage::is_revocation_secret;
+use crate::request::user::{MASTERS, UserInfo};
 
 /// The quota in bytes if `--store-quota` is not set. etcd has the same default.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -182,7 +184,9 @@ impl ObjectChange<'_> {
             // Decide whether a new object may be created even in a full store. Controllers are
             // treated like ordinary users here, because they create objects on behalf of users.
             None => (
-                self.user.is_loopback() || (is_node && (is_lease || kind == ("", "nodes"))),
+                self.user.is_loopback()
+                    || (kind == ("", "secrets") && self.is_revocation())
+                    || (is_node && (is_lease || kind == ("", "nodes"))),
                 is_lease
                     || (is_node && kind == ("certificates.k8s.io", "certificatesigningrequests")),
             ),
@@ -198,6 +202,11 @@ impl ObjectChange<'_> {
             (false, true) => WritePriority::Small,
             (false, false) => WritePriority::Ordinary,
         }
+    }
+
+    fn is_revocation(&self) -> bool {
+        is_revocation_secret(meta::namespace(self.new), meta::name(self.new))
+            && self.user.in_group(MASTERS)
     }
 
     /// Returns whether this update helps to complete a deletion. Such an update must be accepted

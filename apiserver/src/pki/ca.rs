@@ -8,8 +8,7 @@
 //! appends a renewed certificate to `ca.crt`. This is needed because some clients check the dates
 //! of a root certificate. The first certificate is kept, because join tokens contain its hash.
 //!
-//! Left out: intermediate CAs and revocation lists. Leaf certificates are short-lived, and access
-//! is revoked by authorization.
+//! Left out: intermediate CAs.
 
 use std::{
     net::IpAddr,
@@ -30,6 +29,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use super::{
     PkiError,
     files::{self, Access},
+    revocation::{Revocations, dated_serial_number},
 };
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -236,24 +236,37 @@ impl CertificateAuthority {
 
     /// Generates a key and issues a certificate for it.
     pub fn issue(&self, leaf: &Leaf, now: Timestamp) -> Result<Issued, PkiError> {
+        self.issue_dated(leaf, now, now)
+    }
+
+    /// Works like [`Self::issue`], but makes sure that none of `revocations` covers the new
+    /// certificate.
+    pub fn issue_after(
+        &self,
+        leaf: &Leaf,
+        now: Timestamp,
+        revocations: &Revocations,
+    ) -> Result<Issued, PkiError> {
+        self.issue_dated(leaf, now, revocations.next_time(now))
+    }
+
+    /// Issues a certificate that is valid from `now`. Revocations treat it as `issued` at that time.
+    pub(super) fn issue_dated(
+        &self,
+        leaf: &Leaf,
+        now: Timestamp,
+        issued: Timestamp,
+    ) -> Result<Issued, PkiError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-        let certificate = leaf_certificate_params(leaf, now)?.signed_by(&key, &self.issuer)?;
+        let mut params = leaf_certificate_params(leaf, now)?;
+        params.serial_number = Some(dated_serial_number(issued));
+        let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Issues a certificate for the public key in a certificate signing request, and returns it as
-    /// PEM. All other contents come from `leaf`, not from the request.
-    pub fn sign(
-        &self,
-        request: rcgen::CertificateSigningRequestParams,
-        leaf: &Leaf,
-        now: Timestamp,
-    ) -> Result<String, PkiError> {
-        let request = rcgen::CertificateSigningRequestParams {
-            params: leaf_certificate_params(leaf, now)?,
-            public_key: request.public_key,
-        };
-        Ok(request.signed_by(&self.issuer)?.pem())
+    /// Whether this CA has signed the first certificate in `certificate_pem`.
+    pub fn has_signed(&self, certificate_pem: &str) -> bool {
+        self.verify_and_read_certificate(certificate_pem).is_ok()
     }
 
     /// Returns the reason why `certificate_pem` must be replaced, or `None` if the certificate can

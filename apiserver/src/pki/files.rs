@@ -19,7 +19,16 @@ pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), PkiError
 
 /// Reads a text file. Returns `None` if the file does not exist.
 pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
-    match fs::read_to_string(path) {
+    unless_missing(path, fs::read_to_string(path))
+}
+
+/// Reads a file. Returns `None` if the file does not exist.
+pub fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
+    unless_missing(path, fs::read(path))
+}
+
+fn unless_missing<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, PkiError> {
+    match read {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(file_error_mapper(path)(error)),

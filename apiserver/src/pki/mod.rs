@@ -8,7 +8,7 @@
 //! | `apiserver-agent.crt`, `.key` | client certificate for connections to agents |
 //! | `front-proxy-client.crt`, `.key` | client certificate for aggregated API servers, see [`front_proxy`] |
 //! | `peer.crt`, `.key` | client certificate for connections to other masters' stores |
-//! | `admin.crt`, `.key` | client certificate in the group `system:masters`, for Skiff's commands and `DATA/admin.kubeconfig` |
+//! | `admin.crt`, `.key` | client certificate in the group `system:masters`, for `DATA/admin.kubeconfig` |
 //! | `sa.key` | key that signs ServiceAccount tokens |
 //! | `sealing.key` | key that encrypts Secrets in the store, see [`encryption_key()`] |
 //! | `sealing.history` | all encryption keys so far; exists only after a key rotation |
@@ -17,6 +17,7 @@
 //! when the server starts, twice a day, and when the clock jumps. A leaf certificate is renewed in
 //! three cases: its names have changed, less than a third of its validity is left, or it is not
 //! valid yet. TLS reads the current certificate at every handshake, so a renewal needs no restart.
+//! The administrator's certificate is also replaced when it has been revoked ([`revocation`]).
 
 pub mod ca;
 mod derived;
@@ -26,6 +27,7 @@ pub mod front_proxy;
 pub mod kubeconfig;
 pub mod merge;
 pub(crate) mod mesh;
+pub mod revocation;
 mod sec1;
 pub mod service_account;
 pub mod signer;
@@ -43,11 +45,14 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use skiff_client::{Credentials, RemoteError};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use ca::{CertificateAuthority, Issued, Leaf};
 pub use encryption_key::{encryption_key, read_encryption_key, read_key_history};
 use files::Access;
+use revocation::storage::RevocationFile;
+use revocation::{ClientCertificate, Revocations};
 pub use service_account::ServiceAccountKey;
 use tls::CurrentCertificate;
 
@@ -129,6 +134,7 @@ pub struct Pki {
     front_proxy: Arc<CurrentCertificate>,
     peer: Arc<CurrentCertificate>,
     verifier: Arc<tls::ClientVerifier>,
+    revocations: watch::Sender<Revocations>,
 }
 
 impl Pki {
@@ -166,7 +172,9 @@ impl Pki {
         let front_proxy = ensure_front_proxy_certificate(&front_proxy_ca, &dir, now)?;
         let peer = ensure_leaf_certificate(&ca, &dir, "peer", &peer_certificate_spec(), now)?;
         let verifier = tls::ClientVerifier::new(&ca)?;
+        let revocations = RevocationFile::new(&config.data_dir, &ca).read()?;
         Ok(Self {
+            revocations: watch::Sender::new(revocations),
             config,
             addresses: Mutex::new(addresses),
             ca,
@@ -183,6 +191,30 @@ impl Pki {
     /// Returns the cluster's certificate authority.
     pub fn ca(&self) -> &CertificateAuthority {
         &self.ca
+    }
+
+    /// Returns the revocations that this master knows. Drop the result soon, because it holds a
+    /// lock.
+    pub fn revocations(&self) -> watch::Ref<'_, Revocations> {
+        self.revocations.borrow()
+    }
+
+    /// Returns a receiver that is notified whenever this master learns of a revocation.
+    pub(crate) fn revocation_changes(&self) -> watch::Receiver<Revocations> {
+        self.revocations.subscribe()
+    }
+
+    /// Makes this master refuse the credentials that `revocations` cover.
+    pub(crate) fn add_revocations(&self, revocations: &Revocations) {
+        self.revocations.send_if_modified(|known| {
+            let is_known = revocations.iter().all(|new| known.cover(&new.target, new.time));
+            known.extend(revocations.iter());
+            !is_known
+        });
+    }
+
+    pub(crate) fn revocation_file(&self) -> RevocationFile {
+        RevocationFile::new(&self.config.data_dir, &self.ca)
     }
 
     /// Returns the key that signs and verifies ServiceAccount tokens.
@@ -246,8 +278,17 @@ impl Pki {
     /// If a user has damaged the kubeconfig, the file is left unchanged and a warning is logged.
     pub fn ensure_admin_kubeconfig(&self, server: SocketAddr) -> Result<PathBuf, PkiError> {
         let dir = dir(&self.config.data_dir);
-        let admin =
-            ensure_leaf_certificate(&self.ca, &dir, "admin", &admin_leaf(), skiff_clock::now())?;
+        let _only_writer = self.addresses.lock();
+        let revocations = self.revocations().clone();
+        let admin = match read_unrevoked_admin(&self.ca, &dir, &revocations)? {
+            Some(stored) => stored,
+            None => {
+                let issued =
+                    self.ca.issue_after(&admin_leaf(), skiff_clock::now(), &revocations)?;
+                save_certificate(&dir, "admin", &issued);
+                issued
+            }
+        };
         let host = match server.ip() {
             IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
             IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -412,14 +453,34 @@ pub fn admin_leaf() -> Leaf {
 }
 
 /// Returns the administrator's certificate from the key directory `dir`. If that certificate is
-/// missing or needs a renewal, issues a new certificate without saving it.
-pub fn admin(ca: &CertificateAuthority, dir: &Path) -> Result<Issued, PkiError> {
-    let leaf = admin_leaf();
-    let now = skiff_clock::now();
-    match read_reusable_certificate(ca, dir, "admin", &leaf, now)? {
+/// missing, revoked or due for a renewal, issues a new certificate without saving it.
+pub fn admin(
+    ca: &CertificateAuthority,
+    dir: &Path,
+    revocations: &Revocations,
+) -> Result<Issued, PkiError> {
+    match read_unrevoked_admin(ca, dir, revocations)? {
         Some(stored) => Ok(stored),
-        None => ca.issue(&leaf, now),
+        None => ca.issue_after(&admin_leaf(), skiff_clock::now(), revocations),
     }
+}
+
+/// Issues an administrator's certificate for one of Skiff's own commands. No revocation covers this
+/// certificate, so it must never be saved or leave the process.
+pub fn command_identity(ca: &CertificateAuthority) -> Result<Issued, PkiError> {
+    ca.issue_dated(&admin_leaf(), skiff_clock::now(), revocation::IRREVOCABLE)
+}
+
+fn read_unrevoked_admin(
+    ca: &CertificateAuthority,
+    dir: &Path,
+    revocations: &Revocations,
+) -> Result<Option<Issued>, PkiError> {
+    let stored = read_reusable_certificate(ca, dir, "admin", &admin_leaf(), skiff_clock::now())?;
+    Ok(stored.filter(|admin| {
+        ClientCertificate::from_pem(admin.certificate_pem.as_bytes())
+            .is_ok_and(|certificate| !revocations.cover_certificate(&certificate))
+    }))
 }
 
 fn agent_client_certificate_spec() -> Leaf {
@@ -458,9 +519,15 @@ fn ensure_leaf_certificate(
     if let Some(stored) = read_reusable_certificate(ca, dir, name, desired, now)? {
         return Ok(stored);
     }
+    let issued = ca.issue(desired, now)?;
+    save_certificate(dir, name, &issued);
+    Ok(issued)
+}
+
+/// Writes a certificate and its key to the files `{name}.crt` and `{name}.key`.
+fn save_certificate(dir: &Path, name: &str, issued: &Issued) {
     let certificate_path = dir.join(format!("{name}.crt"));
     let key_path = dir.join(format!("{name}.key"));
-    let issued = ca.issue(desired, now)?;
     let saved =
         files::write(&key_path, issued.key_pem.as_bytes(), Access::Private).and_then(|()| {
             files::write(&certificate_path, issued.certificate_pem.as_bytes(), Access::Public)
@@ -471,7 +538,6 @@ fn ensure_leaf_certificate(
         // save it.
         tracing::warn!(%error, "cannot save a new certificate, using it from memory");
     }
-    Ok(issued)
 }
 
 /// Reads the certificate and key in the files `{name}.crt` and `{name}.key`. Returns `None` if a

@@ -2,7 +2,8 @@
 
 use axum::body::Body;
 use http::{Response, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
+use skiff_api::untyped::Place as _;
 
 use super::decode::BodyType;
 use super::view::{ListMeta, ResponseFormat};
@@ -67,6 +68,13 @@ impl ObjectRegistry {
             "selfsubjectreviews" => token_review::review_self(&call.user, review),
             "selfsubjectaccessreviews" => self.authorizer.review_self(&call.user, review).await?,
             "selfsubjectrulesreviews" => self.authorizer.review_rules(&call.user, review).await?,
+            "subjectaccessreviews" if self.authenticator.has_revoked_certificate(&review) => {
+                let mut review = review;
+                let reason = "the certificate has been revoked";
+                review
+                    .put(&["status"], json!({"allowed": false, "denied": true, "reason": reason}));
+                review
+            }
             "subjectaccessreviews" => self.authorizer.review_subject(review).await?,
             "localsubjectaccessreviews" => {
                 self.authorizer.review_local(&call.info.namespace, review).await?

@@ -9,18 +9,21 @@
 //! write that is blocked for too long.
 //!
 //! A tunnel is a connection that was upgraded to another protocol, for example by `kubectl exec`.
-//! Tunnels have no write timeout, because a user may suspend a terminal for hours.
+//! Tunnels have no write timeout, because a user may suspend a terminal for hours. Instead, a
+//! tunnel's reads and writes fail when its client has lost access.
 
 use std::future::Future as _;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
+
+use crate::server::handler::recheck::{Access, access_lost_error};
 
 /// The length of the preface at the start of every HTTP/2 connection. Every HTTP/1 request is
 /// longer, so this many bytes are enough to detect the HTTP version.
@@ -38,9 +41,29 @@ pub(crate) struct IoTimeout<S> {
     bytes_received: usize,
     /// The timer of the write that is currently blocked, or `None` if no write is blocked.
     blocked_write_timer: Option<Pin<Box<Sleep>>>,
-    /// This flag is set when the connection becomes a tunnel, as for `kubectl exec`. Writes then
-    /// have no timeout, because a user may suspend a terminal for hours.
-    tunnel: TunnelFlag,
+    tunnel: Tunnel,
+}
+
+/// Tells a connection that it has become a tunnel, as for `kubectl exec`. Clones share their state.
+#[derive(Clone, Default)]
+pub(crate) struct Tunnel(Arc<OnceLock<Option<Access>>>);
+
+impl Tunnel {
+    /// Turns off the connection's write timeout. The connection breaks when `access` is lost.
+    pub(crate) fn begin(&self, access: Option<Access>) {
+        self.0.get_or_init(|| access);
+    }
+
+    fn has_begun(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    fn require_access(&self, context: &mut Context<'_>) -> io::Result<()> {
+        match self.0.get() {
+            Some(Some(access)) if access.is_lost(context) => Err(access_lost_error()),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// A shared flag. It is set when a connection relays data that the API server did not generate. An
@@ -49,8 +72,7 @@ pub(crate) struct IoTimeout<S> {
 pub(crate) struct TunnelFlag(Arc<AtomicBool>);
 
 impl TunnelFlag {
-    /// Marks the connection as a tunnel. All clones of this `TunnelFlag` see the change, and an
-    /// `IoTimeout` with such a clone turns off its write timeout.
+    /// Marks the connection as a tunnel. All clones of this `TunnelFlag` see the change.
     pub(crate) fn mark_as_tunnel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -62,14 +84,14 @@ impl TunnelFlag {
 }
 
 impl<S> IoTimeout<S> {
-    /// Wraps `stream`. Also returns the flag that the caller sets when the connection becomes a
+    /// Wraps `stream`. Also returns the handle with which the caller turns the connection into a
     /// tunnel.
     pub(crate) fn new(
         stream: S,
         first_read_timeout: Duration,
         write_timeout: Duration,
-    ) -> (Self, TunnelFlag) {
-        let tunnel = TunnelFlag::default();
+    ) -> (Self, Tunnel) {
+        let tunnel = Tunnel::default();
         let stream = Self {
             stream,
             write_timeout,
@@ -93,7 +115,7 @@ impl<S> IoTimeout<S> {
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if result.is_ready() || self.tunnel.is_set() {
+        if result.is_ready() || self.tunnel.has_begun() {
             self.blocked_write_timer = None;
             return result;
         }
@@ -118,6 +140,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for IoTimeout<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.tunnel.require_access(context)?;
         let filled_before = buffer.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
 
@@ -150,6 +173,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for IoTimeout<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.tunnel.require_access(context)?;
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
         self.enforce_write_timeout(context, result)
     }
@@ -169,6 +193,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for IoTimeout<S> {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.tunnel.require_access(context)?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, buffers);
         self.enforce_write_timeout(context, result)
     }
@@ -240,7 +265,7 @@ mod tests {
     async fn tunnels_have_no_write_time_out() {
         let (server, mut client) = tokio::io::duplex(16);
         let (mut server, tunnel) = IoTimeout::new(server, FIRST_READ_TIMEOUT, WRITE_TIMEOUT);
-        tunnel.mark_as_tunnel();
+        tunnel.begin(None);
         let writer = tokio::spawn(async move { server.write_all(&[0; 64]).await });
         tokio::time::sleep(WRITE_TIMEOUT * 100).await;
         assert!(!writer.is_finished());

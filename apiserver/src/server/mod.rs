@@ -6,7 +6,7 @@
 //! connections. This file deals only with connections. The module `handler` responds to the
 //! requests that arrive on them.
 //!
-//! A client certificate is verified once per connection. If the certificate is invalid or has
+//! A client certificate is verified once per connection. If the certificate is invalid, revoked or
 //! expired, the server closes the connection. The client's next connection may then succeed, for
 //! example with a renewed certificate or a corrected clock.
 //!
@@ -51,7 +51,7 @@ use crate::pki::tls::PEER_PROTOCOL;
 use crate::pki::{PEER_USER, Pki};
 use crate::server::handler::ApiService;
 use crate::server::header_errors::{OversizedHeaderResponseRewriter, check_header_bytes};
-use crate::server::io_timeout::{IoTimeout, TunnelFlag};
+use crate::server::io_timeout::{IoTimeout, Tunnel, TunnelFlag};
 
 /// The maximum time that a new connection may take for its TLS handshake with the API server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -361,8 +361,8 @@ struct ConnectionHandler {
     peer: Arc<Peer>,
     /// The IP address and port of the client.
     client: SocketAddr,
-    /// Setting this flag turns off the connection's write timeout.
-    tunnel: TunnelFlag,
+    /// A tunnel has no write timeout, and ends when its client loses access.
+    tunnel: Tunnel,
     /// The server normally adds a `Status` body to the HTTP library's empty 414 and 431 responses.
     /// Setting this flag turns that off for the connection.
     pass_through: TunnelFlag,
@@ -391,12 +391,14 @@ impl ConnectionHandler {
         let is_http2 = request.version() == Version::HTTP_2;
         let now = skiff_clock::now();
         let soon = skiff_clock::later(now, CERTIFICATE_EXPIRY_MARGIN);
-        let is_last_request = !is_http2 && self.peer.is_refused_at(soon);
-        let cancel_if_unauthorized = if is_http2 && self.peer.is_refused_at(now) {
-            Some(self.certificate_rejected.clone())
-        } else {
-            None
-        };
+        let authenticator = &self.service.0.authenticator;
+        let is_last_request = !is_http2 && authenticator.refuses_certificate(&self.peer, soon);
+        let cancel_if_unauthorized =
+            if is_http2 && authenticator.refuses_certificate(&self.peer, now) {
+                Some(self.certificate_rejected.clone())
+            } else {
+                None
+            };
 
         let pending_response = check_header_bytes(request.headers(), MAX_HTTP1_HEADER_BYTES)
             .map(|()| self.service.clone().call(request));
@@ -411,7 +413,7 @@ impl ConnectionHandler {
 
             if status == StatusCode::SWITCHING_PROTOCOLS {
                 // The connection now carries another protocol, for example for `kubectl exec`.
-                tunnel.mark_as_tunnel();
+                tunnel.begin(response.extensions_mut().remove());
                 pass_through.mark_as_tunnel();
             } else if is_last_request {
                 let close = HeaderValue::from_static("close");
@@ -448,8 +450,8 @@ async fn serve_master_connection(
 ) -> Result<(), AnyError> {
     let (_, tls_session) = stream.get_ref();
     match Peer::new(pki.verifier(), tls_session.peer_certificates()) {
-        Peer::Certificate { user, .. } if user.name == PEER_USER => {}
-        Peer::Certificate { .. } | Peer::Unknown | Peer::Refused => {
+        Peer::Certificate(certificate) if certificate.user.name == PEER_USER => {}
+        Peer::Certificate(_) | Peer::Unknown | Peer::Refused => {
             return Err("a valid master certificate is required to connect to the store".into());
         }
     }

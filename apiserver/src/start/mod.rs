@@ -186,6 +186,7 @@ async fn start_cluster_or_standalone_server(
     // last requests during shutdown still need these caches.
     api.start_updating_rbac_and_crd_caches(&shutdown.drained);
     api.start_catching_up_with_store();
+    api.start_following_revocations();
     api.start_leader_tasks();
     let service = api.service.clone();
     let pki = Arc::clone(&api.pki);

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ApiServer;
 use crate::additions::key_rotation::master::KeyRotationParticipant;
-use crate::additions::observability;
+use crate::additions::{observability, revocations};
 use crate::authz::aggregation as role_aggregation;
 use crate::config::ServerMode;
 use crate::extensions::aggregation;
@@ -64,6 +64,26 @@ impl ApiServer {
         {
             self.spawn(async move { state.catch_up_with_other_masters().await });
         }
+    }
+
+    /// Starts the tasks that keep this master's revocations and those in the store equal.
+    pub(super) fn start_following_revocations(&self) {
+        // Begin to refuse the stored revocations before the first request arrives.
+        self.pki.add_revocations(&revocations::read_from_store(&self.masters.store));
+        let state = Arc::clone(&self.service.0);
+        let pki = Arc::clone(&self.pki);
+        let address = self.local_addr;
+        let client = self.unreviewed_client(UserInfo::loopback());
+        self.spawn(async move {
+            let store = &state.registry.store;
+            let reports = &state.additions.reports;
+            let changes = || state.authorizer.policy_cache().changes().revocations.subscribe();
+            let apply =
+                || revocations::apply_stored_revocations(store, changes(), &pki, address, reports);
+            let publish =
+                || revocations::store_missing_revocations(store, changes(), &pki, &client);
+            tokio::join!(keep_running("revocations", apply), keep_running("revocations", publish));
+        });
     }
 
     /// Starts the controllers that are part of the API server.

@@ -3,6 +3,7 @@
 mod escalation;
 mod gateway;
 mod mesh;
+mod revocation;
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //! cluster is identified by a directory: either a master's data directory or a lab's directory.
 //!
 //! The credentials come from the master's keys and not from `admin.kubeconfig`. That file belongs
-//! to the user, who may point it at other users and clusters.
+//! to the user, who may point it at other users and clusters, or revoke it.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -14,7 +14,9 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skiff_api::kubeconfig::CLUSTERS;
 use skiff_apiserver::pki::kubeconfig::{self, CLUSTER, Kubeconfig};
-use skiff_apiserver::pki::{self, CertificateAuthority};
+use skiff_apiserver::pki::revocation::Revocations;
+use skiff_apiserver::pki::revocation::storage::RevocationFile;
+use skiff_apiserver::pki::{self, CertificateAuthority, Issued};
 use skiff_files::is_same_place;
 use skiff_lab::{Lab, netns};
 
@@ -22,14 +24,14 @@ use crate::advice;
 
 /// Creates an API client with the administrator's credentials for the cluster in `dir`.
 pub(super) fn admin_client(dir: &Path) -> anyhow::Result<Client> {
-    let admin = read_admin_credentials(dir)?;
+    let admin = command_credentials(dir)?;
     client_for_user(&admin, &admin.server, "skiff")
 }
 
 /// Creates an API client with the administrator's credentials, which connects to the master at
 /// `server`.
 pub(super) fn admin_client_at(dir: &Path, server: &str) -> anyhow::Result<Client> {
-    client_for_user(&read_admin_credentials(dir)?, server, "skiff")
+    client_for_user(&command_credentials(dir)?, server, "skiff")
 }
 
 pub(super) fn client_for_user(
@@ -55,8 +57,39 @@ pub(super) fn ca_certificate_hash(dir: &Path) -> anyhow::Result<String> {
     Ok(pki::pin(&ca_certificate(&read_admin_credentials(dir)?)?))
 }
 
-/// Reads the master's URL, the CA and the administrator's certificate.
+/// Reads the master's URL, the CA and the administrator's certificate. These credentials may be
+/// written to a kubeconfig, because they can be revoked.
 pub(super) fn read_admin_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
+    read_credentials(dir, |ca, keys| Ok(pki::admin(ca, keys, &known_revocations(dir, ca)?)?))
+}
+
+/// Returns credentials that no revocation can lock out. They must never leave this process.
+pub(super) fn command_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
+    read_credentials(dir, |ca, _| Ok(pki::command_identity(ca)?))
+}
+
+/// Reads the revocations that are saved on this machine, so no master has to run. In a lab, it
+/// reads the files of all masters, because one of them may have been down during a revocation.
+pub(super) fn known_revocations(
+    dir: &Path,
+    ca: &CertificateAuthority,
+) -> anyhow::Result<Revocations> {
+    let mut dirs = vec![dir.to_owned()];
+    if let Some(lab) = find_lab(dir)? {
+        dirs.extend(lab.plan.masters().map(|master| lab.plan.data_dir(master)));
+    }
+    let mut known = Revocations::default();
+    for dir in dirs {
+        known.extend(RevocationFile::new(&dir, ca).read()?.iter());
+    }
+    Ok(known)
+}
+
+/// Reads the master's URL and the CA. `identity` gets the CA and the directory of the keys.
+fn read_credentials(
+    dir: &Path,
+    identity: impl FnOnce(&CertificateAuthority, &Path) -> anyhow::Result<Issued>,
+) -> anyhow::Result<Kubeconfig> {
     let keys = match find_keys_dir(dir) {
         Ok(keys) => keys,
         // The master's private keys cannot be read from `dir`. Perhaps `dir` contains only a copy
@@ -71,11 +104,7 @@ pub(super) fn read_admin_credentials(dir: &Path) -> anyhow::Result<Kubeconfig> {
         Some(lab) => format!("https://127.0.0.1:{}", lab.plan.port),
         None => master_url(dir, ca.certificate_pem())?,
     };
-    Ok(Kubeconfig {
-        server,
-        ca_pem: ca.certificate_pem().into(),
-        identity: pki::admin(&ca, &keys)?,
-    })
+    Ok(Kubeconfig { server, ca_pem: ca.certificate_pem().into(), identity: identity(&ca, &keys)? })
 }
 
 /// Reads a kubeconfig with an embedded client certificate.

@@ -2,15 +2,22 @@
 //! revoked after a backup is restored.
 //!
 //! The record is stored in the cluster. A lab also has a copy in a file, because resetting a lab
-//! erases its stores.
+//! erases its stores. For the same reason, a lab has a copy of what `skiff kubeconfig revoke` has
+//! revoked.
 
 use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::Context;
 use kube::Client;
+use skiff_apiserver::pki::CertificateAuthority;
+use skiff_apiserver::pki::revocation::Revocations;
+use skiff_apiserver::pki::revocation::storage::RevocationFile;
 use skiff_files::Access;
+use skiff_lab::Lab;
 use skiff_lifecycle::access::{Record, Revocation};
+
+use super::access;
 
 /// This file in a lab's directory lists the credentials that `skiff user` and `skiff token` have
 /// revoked. It is a copy of the list in the cluster.
@@ -53,4 +60,28 @@ pub(super) fn read_lab_revocations(dir: &Path) -> anyhow::Result<Record> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Record::default()),
         Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
     }
+}
+
+/// Gives the lab's directory and each of its masters all revoked certificates and tokens that one
+/// of them knows. A reset calls this before and after it replaces the masters' data directories.
+pub(super) fn share_within_lab(lab: &Lab) -> anyhow::Result<()> {
+    // A reset must also repair a lab whose keys are lost or damaged. The lab's own copy is enough
+    // then, because `skiff kubeconfig revoke` has written it.
+    let ca = access::find_keys_dir(&lab.plan.dir).and_then(|keys| access::read_ca(&keys));
+    let Ok(ca) = ca else { return Ok(()) };
+    let known = access::known_revocations(&lab.plan.dir, &ca)?;
+    save_in_lab(lab, &ca, &known)?;
+    for master in lab.plan.masters().filter(|master| lab.has_joined(master)) {
+        RevocationFile::new(&lab.plan.data_dir(master), &ca).add(&known)?;
+    }
+    Ok(())
+}
+
+/// Adds revoked certificates and tokens to the copy in the lab's directory.
+pub(super) fn save_in_lab(
+    lab: &Lab,
+    ca: &CertificateAuthority,
+    revocations: &Revocations,
+) -> anyhow::Result<()> {
+    Ok(RevocationFile::new(&lab.plan.dir, ca).add(revocations)?)
 }

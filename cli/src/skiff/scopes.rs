@@ -36,6 +36,7 @@ const MASTER_COMMANDS: &[&str] = &[
     "skiff status",
     "skiff backup",
     "skiff user",
+    "skiff kubeconfig",
     "skiff restore BACKUP --volume",
 ];
 

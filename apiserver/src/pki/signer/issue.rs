@@ -1,10 +1,12 @@
 //! Issues the certificate for an approved CertificateSigningRequest.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use jiff::Timestamp;
 use rcgen::{IsCa, KeyPair, KeyUsagePurpose, SanType, SigningKey as _, SubjectPublicKeyInfo};
 use skiff_http::x509::{AltName, SigningRequest, Subject};
 use yasna::models::ObjectIdentifier;
 
+use crate::pki::revocation::dated_serial_number;
 use crate::pki::{CertificateAuthority, Leaf, PkiError, ca};
 
 /// The index of the signature algorithm among the signed fields of a certificate (RFC 5280, 4.1).
@@ -14,14 +16,17 @@ const SUBJECT_FIELD_INDEX: usize = 5;
 
 /// Issues a certificate and returns it as PEM. The public key, the subject and the alternative
 /// names come from `request`. The purpose (client or server) and the validity come from `leaf`.
+/// Revocations treat the certificate as `issued` at that time.
 pub(super) fn issue_certificate(
     authority: &CertificateAuthority,
     request: &SigningRequest,
     leaf: &Leaf,
     usages: &[String],
+    issued: Timestamp,
 ) -> Result<String, PkiError> {
     let unnamed = Leaf { usage: leaf.usage, validity: leaf.validity, ..Leaf::client("", &[]) };
     let mut params = ca::leaf_certificate_params(&unnamed, skiff_clock::now())?;
+    params.serial_number = Some(dated_serial_number(issued));
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = Vec::from_iter(usages.iter().filter_map(|usage| match usage.as_str() {
         "digital signature" => Some(KeyUsagePurpose::DigitalSignature),

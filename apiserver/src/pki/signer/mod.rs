@@ -54,6 +54,7 @@ use self::plan::{
 };
 use self::waiting::{WaitingRequests, reported_addresses};
 use super::Pki;
+use super::revocation::ISSUED_KEY;
 use crate::request::user::BOOTSTRAPPERS;
 
 /// The delay before the first retry of a request that could not be processed.
@@ -211,7 +212,9 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             SigningStep::Sign(leaf) => {
                 let Ok(parsed) = parsed else { return Ok(()) };
                 let usages = request.spec.usages.as_deref().unwrap_or_default();
-                match issue::issue_certificate(self.pki.ca(), &parsed, &leaf, usages) {
+                let issued = time_of_renewed_certificate(request)
+                    .unwrap_or_else(|| self.pki.revocations().next_time(skiff_clock::now()));
+                match issue::issue_certificate(self.pki.ca(), &parsed, &leaf, usages, issued) {
                     Ok(pem) => {
                         tracing::info!(name, subject = leaf.common_name, "signed a certificate");
                         status.certificate = Some(ByteString(pem.into_bytes()));
@@ -242,6 +245,11 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             written => written.map(drop),
         }
     }
+}
+
+/// If a node has sent `request`, returns the time of issue of the certificate that the node has used.
+fn time_of_renewed_certificate(request: &CertificateSigningRequest) -> Option<Timestamp> {
+    request.spec.extra.as_ref()?.get(ISSUED_KEY)?.first()?.parse().ok()
 }
 
 /// An annotation on the signing request for a node's client certificate. Its value is the Linux

@@ -9,7 +9,7 @@ use skiff_api::conditions;
 use skiff_api::validation::names::dns1123_subdomain;
 use skiff_http::x509::{AltName, SigningRequest};
 
-use crate::pki::{AGENT_CLIENT_USER, Leaf, PEER_USER, ca::LEAF_VALIDITY};
+use crate::pki::{Leaf, ca::LEAF_VALIDITY, revocation::is_used_by_masters};
 use crate::request::user::{BOOTSTRAPPERS, MASTERS, NODES};
 
 pub(super) const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
@@ -242,7 +242,7 @@ fn plan_user_client_certificate(
     }
     // Users must not get these names, because agents trust `AGENT_CLIENT_USER`, and the masters'
     // stores trust `PEER_USER`.
-    if [AGENT_CLIENT_USER, PEER_USER].contains(&requested.common_name.as_str()) {
+    if is_used_by_masters(&requested.common_name) {
         return Err(SignerRuleViolation::ReservedUser(requested.common_name.clone()));
     }
     check_usages(usages, "client auth")?;

@@ -164,7 +164,7 @@ fn requests_are_parsed_and_signed() {
     let made = CertificateAuthority::generate(Timestamp::now()).unwrap();
     let ca = CertificateAuthority::from_pem(&made.certificate_pem, &made.key_pem).unwrap();
     let leaf = Leaf { dns_names: vec!["n1".into()], ..Leaf::client("system:node:n1", &[NODES]) };
-    let signed = issue::issue_certificate(&ca, &parsed, &leaf, &[]).unwrap();
+    let signed = issue::issue_certificate(&ca, &parsed, &leaf, &[], Timestamp::now()).unwrap();
     assert_eq!(ca.renewal_reason(&signed, &leaf, Timestamp::now()), None);
 }
 

@@ -4,8 +4,9 @@
 //! them. If the master served requests at once, it could allow access that is now forbidden. So it
 //! responds with a 503 until its copy of the store is up to date.
 //!
-//! Administrators and other masters are exempt, because their certificates alone identify them.
-//! They can therefore inspect and repair the master in the meantime. Health checks are exempt too.
+//! Skiff's own commands and the other masters are exempt, because their certificates cannot be
+//! revoked. Root can therefore inspect and repair the master in the meantime. Health checks are
+//! exempt too. An administrator's request waits until the master knows the newest revocations.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use http::request::Parts;
 
 use super::ServerState;
+use crate::additions::revocations;
 use crate::authn::Peer;
 use crate::error::ApiError;
 use crate::pki::PEER_USER;
@@ -30,8 +32,9 @@ impl ServerState {
             // contains all acknowledged writes.
             match store.snapshot_latest().await {
                 Ok(_) => {
-                    // Authentication reads the store directly, but authorization reads a cache of
-                    // roles. So wait for this cache too.
+                    // Authentication reads the store directly, except for the revocations.
+                    // Authorization reads a cache of roles. So update both of these too.
+                    self.authenticator.pki.add_revocations(&revocations::read_from_store(store));
                     self.authorizer.policy_cache().catch_up(Duration::MAX).await;
                     self.has_caught_up.store(true, Ordering::Release);
                 }
@@ -45,35 +48,35 @@ impl ServerState {
         }
     }
 
-    /// Fails with a 503 if this master has just started and has not yet caught up with the other
-    /// masters. Its copy of the store may contain revoked tokens or roles. Health checks are always
-    /// let through, and so are requests from administrators and other masters.
-    pub(super) fn check_store_caught_up_since_start(
+    /// Decides about a request that arrives before this master has caught up with the other
+    /// masters. Fails with a 503, unless the request is one of the exceptions.
+    pub(super) async fn check_request_before_catching_up(
         &self,
         parts: &Parts,
         info: &RequestInfo,
     ) -> Result<(), ApiError> {
-        if self.has_caught_up.load(Ordering::Acquire) {
+        let first_path_segment = info.path.split('/').nth(1);
+        if matches!(first_path_segment, Some("healthz" | "livez" | "readyz")) {
             return Ok(());
         }
 
-        // Identify the client without reading the store, which may be outdated. Use its TLS
-        // certificate, or the user of an in-process client. Ignore an expired certificate, because
-        // such a client would be authenticated by its token instead.
-        let peer = parts.extensions.get::<Arc<Peer>>().map(Arc::as_ref);
-        let sender = match peer {
-            Some(Peer::Certificate { user, not_after }) if skiff_clock::now() <= *not_after => {
-                Some(user)
-            }
-            _ => parts.extensions.get::<UserInfo>(),
-        };
-
-        let is_admin_or_master =
-            sender.is_some_and(|user| user.in_group(MASTERS) || user.name == PEER_USER);
-        let first_path_segment = info.path.split('/').nth(1);
-        let is_health_check = matches!(first_path_segment, Some("healthz" | "livez" | "readyz"));
-        if is_admin_or_master || is_health_check {
+        // Identify the client without reading the store, which may be outdated. Use the user of an
+        // in-process client, or the client's TLS certificate.
+        let is_admin_or_master = |user: &UserInfo| user.in_group(MASTERS) || user.name == PEER_USER;
+        if parts.extensions.get::<UserInfo>().is_some_and(is_admin_or_master) {
             return Ok(());
+        }
+        if let Some(peer) = parts.extensions.get::<Arc<Peer>>()
+            && let Peer::Certificate(certificate) = &**peer
+            && is_admin_or_master(&certificate.user)
+        {
+            let store = &self.registry.store;
+            let knows_enough = !certificate.is_revocable() || store.snapshot_latest().await.is_ok();
+            self.authenticator.pki.add_revocations(&revocations::read_from_store(store));
+            // A client whose certificate is refused would be authenticated by its token instead.
+            if knows_enough && !self.authenticator.refuses_certificate(peer, skiff_clock::now()) {
+                return Ok(());
+            }
         }
 
         let why = "this master has not reached a quorum since its start; \

@@ -25,13 +25,14 @@ use crate::error::ApiError;
 use crate::extensions::aggregation::AggregatedApi;
 use crate::extensions::resource_metrics;
 use crate::limits::watches;
+use crate::pki::revocation::storage::is_revocation_secret;
 use crate::registry::{self, ApiVersionConverter, ResourceCall};
 use crate::request::in_process::SkipWebhooks;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::{Form, Output};
 use crate::request::options::QueryOptions;
 use crate::request::response::{self, ok_json_response};
-use crate::request::user::UserInfo;
+use crate::request::user::{MASTERS, UserInfo};
 use crate::request::{indent, pod_identity};
 use crate::stream::watch_socket::WatchSocket;
 
@@ -243,6 +244,11 @@ impl ServerState {
             recorder.warn(warning);
         }
 
+        // A webhook must not be able to block a revocation. Its pod may have run on the stolen node.
+        let is_revocation = info.resource == "secrets"
+            && is_revocation_secret(&info.namespace, &info.name)
+            && user.in_group(MASTERS);
+
         let stored = resource.stored();
         Ok(ResourceCall {
             info,
@@ -254,7 +260,7 @@ impl ServerState {
             output,
             indents_json,
             headers,
-            reviewed: parts.extensions.get::<SkipWebhooks>().is_some(),
+            reviewed: is_revocation || parts.extensions.get::<SkipWebhooks>().is_some(),
             recorder: Arc::clone(recorder),
         })
     }

@@ -13,18 +13,21 @@
 //! 4. Dispatch: pass the request to the code that serves its path (`dispatch.rs`).
 //! 5. Audit: record the outcome in the audit log.
 //!
+//! A watch or a stream repeats the first two steps while it is open (`recheck.rs`).
+//!
 //! This module also turns errors and panics into `Status` responses, and counts every request in
 //! the metrics.
 
 mod catch_up;
 mod dispatch;
 mod limit;
+pub(crate) mod recheck;
 mod slow;
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -63,6 +66,7 @@ use crate::request::{compress, id, indent};
 use crate::stream::is_upgrade;
 
 pub(crate) use limit::MAX_CONCURRENT_LARGE_BODIES;
+use recheck::OpenRequest;
 
 /// The configuration and the components of the API server, which all requests share.
 pub(crate) struct ServerState {
@@ -219,6 +223,7 @@ impl ServerState {
             .map(|log| AuditContext::begin_auditing_request(log, &info, &request));
         let recorder = Arc::new(Recorder::default());
         let describe_request = request_description_for_panic(&request);
+        let mut open_request = None;
 
         let steps = async {
             let (mut parts, body) = request.into_parts();
@@ -237,6 +242,7 @@ impl ServerState {
                 parts.uri.query().unwrap_or_default(),
             );
             self.authorize(&user, &info, audit.as_mut()).await?;
+            open_request = OpenRequest::remember(&info, &parts);
 
             // Some requests may last for hours: watches, streams, and writes that the teaching mode
             // "slow motion" has paused. Such a request has no timeout, and does not count towards
@@ -270,11 +276,16 @@ impl ServerState {
         // Now run the request's authentication, authorization, load limit and dispatch. A panic is
         // caught here, so that the audit log records it too.
         let outcome = guard(Work::Request, describe_request, pin!(steps)).await;
-        let response = match outcome {
+        let mut response = match outcome {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => error.into_response(),
             Err(panic) => response_after_panic(panic),
         };
+
+        // A watch or a stream must end when its client loses access.
+        if let Some(request) = open_request {
+            response = self.end_response_with_access(request, response);
+        }
 
         // If there is an audit log, write the request's outcome to it, even if the request was
         // rejected.
@@ -310,7 +321,9 @@ impl ServerState {
         info: &RequestInfo,
         audit: Option<&mut AuditContext>,
     ) -> Result<UserInfo, ApiError> {
-        self.check_store_caught_up_since_start(parts, info)?;
+        if !self.has_caught_up.load(Ordering::Acquire) {
+            Box::pin(self.check_request_before_catching_up(parts, info)).await?;
+        }
 
         // Identify the sender. The in-process client puts its user into the request's extensions,
         // which a network client cannot do. A network client has a certificate or a token.
@@ -321,7 +334,12 @@ impl ServerState {
                     Some(peer) => peer.as_ref(),
                     None => &Peer::Unknown,
                 };
-                self.authenticator.authenticate_request(&mut parts.headers, peer).await?
+                let mut user =
+                    self.authenticator.authenticate_request(&mut parts.headers, peer).await?;
+                if info.resource == "certificatesigningrequests" {
+                    peer.note_time_of_node_certificate(&mut user);
+                }
+                user
             }
         };
 

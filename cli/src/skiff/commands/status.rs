@@ -104,7 +104,7 @@ async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
 
 /// Requests each master's report about slow disk writes and scheduled backups. The list is empty if
 /// the request fails, for example because the master runs an earlier release of Skiff.
-async fn fetch_master_reports(client: &Client) -> Vec<Report> {
+pub(super) async fn fetch_master_reports(client: &Client) -> Vec<Report> {
     let ask = async {
         let request = http::Request::get(master_reports::PATH).body(Vec::new()).ok()?;
         serde_json::from_str(&client.request_text(request).await.ok()?).ok()

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, ResourceExt as _};
 use skiff_apiserver::join::{self, JoinToken, Purpose};
+use skiff_apiserver::pki::revocation::{Revocations, Target};
 use skiff_client::Api;
 use skiff_lifecycle::access::{Action, Revocation, TOKEN_PREFIX};
 use skiff_lifecycle::advertised;
@@ -25,6 +26,12 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 None => join::create_token_for(&client, &pin, purpose, ttl).await?,
                 Some((id, secret)) => {
                     let token = JoinToken { ca_pin: pin, id, secret };
+                    let target = Target::token(&format!("{}.{}", token.id, token.secret), "");
+                    ensure!(
+                        !Revocations::fetch(&client).await?.contains(&target),
+                        "the token {} has been revoked for good; choose another secret",
+                        token.id
+                    );
                     let existing = find_token_secret(&client, &token.id).await?;
                     if let Some(existing) =
                         existing.filter(|old| invalidates_existing_token(&token, purpose, old))
@@ -84,7 +91,11 @@ async fn find_token_secret(client: &Client, token: &str) -> kube::Result<Option<
 
 /// Deletes a token, and records the revocation so that restoring a backup does not bring the token
 /// back.
-async fn revoke_token(dir: &Path, client: &Client, secret: &Secret) -> anyhow::Result<()> {
+pub(super) async fn revoke_token(
+    dir: &Path,
+    client: &Client,
+    secret: &Secret,
+) -> anyhow::Result<()> {
     let name = secret.name_any();
     let id = name.strip_prefix(TOKEN_PREFIX).unwrap_or(&name);
     let revocation = Revocation::new(Action::DeleteToken, id, secret.uid());

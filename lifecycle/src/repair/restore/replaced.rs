@@ -81,6 +81,11 @@ impl ReplacedState {
         let mut lines = plan.report_revoked(data_dir);
         if let Some(uncertainty) = &self.uncertainty {
             lines.extend(plan.report_all_valid_credentials(data_dir, uncertainty));
+            lines.push(
+                "if this machine was not a master when you revoked a kubeconfig or a node after \
+                 the backup, revoke it again once the master runs"
+                    .to_owned(),
+            );
             return lines;
         }
         lines.extend(plan.report_credentials_valid_again(data_dir));

@@ -29,11 +29,8 @@ pub(super) async fn run(lab: Lab) -> anyhow::Result<()> {
     let server = format!("https://{}", frontend.address);
     // Use the client name `kubelet`. When `skiff lab pause` has paused the agents, the API server
     // recognizes their writes by this name.
-    let client = access::client_for_user(
-        &access::read_admin_credentials(&lab.plan.dir)?,
-        &server,
-        "kubelet",
-    )?;
+    let client =
+        access::client_for_user(&access::command_credentials(&lab.plan.dir)?, &server, "kubelet")?;
     let cancel = CancellationToken::new();
     let nodes = skiff_agent::hollow::run(client, lab.plan.hollow, cancel.clone());
     tokio::select! {

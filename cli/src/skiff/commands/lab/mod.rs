@@ -9,7 +9,7 @@
 //!
 //! The crate `skiff_lab` manages the network namespaces, processes and files.
 
-mod up;
+pub(super) mod up;
 
 mod faults;
 mod guests;

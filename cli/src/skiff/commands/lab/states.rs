@@ -80,7 +80,9 @@ pub(super) async fn reset(lab: &Lab, lock: &File, name: &str) -> anyhow::Result<
     // Start the lab's router first, so that a failure stops the reset before anything is changed.
     lab.connect(&[])?;
     let later = Later::of_record(revocations::read_lab_revocations(&lab.plan.dir)?);
+    revocations::share_within_lab(lab)?;
     let lab = &mut states.restore(name)?;
+    revocations::share_within_lab(lab)?;
     front::ensure_api_port(lab, None)?;
     let access = prepare_restored_stores(lab, &later)
         .context("cannot prepare the saved stores of the masters for the restart")?;

@@ -361,7 +361,7 @@ async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()>
 
 /// Merges the administrator's credentials into the lab's kubeconfig. A failed merge is only a
 /// warning, because the lab works without that file.
-fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
+pub(crate) fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
     let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let path = lab.kubeconfig();
     let login = Login::Renewal(&admin.identity);

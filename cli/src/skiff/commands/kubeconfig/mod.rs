@@ -4,13 +4,16 @@
 //! Each run issues a new client certificate, because the master's own admin certificate may be
 //! valid for only four more months. Nothing in the data directory changes.
 
+mod revoke;
+
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use clap::Parser;
+use anyhow::{Context, ensure};
+use clap::{Parser, Subcommand};
 use nix::unistd::{self, Uid, User};
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
@@ -26,18 +29,17 @@ use crate::skiff::{access, cluster_dir};
 /// name.
 pub(crate) const SERVER_NAME: &str = "kubernetes";
 
-/// Flags of `skiff kubeconfig`. The command is not a variant of `Command`, because other crates
-/// match that enum exhaustively.
+/// Flags of `skiff kubeconfig`.
 #[derive(Debug, Parser)]
 #[command(name = "kubeconfig", long_about = None)]
-#[command(about = "Give a user or another machine the administrator's access")]
+#[command(about = "Give a user or another machine the administrator's access, or revoke access")]
 pub(crate) struct KubeconfigArgs {
     /// Directory of the master or the lab [default: found automatically]
     ///
     /// A lab is a test cluster that `skiff lab up` has created. By default, Skiff uses this
     /// machine's master. If there is none, it uses the directory of the admin.kubeconfig in
     /// KUBECONFIG. If KUBECONFIG names no such file either, it uses the lab.
-    #[arg(long, alias = "dir", value_name = "DIR", env = "SKIFF_DATA_DIR")]
+    #[arg(long, alias = "dir", global = true, value_name = "DIR", env = "SKIFF_DATA_DIR")]
     data_dir: Option<PathBuf>,
     /// URL at which the client reaches the master, such as a forwarded port [default: the master's
     /// address]
@@ -55,10 +57,29 @@ pub(crate) struct KubeconfigArgs {
     /// Give each cluster its own name, so that the kubeconfigs of several clusters can be merged.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Lock out a kubeconfig, a user, all administrators or a stolen node
+    ///
+    /// Within seconds, masters and agents refuse the credentials, and end their watches and
+    /// streams. A revocation cannot be undone, but new credentials work at once.
+    Revoke(revoke::RevokeArgs),
 }
 
 pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     let dir = args.data_dir.unwrap_or_else(cluster_dir::find_cluster_dir);
+    if let Some(Action::Revoke(revoke_args)) = args.action {
+        ensure!(
+            args.server.is_none() && args.user.is_none() && args.name.is_none(),
+            "--server, --user and --name before `revoke` are flags for a new kubeconfig; write the \
+             flags for a revocation after `revoke`"
+        );
+        return revoke::run(&dir, revoke_args).await;
+    }
     let keys = access::find_keys_dir(&dir)?;
     let server = match (args.server, &args.user) {
         (Some(server), _) => server,
@@ -68,7 +89,8 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
     };
     let ca = access::read_ca(&keys)?;
     let url = server.to_string();
-    let identity = ca.issue(&pki::admin_leaf(), skiff_clock::now())?;
+    let revocations = access::known_revocations(&dir, &ca)?;
+    let identity = ca.issue_after(&pki::admin_leaf(), skiff_clock::now(), &revocations)?;
     let entries = Entries {
         server: url.trim_end_matches('/'),
         // `tls-server-name` tells a client which name to expect in the master's certificate. Set it
@@ -85,7 +107,7 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         Some(name) => merge_for_local_user(name, &entries)?,
         None => {
             let text = skiff_yaml::write_config(&entries.merge(&Value::Null)?)?;
-            std::io::stdout().write_all(text.as_bytes())?;
+            print_privately(&text)?;
         }
     }
     let (_, expires) = pki::ca::lifetime(&identity.certificate_pem)?;
@@ -95,11 +117,21 @@ pub(crate) async fn run(args: KubeconfigArgs) -> anyhow::Result<()> {
         "# This access ends on {}; run the same command again to renew it.",
         expires.strftime("%F")
     );
-    eprintln!(
-        "# The kubeconfig contains a client certificate. It cannot be revoked; for access that \
-         you can revoke, create an account with `skiff user add NAME`."
-    );
+    let advice = "# If you lose this kubeconfig, run `skiff kubeconfig revoke --admins`.";
+    eprintln!("{}", skiff_advice::complete(advice));
     Ok(())
+}
+
+/// Prints a text that contains a private key. If the output is redirected to a file, first makes
+/// that file readable only by its owner, because a shell creates it readable by everybody.
+fn print_privately(text: &str) -> std::io::Result<()> {
+    let mut output = fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    if output.metadata()?.is_file()
+        && let Err(error) = output.set_permissions(fs::Permissions::from_mode(0o600))
+    {
+        eprintln!("# Cannot make this file private ({error}), so keep it in a private directory.");
+    }
+    output.write_all(text.as_bytes())
 }
 
 pub(crate) fn parse_server_url(text: &str) -> anyhow::Result<http::Uri> {

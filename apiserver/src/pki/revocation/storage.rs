@@ -1,0 +1,109 @@
+//! Saves revocations in two places.
+//!
+//! - Each revocation is a Secret in `kube-system`. That is how it reaches all masters and backups.
+//! - Each master also keeps all revocations in a file in its data directory. A restore replaces the
+//!   store, but not this file.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use kube::Client;
+use kube::api::{ListParams, Patch, PatchParams};
+use serde_json::{Value, json};
+use skiff_client::Api;
+
+use super::{Revocation, Revocations};
+use crate::pki::files::{self, Access};
+use crate::pki::{CertificateAuthority, PkiError, pin};
+
+/// The namespace of the Secrets. Anybody who may write Secrets there can also create join tokens.
+pub(crate) const NAMESPACE: &str = "kube-system";
+/// The name of each Secret begins with this prefix.
+pub(crate) const NAME_PREFIX: &str = "skiff-revoked-";
+const SECRET_TYPE: &str = "skiff.dev/revocation";
+const DATA_KEY: &str = "revocation";
+/// A Secret is ignored if its time is further in the future than this. New credentials are dated
+/// after the newest revocation, so a forged one must not be able to use up the remaining time.
+const MAX_TIME_AHEAD: Duration = Duration::from_hours(1000 * 365 * 24);
+
+/// Whether a Secret with this namespace and name stores a revocation.
+pub(crate) fn is_revocation_secret(namespace: &str, name: &str) -> bool {
+    namespace == NAMESPACE && name.starts_with(NAME_PREFIX)
+}
+
+impl Revocation {
+    /// Stores this revocation in the cluster. The call is safe to repeat.
+    pub async fn publish(&self, client: &Client) -> kube::Result<()> {
+        let text = json!(self).to_string();
+        let name = format!("{NAME_PREFIX}{}", &pin(text.as_bytes())[..32]);
+        let secret = json!({
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": name, "namespace": NAMESPACE},
+            "type": SECRET_TYPE,
+            "immutable": true,
+            "data": {DATA_KEY: BASE64_STANDARD.encode(text)},
+        });
+        // Unlike a create request, an apply request has the name in its URL. The API server needs
+        // the name there to keep webhooks from blocking a revocation.
+        let params = PatchParams::apply("skiff").force();
+        secrets_api(client).patch(&name, &params, &Patch::Apply(secret)).await.map(drop)
+    }
+
+    pub(crate) fn from_secret(secret: &Value) -> Option<Self> {
+        let encoded =
+            secret["data"][DATA_KEY].as_str().filter(|_| secret["type"] == SECRET_TYPE)?;
+        let revocation: Self = serde_json::from_slice(&skiff_json::base64(encoded)?).ok()?;
+        let latest_plausible = skiff_clock::later(skiff_clock::now(), MAX_TIME_AHEAD);
+        (revocation.time < latest_plausible).then_some(revocation)
+    }
+}
+
+impl Revocations {
+    /// Reads the revocations that are stored in the cluster.
+    pub async fn fetch(client: &Client) -> kube::Result<Self> {
+        let of_type = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
+        let secrets = secrets_api(client).list(&of_type).await?;
+        Ok(secrets.iter().filter_map(Revocation::from_secret).collect())
+    }
+}
+
+fn secrets_api(client: &Client) -> Api<Value> {
+    Api::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE)
+}
+
+/// A file with one revocation on each line, as JSON.
+pub struct RevocationFile(PathBuf);
+
+impl RevocationFile {
+    /// Returns the file in `dir` for the cluster of `ca`. The name contains the CA's hash, because a
+    /// restore can put another cluster into the same directory.
+    pub fn new(dir: &Path, ca: &CertificateAuthority) -> Self {
+        Self(dir.join(format!("revoked-{}", &pin(ca.certificate())[..16])))
+    }
+
+    /// Reads the file. A missing file is an empty list.
+    ///
+    /// A damaged line does not stop a master, because the store normally has the same revocation.
+    pub fn read(&self) -> Result<Revocations, PkiError> {
+        let text = files::read_bytes(&self.0)?.unwrap_or_default();
+        let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let report_damage = |error: &serde_json::Error| {
+            tracing::error!(%error, "{} has a damaged revocation", self.0.display());
+        };
+        let parse = |line| serde_json::from_slice(line).inspect_err(report_damage).ok();
+        Ok(lines.filter_map::<Revocation, _>(parse).collect())
+    }
+
+    /// Adds `revocations` to the file, unless the file already has them.
+    pub fn add(&self, revocations: &Revocations) -> Result<(), PkiError> {
+        let observed = self.read()?;
+        let desired = Revocations::from_iter(observed.iter().chain(revocations.iter()));
+        if desired == observed {
+            return Ok(());
+        }
+        let lines = desired.iter().map(|revocation| format!("{}\n", json!(revocation)));
+        files::write(&self.0, String::from_iter(lines).as_bytes(), Access::Private)
+    }
+}
