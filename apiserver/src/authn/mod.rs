@@ -13,6 +13,7 @@
 
 pub mod bootstrap_token;
 pub mod impersonation;
+mod origin;
 pub mod secret_token;
 mod service_account;
 pub mod token_request;
@@ -172,6 +173,7 @@ impl Authenticator {
         headers: &mut HeaderMap,
         peer: &Peer,
     ) -> Result<UserInfo, ApiError> {
+        origin::refuse_foreign_page(headers)?;
         move_websocket_token_to_authorization(headers).ok_or_else(ApiError::unauthorized)?;
         match self.authenticate(headers, peer) {
             Err(_) if self.catch_up_if_token_is_signed(bearer_token(headers)?).await? => {

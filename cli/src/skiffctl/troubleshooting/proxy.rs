@@ -133,6 +133,11 @@ async fn forward_to_api_server(
     allow_upgrades: bool,
     mut request: Request<Incoming>,
 ) -> anyhow::Result<ProxyResponse> {
+    if !allow_upgrades {
+        // As with kubectl, this header tells the API server to refuse foreign web pages.
+        let loopback = header::HeaderValue::from_static("127.0.0.1");
+        request.headers_mut().insert("x-forwarded-for", loopback);
+    }
     let client_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
     // Keep only the path and query. The `kube` client adds the server's address.
