@@ -5,21 +5,13 @@
 //! backup on a spare machine has the same keys, and knows the nodes' addresses.
 
 use std::io::{self, ErrorKind};
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
-use kube::api::{Patch, PatchParams};
-use serde_json::json;
 use skiff_api::shared_volume::SENDER;
 use skiff_api::volume::{SIZE_ENFORCED, is_home, size_limit};
 use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
-
-/// The controller of shared volumes keeps its id in an annotation of the Node. To test whether that
-/// controller is still running, the agent removes the annotation. It then waits this long for the
-/// controller to write the annotation again.
-const SENDER_RENEWAL_WAIT: Duration = Duration::from_secs(10);
 
 /// Checks a request to delete, resize or assign a volume before the agent acts on it. It compares
 /// the request with the objects in this node's own cluster. A server that is started with
@@ -76,24 +68,7 @@ impl VolumeRequestVerifier {
     /// Checks that the current controller sent a request to assign shared volumes to this node.
     /// That controller writes its id into an annotation of the Node, and `sender` must be the same
     /// id.
-    ///
-    /// A controller of an earlier Skiff release sends no id, and may leave the previous
-    /// controller's id in the annotation. So if `sender` is `None`, the agent removes the
-    /// annotation and waits. If the annotation comes back, the controller with that id is still the
-    /// leader, and the request is rejected.
     pub(super) async fn confirm_sender(&self, sender: Option<&str>) -> io::Result<()> {
-        if sender.is_none() && self.read_controller_id_from_node().await?.is_some() {
-            let patch = Patch::Merge(json!({"metadata": {"annotations": {SENDER: null}}}));
-            let nodes: Api<Node> = Api::all(self.client.clone());
-            let removed = nodes.patch(&self.node, &PatchParams::default(), &patch).await;
-            removed.map_err(|error| {
-                io::Error::other(format!(
-                    "cannot remove the annotation {SENDER}: {}",
-                    chain(&error)
-                ))
-            })?;
-            tokio::time::sleep(SENDER_RENEWAL_WAIT).await;
-        }
         let annotated_sender = self.read_controller_id_from_node().await?;
         self.require_confirmation(
             annotated_sender.as_deref() == sender,
@@ -115,13 +90,8 @@ impl VolumeRequestVerifier {
         let claims: Api<PersistentVolumeClaim> =
             Api::namespaced(self.client.clone(), &claim.namespace.unwrap_or_default());
         let name = claim.name.unwrap_or_default();
-        let claim = match claims.get(&name).await {
-            // The API server has forbidden reading the claim. A master of an earlier Skiff release
-            // does that unless a pod on this node uses the claim. The volume's new size cannot be
-            // compared with the claim then, so accept the size.
-            Err(kube::Error::Api(status)) if status.code == 403 => return Ok(true),
-            claim => claim.map_err(|error| self.read_error("claim", &name, &error))?,
-        };
+        let claim =
+            claims.get(&name).await.map_err(|error| self.read_error("claim", &name, &error))?;
         spec.capacity = claim.spec.and_then(|spec| spec.resources?.requests);
         Ok(size_limit(&volume) >= Some(bytes))
     }
@@ -157,6 +127,7 @@ impl VolumeRequestVerifier {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use skiff_api::volume::{HOME, PROVISIONED_BY, SHARED_PROVISIONER};
     use skiff_api::volume_transfer::TRANSFER;
 
@@ -214,25 +185,28 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_volume_does_not_grow_if_its_claim_cannot_be_read() {
+        let forbidden = tower::service_fn(|_: http::Request<kube::client::Body>| async {
+            let status = json!({"status": "Failure", "code": 403}).to_string();
+            http::Response::builder()
+                .status(403)
+                .body(kube::client::Body::from(status.into_bytes()))
+        });
+        let client = kube::Client::new(forbidden, "default");
+        let master = VolumeRequestVerifier { client, node: "n".into() };
+        let volume = json!({"spec": {"claimRef": {"namespace": "a", "name": "c"}}});
+        let volume = crate::pod::testing::from_json(volume);
+        let error = master.is_size_within_claim_request(volume, 1).await.unwrap_err();
+        assert!(error.to_string().contains("cannot read claim c"), "{error}");
+    }
+
+    #[tokio::test]
     async fn only_the_controller_in_the_nodes_annotation_may_assign_volumes() {
         let (api, master) = fake_api_and_verifier();
         master.confirm_sender(Some("1")).await.unwrap();
         assert!(master.confirm_sender(Some("2")).await.is_err());
+        assert!(master.confirm_sender(None).await.is_err());
         api.set_api_server_down(true);
         assert!(master.confirm_sender(Some("1")).await.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_earlier_release_assigns_only_when_the_named_controller_is_gone() {
-        let (api, master) = fake_api_and_verifier();
-        let path = "/api/v1/nodes/n";
-        let named = api.get(path).unwrap();
-        let controller = async {
-            tokio::time::sleep(SENDER_RENEWAL_WAIT / 2).await;
-            api.put(path, named);
-        };
-        let (confirmed, ()) = tokio::join!(master.confirm_sender(None), controller);
-        assert_eq!(confirmed.unwrap_err().kind(), ErrorKind::PermissionDenied);
-        master.confirm_sender(None).await.unwrap();
     }
 }

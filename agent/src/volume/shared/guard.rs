@@ -26,16 +26,16 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use skiff_api::shared_volume::NFS_PORT;
 use skiff_hostnet::nft::expr::{dnat, header, ip, matches, meta, verdict};
-use skiff_hostnet::nft::{Hook, Table};
+use skiff_hostnet::nft::{self, Hook, NftError, Table};
 use skiff_ip::Family;
 
 use super::state::State;
 
 pub(super) const TABLE_NAME: &str = "skiff-shared";
 
-/// Returns the nftables commands that rebuild the firewall table `skiff-shared` from `state`. This
-/// table keeps pods from connecting to the NFS servers. `node` and `node_address` identify this
-/// node. The list is empty if the node needs no such table.
+/// Returns the nftables commands that fill an empty firewall table `skiff-shared` from `state`.
+/// This table keeps pods from connecting to the NFS servers. `node` and `node_address` identify
+/// this node. The list is empty if the node needs no such table.
 pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAddr) -> Vec<Value> {
     let family = Family::of(node_address);
     let is_same_family = |address: &IpAddr| Family::of(*address) == family;
@@ -78,7 +78,7 @@ pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAdd
         return Vec::new();
     }
     let table = Table::of(family, TABLE_NAME);
-    let mut commands = table.renew();
+    let mut commands = Vec::new();
     let chains = [
         ("filter", "forward", 0),
         ("filter", "input", 0),
@@ -95,6 +95,18 @@ pub(super) fn plan_firewall_table(state: &State, node: &str, node_address: IpAdd
     commands
 }
 
+/// Gives the table the `content` from [`plan_firewall_table`], or removes the table if there is no
+/// content. An existing table keeps its chains, so that no packet passes without the rules.
+pub(super) async fn apply_firewall_table(
+    content: &[Value],
+    address: IpAddr,
+) -> Result<(), NftError> {
+    if content.is_empty() {
+        return nft::apply(plan_table_removal(address)).await;
+    }
+    nft::load_table(Table::of(Family::of(address), TABLE_NAME), || content.to_vec()).await
+}
+
 /// Returns the nftables commands that remove the table for the IP family of `address`. The commands
 /// also succeed if the table does not exist.
 pub(super) fn plan_table_removal(address: IpAddr) -> Vec<Value> {
@@ -105,6 +117,34 @@ pub(super) fn plan_table_removal(address: IpAddr) -> Vec<Value> {
 mod tests {
     use super::*;
     use crate::pod::testing::from_json;
+
+    #[test]
+    fn a_change_keeps_the_chains_through_which_packets_pass() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let address = IpAddr::from([192, 0, 2, 2]);
+        // The kernel gives a new handle to each table that it creates.
+        let load_and_read_handle = async move |server: [u8; 4]| {
+            let mut state = State::default();
+            state.servers.insert("home".into(), server.into());
+            apply_firewall_table(&plan_firewall_table(&state, "n", address), address)
+                .await
+                .unwrap();
+            let listing =
+                nft::observe(&["list", "table", "ip", TABLE_NAME]).await.unwrap().unwrap();
+            assert!(listing.to_string().contains(&IpAddr::from(server).to_string()), "{listing}");
+            listing["nftables"][1]["table"]["handle"].as_u64().unwrap()
+        };
+        let test = move || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let first = runtime.block_on(load_and_read_handle([192, 0, 2, 1]));
+            assert_eq!(runtime.block_on(load_and_read_handle([192, 0, 2, 3])), first);
+        };
+        std::thread::spawn(test).join().unwrap();
+    }
 
     #[test]
     fn a_server_that_may_still_export_stays_guarded() {

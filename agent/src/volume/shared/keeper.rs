@@ -261,9 +261,7 @@ impl SharedVolumeManager {
         }
         let notices =
             TableNotices::subscribe(guard::TABLE_NAME).context("cannot watch nftables")?;
-        let commands =
-            if table.is_empty() { guard::plan_table_removal(self.address) } else { table.clone() };
-        nft::apply(commands).await.context(
+        guard::apply_firewall_table(&table, self.address).await.context(
             "cannot load the firewall rules that keep pods from connecting directly to the NFS \
              servers",
         )?;
