@@ -397,7 +397,7 @@ impl<'a> Agent<'a> {
         let (policies, enforcing) =
             skiff_policy::start(protected_node, client.clone(), tasks.token());
         tasks.spawn("network policies", enforcing);
-        let reporting = node.clone().report_policy_failures(policies.failures());
+        let reporting = node.clone().report_policy_failures(policies.clone());
         tasks.spawn("status of network policies", reporting);
         let mesh = Mesh::new(config, client.clone());
         let workers = self.workers.clone();

@@ -24,8 +24,11 @@ impl LimitedKernel {
         let kernel = Self(tempfile::tempdir().unwrap());
         let script = r#"#!/bin/bash
             PATH=${PATH#*:}:/usr/sbin
+            crash() { [ ! -e "$0.crashes" ] || { ulimit -c 0; kill -SEGV $$; }; }
+            [[ $* != *"list ruleset"* && $* != *"list tables"* ]] || crash
             [[ $* == *"-f -" ]] || exec nft "$@"
             input=$(cat)
+            [[ $input == *'{"list":{"table":'* || $input == *$'\nlist table '* ]] || crash
             ! grep -Eqf "$0.refused" <<<"$input" && exec nft "$@" <<<"$input""#;
         let nft = kernel.0.path().join("nft");
         std::fs::write(&nft, script).unwrap();
@@ -36,6 +39,12 @@ impl LimitedKernel {
 
     fn set_rejected_pattern(&self, pattern: &str) {
         std::fs::write(self.0.path().join("nft.refused"), pattern).unwrap();
+    }
+
+    /// Makes `nft` crash whenever it would read all tables, as an old `nft` does after a newer
+    /// `nft` has created a set.
+    fn crash_on_other_tables(&self) {
+        std::fs::write(self.0.path().join("nft.crashes"), "").unwrap();
     }
 
     fn path_variable(&self) -> String {
@@ -146,11 +155,37 @@ fn a_node_that_cannot_enforce_policies_starts_and_says_so() {
     wait_for_kubectl_text(&lab, messages, "cannot enforce NetworkPolicies");
     wait_for_kubectl_text(&lab, "get events", "NetworkPoliciesNotEnforced");
 
-    step("the warning ends when a policy loads");
-    kernel.set_rejected_pattern("");
+    step("the node gets no new pods while a policy cannot be loaded");
     lab.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-        "metadata": {"name": "deny"}, "spec": {"podSelector": {}}})]);
+        "metadata": {"name": "deny", "namespace": "kube-public"}, "spec": {"podSelector": {}}})]);
+    let taints = "get node node-1 -o jsonpath=taints={.spec.taints[*].key}$";
+    wait_for_kubectl_text(&lab, taints, "taints=node.kubernetes.io/network-unavailable$");
+    let on_node = r#"--overrides={"spec":{"nodeName":"node-1"}}"#;
+    let image = "--image=skiff-example/busybox:latest --image-pull-policy=Never";
+    lab.kubectl_line(&format!("run new {image} {on_node} --restart=Never -- true")).ok();
+    wait_for_kubectl_text(&lab, "describe pod new", "not in force yet");
+
+    step("the warning ends when the policy loads, although nft now crashes on other tables");
+    kernel.crash_on_other_tables();
+    kernel.set_rejected_pattern("");
     wait_for_kubectl_text(&lab, messages, "ready status$");
+    wait_for_kubectl_text(&lab, taints, "taints=$");
+    wait_for_kubectl_text(&lab, "get pod new", "Completed");
+
+    step("skiff check finds the crash");
+    let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
+    let data_dir = lab.path().join("node-1");
+    let check = lab.exec("node-1", &[&program, "check", "--data-dir", data_dir.to_str().unwrap()]);
+    assert!(check.stdout.contains("nft crashes with SIGSEGV") && check.code == 1, "{check:?}");
+
+    step("the agent restarts, and removes the rules of the last policy");
+    lab.lab(&["stop", "node-1"]).ok();
+    lab.lab(&["start", "node-1"]).ok();
+    lab.kubectl_line("delete networkpolicy deny -n kube-public").ok();
+    eventually("the removal", LIMIT, || {
+        let listing = lab.exec("node-1", &words("nft list table inet skiff-policy"));
+        if listing.stderr.contains("No such file") { Ok(()) } else { Err(listing.stdout) }
+    });
 }
 
 #[test]

@@ -57,6 +57,47 @@ pub(crate) fn compute_node_conditions(
     ]
 }
 
+/// The reason of the Event and of the condition for a node that cannot enforce NetworkPolicies.
+pub(super) const POLICIES_NOT_ENFORCED: &str = "NetworkPoliciesNotEnforced";
+const POLICIES_ENFORCED: &str = "NetworkPoliciesEnforced";
+
+/// Describes why the node cannot enforce NetworkPolicies.
+#[derive(Debug, Clone)]
+pub(super) struct PolicyWarning {
+    pub(super) message: String,
+    /// Whether the node starts no new pods, because the cluster has policies.
+    pub(super) refuses_pods: bool,
+}
+
+/// Computes the condition `NetworkUnavailable`, which keeps new pods away from a node that cannot
+/// enforce the cluster's NetworkPolicies. Unlike `Ready`, this condition evicts no running pod.
+///
+/// Returns `None` if the node has never had this problem, because other programs may set the
+/// condition too.
+pub(super) fn compute_network_condition(
+    warning: Option<&PolicyWarning>,
+    old: &[NodeCondition],
+    now: Timestamp,
+) -> Option<NodeCondition> {
+    let was_set_by_agent = old.iter().any(|condition| {
+        matches!(condition.reason.as_deref(), Some(POLICIES_NOT_ENFORCED | POLICIES_ENFORCED))
+    });
+    let (is_unavailable, reason, message) = match warning {
+        Some(warning) if warning.refuses_pods => (true, POLICIES_NOT_ENFORCED, &*warning.message),
+        _ if was_set_by_agent => (false, POLICIES_ENFORCED, "no NetworkPolicy waits to be loaded"),
+        _ => return None,
+    };
+    let new = NodeCondition {
+        type_: "NetworkUnavailable".to_owned(),
+        status: conditions::status(is_unavailable).to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_heartbeat_time: Some(to_api_time(now)),
+        last_transition_time: Some(to_api_time(now)),
+    };
+    Some(conditions::keeping_time(old, new))
+}
+
 /// Appends `warnings` to the message of the `Ready` condition, so that they are still visible after
 /// their Events have expired.
 pub(super) fn append_warnings_to_ready_condition(

@@ -50,6 +50,7 @@ use crate::devices::Devices;
 use crate::events::{About, Recorder, Severity};
 use crate::runtime::{Runtime, Version, program_image, sandbox_image};
 
+use condition::PolicyWarning;
 pub(crate) use condition::compute_node_conditions as conditions;
 pub use facts::NodeFacts;
 pub(crate) use lease::new_lease;
@@ -65,6 +66,9 @@ use runtime_facts::RuntimeVersionAndImages;
 
 /// The Kubernetes version that the node reports.
 pub(crate) const KUBELET_VERSION: &str = concat!("v1.35.0+skiff.", env!("CARGO_PKG_VERSION"));
+
+/// The start of the warning about a node that cannot enforce NetworkPolicies.
+pub const CANNOT_ENFORCE_POLICIES: &str = "this node cannot enforce NetworkPolicies";
 
 /// The channels through which other parts of the agent report why the node is not ready. Resource
 /// pressure is measured separately.
@@ -89,7 +93,7 @@ pub struct NodeAgent {
     warnings: Vec<String>,
     /// The warning that NetworkPolicies are not enforced on this node, or `None` while they are
     /// enforced.
-    policy_warning_tx: watch::Sender<Option<String>>,
+    policy_warning_tx: watch::Sender<Option<PolicyWarning>>,
     /// Compares the measured free resources with the eviction thresholds.
     pressure_tracker: Mutex<PressureTracker>,
     /// Resource pressure at the last measurement.
@@ -224,25 +228,24 @@ impl NodeAgent {
     }
 
     /// Reports each failure to enforce NetworkPolicies in the Node's status and in an Event.
-    /// Returns when the sender of `failures_rx` is dropped.
-    pub(crate) async fn report_policy_failures(
-        self: Arc<Self>,
-        mut failures_rx: watch::Receiver<Option<String>>,
-    ) {
+    /// Returns when the enforcement of the policies has stopped.
+    pub(crate) async fn report_policy_failures(self: Arc<Self>, policies: skiff_policy::Gate) {
+        let mut failures_rx = policies.failures();
         while failures_rx.changed().await.is_ok() {
-            let warning = failures_rx.borrow_and_update().as_ref().map(|cause| {
-                format!(
-                    "this node cannot enforce NetworkPolicies; run `skiff check` on the node to \
-                     find missing kernel modules, such as nft_reject_inet: {cause}"
-                )
-            });
-            if let Some(warning) = &warning {
-                warn!("{warning}");
-                self.record_node_event(
-                    Severity::Warning,
-                    "NetworkPoliciesNotEnforced",
-                    warning.clone(),
+            let warning = failures_rx.borrow_and_update().as_ref().map(|failure| {
+                let consequence =
+                    if failure.refuses_pods { ", so it gets no new pods" } else { "" };
+                let message = format!(
+                    "{CANNOT_ENFORCE_POLICIES}{consequence}; run `skiff check` on the node to find \
+                     the cause, such as a missing kernel module: {}",
+                    failure.cause
                 );
+                PolicyWarning { message, refuses_pods: failure.refuses_pods }
+            });
+            if let Some(PolicyWarning { message, .. }) = &warning {
+                warn!("{message}");
+                let reason = condition::POLICIES_NOT_ENFORCED;
+                self.record_node_event(Severity::Warning, reason, message.clone());
             }
             self.policy_warning_tx.send_replace(warning);
         }
@@ -312,10 +315,12 @@ impl NodeAgent {
             .collect();
         addresses
             .push(NodeAddress { type_: "Hostname".into(), address: self.config.node_name.clone() });
-        let conditions =
-            condition::compute_node_conditions(pressures, problems, old, Timestamp::now());
-        let warnings =
-            [self.warnings.as_slice(), self.policy_warning_tx.borrow().as_slice()].concat();
+        let now = Timestamp::now();
+        let policy_warning = self.policy_warning_tx.borrow().clone();
+        let mut conditions = condition::compute_node_conditions(pressures, problems, old, now);
+        conditions.extend(condition::compute_network_condition(policy_warning.as_ref(), old, now));
+        let mut warnings = self.warnings.clone();
+        warnings.extend(policy_warning.map(|warning| warning.message));
         NodeStatus {
             addresses: Some(addresses),
             capacity: Some(capacity),

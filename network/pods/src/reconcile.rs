@@ -47,7 +47,7 @@ use super::netlink::{
 use super::nodes::NodeCache;
 use super::probe::{PROBE_PORT, PeerToProbe, Prober, address_to_probe};
 use super::routes::{NextHop, Peer, apply_route_step, plan_next_hops, plan_routes};
-use super::rules::{load_table, plan_node_set_update};
+use super::rules::{ensure_node_sets, load_table};
 use super::stack::IpFamilyStack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
@@ -427,13 +427,12 @@ impl PodNetwork {
             steps_result = steps_result.and(result);
         }
 
-        // Tell nftables which nodes pods can reach without masquerading.
+        // Tell nftables which nodes pods can reach without masquerading, and which machines may
+        // send packets into the tunnel.
         let direct_node_ips = self.directly_reachable_node_ips(family, node_cache, &desired);
-        let mut table = stack.table.lock().await;
-        if table.direct_node_ips != direct_node_ips {
-            nft::apply(plan_node_set_update(family, &direct_node_ips)).await?;
-            table.direct_node_ips = direct_node_ips;
-        }
+        let has_tunnel_packets = family == self.config.node_ips.family();
+        let tunnel_peers = has_tunnel_packets.then(|| node_cache.node_ips(family));
+        ensure_node_sets(&mut *stack.table.lock().await, direct_node_ips, tunnel_peers).await?;
 
         // If all route changes have succeeded, remember their next hops for the next update of the
         // routes.

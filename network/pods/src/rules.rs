@@ -8,6 +8,7 @@
 //! ```text
 //! table ip skiff-network {
 //!     set nodes { type ipv4_addr; elements = { 192.168.56.10, … } }
+//!     set tunnel-peers { type ipv4_addr; elements = { 192.168.56.10, 192.168.57.10, … } }
 //!     chain postrouting {
 //!         type nat hook postrouting priority srcnat; policy accept;
 //!         ip saddr 10.244.1.0/24 ip daddr != 10.244.0.0/16 ip daddr != @nodes oifname != "skiff*" masquerade fully-random
@@ -28,6 +29,7 @@
 //!     chain tunnel-input {
 //!         type filter hook input priority filter; policy accept;
 //!         udp dport 8472 @th,96,24 115 ip daddr != NODE_IP drop
+//!         udp dport 8472 @th,96,24 115 ip saddr != @tunnel-peers drop
 //!     }
 //!     chain saved { return comment "net.ipv4.ip_forward=0" }
 //!     # and the chains of host ports, see `host_ports`, with the sets of local addresses
@@ -50,7 +52,8 @@
 //! **`tunnel-guard` and `tunnel-input`.** The kernel unpacks VXLAN packets that arrive at any
 //! address of the host, and the packet inside may have any source address. `tunnel-guard` drops
 //! VXLAN packets from pods, which could otherwise evade NetworkPolicies. `tunnel-input` drops VXLAN
-//! packets for the host's other addresses, such as the public address of a node in a VPN.
+//! packets for the host's other addresses, such as the public address of a node in a VPN. It also
+//! drops VXLAN packets from machines that are not nodes.
 //!
 //! **`saved`.** No packet passes through this chain. Its comments store the original values of
 //! kernel settings. Like the changed settings, the comments last until a teardown or a reboot.
@@ -73,6 +76,9 @@ use super::host_ports::{self, HostPortsByPod};
 use super::probe::{PROBE_PORT, address_to_probe};
 use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
 
+/// The name of the set with the addresses that may send packets into the tunnel.
+const TUNNEL_PEERS_SET: &str = "tunnel-peers";
+
 /// All input data for building the pod network's nftables table of one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredTable {
@@ -84,6 +90,10 @@ pub(super) struct DesiredTable {
     pub(super) cluster_cidr: IpNet,
     /// The addresses of the nodes that pods reach without masquerading (the nftables set `nodes`).
     pub(super) direct_node_ips: BTreeSet<IpAddr>,
+    /// The addresses of all nodes, which may send packets into the tunnel. This is `None` until the
+    /// Nodes have been read for the first time since the machine booted, and so before the tunnel
+    /// exists. The table for the secondary IP family always has `None`.
+    pub(super) tunnel_peers: Option<BTreeSet<IpAddr>>,
     /// This machine's own addresses. Host ports are open on these addresses.
     pub(super) local_sets: LocalSets,
     /// The values that the kernel settings had before Skiff changed them.
@@ -121,7 +131,7 @@ fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     }
 
     // Fill the sets of addresses, and add the rules for host ports.
-    commands.extend(plan_adding_node_ips_to_set(table, &desired.direct_node_ips));
+    commands.extend(plan_adding_node_ips_to_set(table, "nodes", &desired.direct_node_ips));
     commands.extend(LocalSets::plan_add(table, family));
     commands.extend(desired.local_sets.plan_fill(table));
     commands.extend(host_ports::plan_host_port_chains(family, &desired.forwards));
@@ -211,6 +221,15 @@ fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
     // public address. Other nodes send them only to this node's InternalIP, so drop the rest.
     let to_other_address = [matches(ip(family, "daddr"), "!=", json!(desired.node_ip))];
     commands.extend(plan_vxlan_drop_chain(table, "tunnel-input", "input", to_other_address));
+
+    // The packet inside a VXLAN packet can have any pod's source address, so trust only nodes.
+    if let Some(peers) = &desired.tunnel_peers {
+        let set = json!({"name": TUNNEL_PEERS_SET, "type": family.nft_address()});
+        commands.push(table.command("add", "set", set));
+        commands.extend(plan_adding_node_ips_to_set(table, TUNNEL_PEERS_SET, peers));
+        let from_stranger = [matches(ip(family, "saddr"), "!=", format!("@{TUNNEL_PEERS_SET}"))];
+        commands.push(table.rule("add", "tunnel-input", &vxlan_drop_rule(from_stranger)));
+    }
     commands
 }
 
@@ -222,6 +241,12 @@ fn plan_vxlan_drop_chain(
     hook: &'static str,
     conditions: impl IntoIterator<Item = Value>,
 ) -> [Value; 2] {
+    let hook = Hook { kind: "filter", hook, priority: 0 };
+    [table.add_chain(chain, Some(hook)), table.rule("add", chain, &vxlan_drop_rule(conditions))]
+}
+
+/// Builds a rule that drops the packets of Skiff's VXLAN tunnel that match all `conditions`.
+fn vxlan_drop_rule(conditions: impl IntoIterator<Item = Value>) -> Rule {
     // The VXLAN network identifier has 24 bits, and begins 96 bits after the start of the UDP
     // header (`th` means transport header).
     let vxlan_id = json!({"payload": {"base": "th", "offset": 96, "len": 24}});
@@ -231,27 +256,61 @@ fn plan_vxlan_drop_chain(
     ];
     statements.extend(conditions);
     statements.push(verdict("drop"));
-
-    let hook = Hook { kind: "filter", hook, priority: 0 };
-    [table.add_chain(chain, Some(hook)), table.rule("add", chain, &statements.into())]
+    statements.into()
 }
 
-/// Returns the nftables commands that replace the addresses in the set `nodes`.
-pub(super) fn plan_node_set_update(family: Family, nodes: &BTreeSet<IpAddr>) -> Vec<Value> {
-    let table = Table::of(family, TABLE);
-    let mut commands = vec![table.named("flush", "set", "nodes")];
-    commands.extend(plan_adding_node_ips_to_set(table, nodes));
+/// Changes the sets of node addresses, both in the kernel and in `loaded`, which describes the
+/// kernel's table.
+pub(super) async fn ensure_node_sets(
+    loaded: &mut DesiredTable,
+    direct_node_ips: BTreeSet<IpAddr>,
+    tunnel_peers: Option<BTreeSet<IpAddr>>,
+) -> Result<(), NftError> {
+    if loaded.direct_node_ips == direct_node_ips && loaded.tunnel_peers == tunnel_peers {
+        return Ok(());
+    }
+    let desired = DesiredTable { direct_node_ips, tunnel_peers, ..loaded.clone() };
+    if desired.tunnel_peers.is_some() == loaded.tunnel_peers.is_some() {
+        nft::apply(plan_node_set_update(&desired)).await?;
+    } else {
+        // The rule for the tunnel's peers must be added too.
+        load_table(&desired).await?;
+    }
+    *loaded = desired;
+    Ok(())
+}
+
+/// Returns the nftables commands that replace the addresses in the sets of nodes.
+fn plan_node_set_update(desired: &DesiredTable) -> Vec<Value> {
+    let table = Table::of(Family::of(desired.pod_cidr), TABLE);
+    let tunnel_peers = desired.tunnel_peers.as_ref().map(|peers| (TUNNEL_PEERS_SET, peers));
+    let mut commands = Vec::new();
+    for (set, nodes) in [("nodes", &desired.direct_node_ips)].into_iter().chain(tunnel_peers) {
+        commands.push(table.named("flush", "set", set));
+        commands.extend(plan_adding_node_ips_to_set(table, set, nodes));
+    }
     commands
 }
 
-/// Returns the command that adds these addresses to the set `nodes`, or `None` if there are no
-/// addresses.
-fn plan_adding_node_ips_to_set(table: Table<'_>, nodes: &BTreeSet<IpAddr>) -> Option<Value> {
+/// Returns the command that adds these addresses to a set, or `None` if there are no addresses.
+fn plan_adding_node_ips_to_set(
+    table: Table<'_>,
+    set: &str,
+    nodes: &BTreeSet<IpAddr>,
+) -> Option<Value> {
     if nodes.is_empty() {
         return None;
     }
     let elements = nodes.iter().map(|node_ip| Value::from(node_ip.to_string())).collect();
-    Some(table.elements("add", "nodes", elements))
+    Some(table.elements("add", set, elements))
+}
+
+/// Reads the set of the tunnel's peers from a JSON listing of the pod network's nftables table.
+pub(super) fn parse_tunnel_peers(listing: &Value) -> Option<BTreeSet<IpAddr>> {
+    let mut sets = objects(listing).filter_map(|object| object.get("set"));
+    let set = sets.find(|set| set["name"] == TUNNEL_PEERS_SET)?;
+    let elements = set.get("elem")?.as_array()?;
+    Some(elements.iter().filter_map(|address| address.as_str()?.parse().ok()).collect())
 }
 
 /// Reads the original kernel settings from a JSON listing of the pod network's nftables table. The
@@ -276,6 +335,15 @@ mod tests {
 
     fn nft_listing_of(objects: Value) -> Value {
         json!({"nftables": objects})
+    }
+
+    #[test]
+    fn the_peers_of_the_tunnel_are_read_back() {
+        let nodes = json!({"set": {"name": "nodes", "elem": ["192.0.2.1"]}});
+        let peers = json!({"set": {"name": TUNNEL_PEERS_SET, "elem": ["192.0.2.2"]}});
+        let read = |sets| parse_tunnel_peers(&nft_listing_of(sets));
+        assert_eq!(read(json!([nodes, peers])), Some([IpAddr::from([192, 0, 2, 2])].into()));
+        assert_eq!(read(json!([nodes])), None);
     }
 
     #[test]

@@ -226,6 +226,8 @@ async fn ensure_nftables_table_and_sysctls(
         pod_cidr,
         cluster_cidr,
         direct_node_ips: config.node_ips.get(family).into_iter().collect(),
+        // Keep the tunnel working, and closed to strangers, while no master answers.
+        tunnel_peers: old_listing.as_ref().and_then(super::rules::parse_tunnel_peers),
         local_sets,
         original_settings,
         forwards,

@@ -28,13 +28,22 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 #[error("the pod's NetworkPolicies are not in force yet: {0}")]
 pub struct GateError(pub(crate) String);
 
+/// The node cannot load the rules for NetworkPolicies into its kernel.
+#[derive(Debug, Clone)]
+pub struct EnforcementFailure {
+    /// The error of the attempt to load the rules.
+    pub cause: String,
+    /// Whether the node starts no new pods, because the cluster has policies.
+    pub refuses_pods: bool,
+}
+
 /// The agent's handle to the NetworkPolicy loop. The agent uses it to report its pods, and to wait
 /// until the rules for a new pod are loaded.
 #[derive(Clone)]
 pub struct Gate {
     pub(crate) client: Client,
     pub(crate) requests_tx: mpsc::Sender<PodAttachmentChange>,
-    pub(crate) failures_rx: watch::Receiver<Option<String>>,
+    pub(crate) failures_rx: watch::Receiver<Option<EnforcementFailure>>,
 }
 
 pub(crate) enum PodAttachmentChange {
@@ -56,6 +65,9 @@ impl Gate {
             match timeout(LIST_TIMEOUT, self.fetch_newest_policy_revision(&pod.name.namespace))
                 .await
             {
+                // The pod has no policies of its own. But outdated rules may allow its address to
+                // reach other pods, because an earlier pod had that address.
+                Ok(Ok(None)) if self.refuses_pods() => 0,
                 Ok(Ok(None)) => {
                     self.send_to_policy_loop(PodAttachmentChange::Attach(pod, None)).await;
                     return Ok(());
@@ -87,10 +99,14 @@ impl Gate {
         self.send_to_policy_loop(PodAttachmentChange::Detach(uid.to_owned())).await;
     }
 
-    /// Returns a channel that contains the error message while the kernel rejects the NetworkPolicy
+    /// Returns a channel that contains the failure while the kernel rejects the NetworkPolicy
     /// rules, and `None` while the kernel accepts them.
-    pub fn failures(&self) -> watch::Receiver<Option<String>> {
+    pub fn failures(&self) -> watch::Receiver<Option<EnforcementFailure>> {
         self.failures_rx.clone()
+    }
+
+    fn refuses_pods(&self) -> bool {
+        self.failures_rx.borrow().as_ref().is_some_and(|failure| failure.refuses_pods)
     }
 
     /// Sends the pod to the main loop. Then waits until the kernel has the rules for this pod,

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use crate::gate::{Gate, GateError, PodAttachmentChange, WaitingPod};
+use crate::gate::{EnforcementFailure, Gate, GateError, PodAttachmentChange, WaitingPod};
 use crate::rules::{Node, TABLE_NAME};
 use crate::table::{self, Table};
 use crate::view::View;
@@ -76,7 +76,7 @@ struct PolicyEnforcer {
     /// The earliest time at which the NetworkPolicy rules may be loaded again, or `None` for no
     /// delay. The time is set after a failed load, and after another program has changed the rules.
     not_before: Option<Instant>,
-    failures_tx: watch::Sender<Option<String>>,
+    failures_tx: watch::Sender<Option<EnforcementFailure>>,
     /// The error from checking at start-up whether the kernel supports the policy table. It is
     /// reported until a policy has been loaded successfully.
     kernel_failure: Option<String>,
@@ -110,12 +110,7 @@ impl PolicyEnforcer {
                 () = sleep_until(due), if self.not_before.is_some() => self.not_before = None,
             }
             self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
-            if self.watches.is_server_too_old() {
-                self.table.sync_allowed_sources().await;
-                // The masters are too old to support NetworkPolicies on this node. Such a cluster
-                // has never enforced policies, so let the waiting pods start.
-                self.waiters.drain(..).for_each(|waiter| drop(waiter.loaded_tx.send(Ok(()))));
-            } else if self.watches.are_all_synced() && self.not_before.is_none() {
+            if self.watches.are_all_synced() && self.not_before.is_none() {
                 self.load_rules_and_notify_waiting_pods().await?;
             } else {
                 self.table.sync_allowed_sources().await;
@@ -178,9 +173,12 @@ impl PolicyEnforcer {
         if self.view.has_policies() && failure.is_none() {
             self.kernel_failure = None;
         }
-        let failure = failure.or(self.kernel_failure.as_ref());
-        if self.failures_tx.borrow().is_some() != failure.is_some() {
-            self.failures_tx.send_replace(failure.cloned());
+        let refuses_pods = self.view.has_policies();
+        let cause = failure.or(self.kernel_failure.as_ref()).cloned();
+        let failure = cause.map(|cause| EnforcementFailure { cause, refuses_pods });
+        let state = |failure: &Option<EnforcementFailure>| Some(failure.as_ref()?.refuses_pods);
+        if state(&self.failures_tx.borrow()) != state(&failure) {
+            self.failures_tx.send_replace(failure);
         }
     }
 

@@ -156,8 +156,8 @@ fn plan_table_without_policies() -> String {
 
 /// Removes the nftables table that enforces NetworkPolicies, if it exists.
 pub async fn teardown() -> Result<(), NftError> {
-    let tables = nft::observe(&["list", "tables", "inet"]).await?.unwrap_or_default();
-    let exists = nft::objects(&tables).any(|object| object["table"]["name"] == TABLE_NAME);
+    // Do not list all tables, because `nft` would read the sets of other programs too.
+    let exists = nft::observe(&["--terse", "list", "table", "inet", TABLE_NAME]).await?.is_some();
     if exists { nft::apply_script(DELETE_TABLE_SCRIPT).await } else { Ok(()) }
 }
 

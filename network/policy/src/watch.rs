@@ -1,7 +1,7 @@
 //! Watches NetworkPolicies, pods and namespaces, and applies their changes to the `View` cache.
 //! Pods and namespaces are watched only while at least one policy exists.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use futures::FutureExt;
 use kube::Client;
@@ -29,8 +29,6 @@ pub(crate) struct Watches {
     policies: Watch,
     /// The watches of pods and of namespaces, in this order. `None` while there is no policy.
     peers: Option<[Watch; 2]>,
-    /// The kinds that the API server refuses to list, because it is too old to serve them to nodes.
-    refused: HashSet<Kind>,
     /// The revision of the newest policy that was received.
     newest_policy_revision: u64,
 }
@@ -38,7 +36,7 @@ pub(crate) struct Watches {
 impl Watches {
     pub(crate) fn new(client: Client) -> Self {
         let policies = start_watch(&client, Kind::Policy);
-        Self { client, policies, peers: None, refused: HashSet::new(), newest_policy_revision: 0 }
+        Self { client, policies, peers: None, newest_policy_revision: 0 }
     }
 
     /// Waits for a watch event and applies it to `view`, together with a batch of further events
@@ -54,7 +52,6 @@ impl Watches {
         } else if self.peers.take().is_some() {
             for kind in PEER_KINDS {
                 view.remove_objects_missing_from_list(kind, &BTreeSet::new());
-                self.refused.remove(&kind);
             }
         }
     }
@@ -72,28 +69,15 @@ impl Watches {
         revision == 0 || revision <= self.newest_policy_revision && !self.policies.is_listing()
     }
 
-    pub(crate) fn is_server_too_old(&self) -> bool {
-        !self.refused.is_empty()
-    }
-
     /// Waits for one change from any of the watches, and applies it to `view`.
     async fn apply_next_change(&mut self, view: &mut View) {
         let [pods, namespaces] =
             self.peers.as_mut().map_or([None, None], |peers| peers.each_mut().map(Some));
-        let (kind, (change, refusal)) = tokio::select! {
-            Some(next) = next_change_and_refusal(Some(&mut self.policies)) => (Kind::Policy, next),
-            Some(next) = next_change_and_refusal(pods) => (Kind::Pod, next),
-            Some(next) = next_change_and_refusal(namespaces) => (Kind::Namespace, next),
+        let (kind, change) = tokio::select! {
+            change = self.policies.next() => (Kind::Policy, change),
+            Some(change) = next_change(pods) => (Kind::Pod, change),
+            Some(change) = next_change(namespaces) => (Kind::Namespace, change),
         };
-        if let Some(refusal) = refusal
-            && self.refused.insert(kind)
-        {
-            let warning = format!(
-                "NetworkPolicies are not enforced on this node, because the API server refused \
-                 a watch: {refusal}. The masters are probably older than this node, so upgrade them"
-            );
-            skiff_client::machine_problems::warn("NetworkPoliciesNotEnforced", warning);
-        }
         match change {
             // Forget the newest revision when a new list starts, because revisions can be lower
             // after the store was restored from a backup.
@@ -109,7 +93,6 @@ impl Watches {
             Change::Delete(object) => view.remove(kind, &Name::of(&object)),
             Change::Listed(names) => {
                 view.remove_objects_missing_from_list(kind, &names);
-                self.refused.remove(&kind);
                 if names.len() > LIST_PAGE_SIZE as usize {
                     drop(names);
                     skiff_malloc::trim();
@@ -119,19 +102,9 @@ impl Watches {
     }
 }
 
-/// Waits for the next change of `watch`, or returns `None` if there is no watch. The API server may
-/// have refused the watch's first list with status 403 or 404. The second value is then its error
-/// message.
-async fn next_change_and_refusal(
-    watch: Option<&mut Watch>,
-) -> Option<(Change<Value, Name>, Option<String>)> {
-    let watch = watch?;
-    let change = watch.next().await;
-    let refusal = match watch.list_error() {
-        Some(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Some(&status.message),
-        _ => None,
-    };
-    Some((change, refusal.filter(|_| !watch.is_synced()).cloned()))
+/// Waits for the next change of `watch`, or returns `None` if there is no watch.
+async fn next_change(watch: Option<&mut Watch>) -> Option<Change<Value, Name>> {
+    Some(watch?.next().await)
 }
 
 fn start_watch(client: &Client, kind: Kind) -> Watch {

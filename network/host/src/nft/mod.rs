@@ -9,15 +9,19 @@
 //! made it. For `nft`, this port ID equals the process ID. This module records the IDs of the `nft`
 //! processes that it starts, so that [`crate::notices`] can ignore Skiff's own changes.
 
+mod crash;
 pub mod expr;
 mod reload;
 mod table;
 
 use std::collections::VecDeque;
 use std::io;
-use std::process::Stdio;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 use tokio::io::AsyncWriteExt;
@@ -37,6 +41,17 @@ const MAX_ERROR_CHARS: usize = 600;
 /// with the time at which the process exited, or `None` while it is running.
 static OWN_NFT_PROCESSES: Mutex<VecDeque<(u32, Option<Instant>)>> = Mutex::new(VecDeque::new());
 
+/// Whether `nft` has ever crashed in a transaction. Skiff then avoids further crashes from the
+/// start, because the machine may take a second to record each crash.
+static HAS_CRASHED: AtomicBool = AtomicBool::new(false);
+
+/// The usual reason for [`NftError::Crashed`].
+pub const CRASH_CAUSE: &str = "probably another program, such as a container with host networking, \
+    has created a set with nft 1.1.2 or newer, which an older nft cannot read";
+/// What the user can do about [`CRASH_CAUSE`].
+pub const CRASH_CURE: &str = "upgrade the package nftables to 1.0.6.1, or to 1.1.2 or newer; \
+    otherwise remove that program, and reboot";
+
 /// An error from running the `nft` binary.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
@@ -48,6 +63,15 @@ pub enum NftError {
         /// nft's error message.
         said: String,
     },
+    /// `nft` crashed.
+    #[error("nft crashed with {signal}; {CRASH_CAUSE}; {CRASH_CURE}")]
+    Crashed {
+        /// The signal that ended `nft`, such as `SIGSEGV`.
+        signal: Signal,
+    },
+    /// Another process or the kernel killed `nft`.
+    #[error("nft was killed ({0}); check whether the machine has enough memory")]
+    Killed(ExitStatus),
     /// Listing nftables objects failed. An object that does not exist does not cause this error.
     #[error("nft cannot list the rules: {said}")]
     List {
@@ -63,14 +87,17 @@ pub enum NftError {
 }
 
 /// Runs all commands as one nftables transaction. Does nothing if `commands` is empty.
+///
+/// The commands should change only one table. Skiff can then also run them on a machine where `nft`
+/// crashes when it reads other tables.
 pub async fn apply(commands: Vec<Json>) -> Result<(), NftError> {
     if commands.is_empty() {
         return Ok(());
     }
     let count = commands.len();
-    let payload = json!({"nftables": commands}).to_string();
+    let input = &json!({"nftables": commands}).to_string();
     drop(commands);
-    run_transaction(&["-j", "-f", "-"], &payload, count).await
+    Transaction { syntax: Syntax::Json, input, commands: count, is_dry_run: false }.run().await
 }
 
 /// Runs a script in `nft`'s text syntax as one transaction, as [`apply`] does for JSON commands.
@@ -83,42 +110,77 @@ pub async fn apply_script(script: &str) -> Result<(), NftError> {
     if script.is_empty() {
         return Ok(());
     }
-    run_transaction(&["-f", "-"], script, script.lines().count()).await
+    Transaction::of_script(script).run().await
 }
 
 /// Checks whether the kernel would accept the nftables commands in `script`, by running
 /// `nft --check`. No rule is changed.
 pub async fn check_script(script: &str) -> Result<(), NftError> {
-    run_transaction(&["--check", "-f", "-"], script, script.lines().count()).await
+    Transaction { is_dry_run: true, ..Transaction::of_script(script) }.run().await
 }
 
-async fn run_transaction(
-    arguments: &[&str],
-    payload: &str,
-    command_count: usize,
-) -> Result<(), NftError> {
-    let mut nft = Command::new("nft")
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(NftError::Run)?;
-    // Record the process ID before writing the input. `nft` changes nothing until it has read its
-    // input, so no notification about its changes can arrive before the ID is known.
-    let _process_record = NftProcessRecord::register(nft.id().unwrap_or_default());
-    if let Some(mut stdin) = nft.stdin.take() {
-        // Writing fails if `nft` exits early. Ignore that error, because `nft` gives the reason on
-        // stderr.
-        let _ = stdin.write_all(payload.as_bytes()).await;
+/// The language in which the commands for `nft` are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Syntax {
+    Json,
+    Text,
+}
+
+/// Commands that take effect together or not at all.
+#[derive(Debug, Clone, Copy)]
+struct Transaction<'a> {
+    syntax: Syntax,
+    input: &'a str,
+    /// The number of commands in `input`.
+    commands: usize,
+    is_dry_run: bool,
+}
+
+impl<'a> Transaction<'a> {
+    fn of_script(input: &'a str) -> Self {
+        Self { syntax: Syntax::Text, input, commands: input.lines().count(), is_dry_run: false }
     }
-    let output = nft.wait_with_output().await.map_err(NftError::Run)?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(NftError::Refused {
-            commands: command_count,
-            said: summarize_stderr(&output.stderr),
-        }),
+
+    async fn run(self) -> Result<(), NftError> {
+        if !HAS_CRASHED.load(Ordering::Relaxed) {
+            match self.run_nft().await {
+                Err(NftError::Crashed { .. }) => HAS_CRASHED.store(true, Ordering::Relaxed),
+                result => return result,
+            }
+        }
+        if crash::run_without_reading_other_tables(self).await {
+            return Ok(());
+        }
+        // The way around the crash does not suit every transaction, and its errors would mislead.
+        // So let the unchanged transaction decide the result.
+        self.run_nft().await
+    }
+
+    async fn run_nft(self) -> Result<(), NftError> {
+        let mut nft = Command::new("nft")
+            .args((self.syntax == Syntax::Json).then_some("-j"))
+            .args(self.is_dry_run.then_some("--check"))
+            // If the transaction lists a table, `--terse` leaves out the elements of its sets.
+            .args(["--terse", "-f", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(NftError::Run)?;
+        // Record the process ID before writing the input. `nft` changes nothing until it has read
+        // its input, so no notification about its changes can arrive before the ID is known.
+        let _process_record = NftProcessRecord::register(nft.id().unwrap_or_default());
+        if let Some(mut stdin) = nft.stdin.take() {
+            // Writing fails if `nft` exits early. Ignore that error, because `nft` gives the reason
+            // on stderr.
+            let _ = stdin.write_all(self.input.as_bytes()).await;
+        }
+        let output = nft.wait_with_output().await.map_err(NftError::Run)?;
+        fail_if_ended_by_signal(output.status)?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(NftError::Refused { commands: self.commands, said: summarize_stderr(&output.stderr) })
     }
 }
 
@@ -129,6 +191,7 @@ pub async fn observe(words: &[&str]) -> Result<Option<Json>, NftError> {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.map_err(NftError::Run)?,
     };
+    fail_if_ended_by_signal(output.status)?;
     if output.status.success() {
         return Ok(Some(serde_json::from_slice(&output.stdout)?));
     }
@@ -149,6 +212,16 @@ pub fn interface_name(index: u32) -> Option<String> {
 /// Iterates over the tables, chains, rules and sets in the JSON output of `nft list`.
 pub fn objects(listing: &Json) -> impl Iterator<Item = &Json> {
     listing["nftables"].as_array().into_iter().flatten()
+}
+
+fn fail_if_ended_by_signal(status: ExitStatus) -> Result<(), NftError> {
+    match status.signal().map(Signal::try_from) {
+        None => Ok(()),
+        Some(Ok(signal @ (Signal::SIGSEGV | Signal::SIGABRT | Signal::SIGBUS))) => {
+            Err(NftError::Crashed { signal })
+        }
+        Some(_) => Err(NftError::Killed(status)),
+    }
 }
 
 fn summarize_stderr(stderr: &[u8]) -> String {
@@ -189,6 +262,22 @@ impl Drop for NftProcessRecord {
             processes.iter_mut().find(|(id, ended)| *id == self.0 && ended.is_none())
         {
             process.1 = Some(Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_end_by_a_signal_is_explained() {
+        for (signal, expected) in [
+            (Signal::SIGSEGV, ["SIGSEGV", "nft 1.1.2", "upgrade the package"]),
+            (Signal::SIGKILL, ["SIGKILL", "was killed", "memory"]),
+        ] {
+            let error = fail_if_ended_by_signal(ExitStatus::from_raw(signal as i32)).unwrap_err();
+            assert!(expected.iter().all(|part| error.to_string().contains(part)), "{error}");
         }
     }
 }

@@ -107,7 +107,7 @@ pub(super) async fn ensure_accept_rules(
     cluster: Cidrs,
     transit: bool,
 ) -> Result<bool, NetworkError> {
-    let mut commands = Vec::new();
+    let mut has_changes = false;
     let has_legacy_filter =
         |family| legacy_table_names(family).is_ok_and(|names| names.contains("filter"));
     let mut has_unmanaged_rules = cluster.families().any(has_legacy_filter);
@@ -121,21 +121,23 @@ pub(super) async fn ensure_accept_rules(
             is_owned || vpn::is_vpn_client_table(&table) || !find_kill_switches(&table).is_empty();
         has_unmanaged_rules |= !vpn::output_chains_blocking_non_vpn_traffic(&table).is_empty();
         if !is_owned {
-            commands.extend(plan_accept_rules(&table, cluster, transit));
+            let commands = plan_accept_rules(&table, cluster, transit);
+            has_changes |= !commands.is_empty();
+            nft::apply(commands).await?;
         }
     }
     if has_unmanaged_rules && !is_reloading {
         UNMANAGED_RULES_FOUND.notify_one();
     }
-    let has_changes = !commands.is_empty();
-    nft::apply(commands).await?;
     Ok(has_changes)
 }
 
 /// Removes all rules that Skiff has added to the host's firewall.
 pub(super) async fn remove_accept_rules() -> Result<(), NetworkError> {
-    let tables = observe_filter_tables(&Family::ALL).await?;
-    Ok(nft::apply(tables.iter().flat_map(plan_remove_skiff_rules).collect()).await?)
+    for table in observe_filter_tables(&Family::ALL).await? {
+        nft::apply(plan_remove_skiff_rules(&table)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the names of the `iptables-legacy` tables, one per line. `nft` cannot change these
@@ -183,7 +185,18 @@ async fn observe_foreign_tables(
     let mut listings = Vec::new();
     for (family, table) in tables {
         let words = [list, &[family, table]].concat();
-        let Some(mut listing) = nft::observe(&words).await? else { continue };
+        let listing = match nft::observe(&words).await {
+            // Without Skiff's accept rules, this table can only block more packets.
+            Err(error @ NftError::Crashed { .. }) => {
+                let warning = format!(
+                    "cannot read the firewall's table {family} {table}, which may block pods: {error}"
+                );
+                skiff_client::machine_problems::report("HostFirewall", warning);
+                None
+            }
+            listing => listing?,
+        };
+        let Some(mut listing) = listing else { continue };
         // If a table has exactly one flag, nft 1.0.6 prints a corrupt value for it in JSON. So read
         // the flag from the second line of `nft`'s text output instead.
         if let Some(Value::String(flag)) = listing.pointer_mut("/nftables/1/table/flags") {

@@ -126,7 +126,7 @@ fn nodes_with_different_prefixes_agree_on_the_tunnel() {
 }
 
 #[test]
-fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
+fn the_tunnel_is_closed_to_pods_to_strangers_and_at_other_addresses() {
     if skipped(ROOT) {
         return;
     }
@@ -139,10 +139,15 @@ fn the_tunnel_is_closed_to_pods_and_at_other_addresses() {
     // Each client sends a packet with Skiff's VXLAN ID (115), and then a packet with another ID
     // (1), which always passes. The ID that arrives first shows whether Skiff's packet was dropped.
     let pod = pod.namespace.udp_client();
+    peer.ip("address add 192.0.2.77/24 dev eth0");
+    let stranger = peer.enter(|| std::net::UdpSocket::bind("192.0.2.77:0").unwrap());
     let peer = peer.udp_client();
-    for (client, to, first) in
-        [(&pod, "192.0.2.1", 1), (&peer, "192.0.2.9", 1), (&peer, "192.0.2.1", 115)]
-    {
+    for (client, to, first) in [
+        (&pod, "192.0.2.1", 1),
+        (&stranger, "192.0.2.1", 1),
+        (&peer, "192.0.2.9", 1),
+        (&peer, "192.0.2.1", 115),
+    ] {
         for id in [115, 1] {
             client.send_to(&[8, 0, 0, 0, 0, 0, id, 0], (to, 8472)).unwrap();
         }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::{IpAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -142,7 +143,7 @@ async fn the_table_of_a_saved_ruleset_is_replaced() {
 }
 
 #[tokio::test]
-async fn pods_start_beside_an_older_master() {
+async fn a_pod_waits_while_the_api_server_refuses_a_watch() {
     if skipped(ROOT) {
         return;
     }
@@ -153,8 +154,12 @@ async fn pods_start_beside_an_older_master() {
     let paths = server.paths.lock().unwrap().clone();
     assert!(paths.iter().all(|path| path.ends_with("networkpolicies")), "no policy: {paths:?}");
     server.add_egress_policy("a");
-    gate.before_attach(&pod("a", 2)).await.unwrap();
-    assert!(skiff_policy::counters().await.unwrap().is_empty());
+    let protected = pod("a", 2);
+    let mut attaching = std::pin::pin!(gate.before_attach(&protected));
+    assert!(tokio::time::timeout(scaled(WATCH_LAG * 10), &mut attaching).await.is_err());
+    server.refuses_pod_identities.store(false, Ordering::Relaxed);
+    attaching.await.unwrap();
+    assert!(!skiff_policy::counters().await.unwrap().is_empty());
 }
 
 fn pod(namespace: &str, host: usize) -> Pod {
@@ -165,15 +170,16 @@ fn pod(namespace: &str, host: usize) -> Pod {
 
 #[derive(Default)]
 struct FakeApiServer {
-    is_old: bool,
+    refuses_pod_identities: AtomicBool,
     /// The stored policies. A policy's revision is its position in this list, counted from 1.
     policies: Mutex<Vec<Value>>,
     paths: Mutex<Vec<String>>,
 }
 
 impl FakeApiServer {
-    fn start(is_old: bool) -> (Arc<Self>, Gate) {
-        let server = Arc::new(Self { is_old, ..Self::default() });
+    fn start(refuses_pod_identities: bool) -> (Arc<Self>, Gate) {
+        let refuses_pod_identities = refuses_pod_identities.into();
+        let server = Arc::new(Self { refuses_pod_identities, ..Self::default() });
         let shared = Arc::clone(&server);
         let service = tower::service_fn(move |request: http::Request<Body>| {
             let server = Arc::clone(&shared);
@@ -202,7 +208,9 @@ impl FakeApiServer {
 
     async fn respond_to(&self, uri: &http::Uri) -> (u16, String) {
         self.paths.lock().unwrap().push(uri.path().to_owned());
-        if self.is_old && uri.path().ends_with("podidentities") {
+        if self.refuses_pod_identities.load(Ordering::Relaxed)
+            && uri.path().ends_with("podidentities")
+        {
             return (403, json!({"status": "Failure", "code": 403}).to_string());
         }
         let mut items = self.policies.lock().unwrap().clone();

@@ -12,6 +12,7 @@ mod firewall;
 mod firewall_watch;
 mod gather;
 mod machine;
+mod nft;
 mod running;
 mod shims;
 mod upgrade;
@@ -113,6 +114,7 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         site.may_be_node || !NODE_ONLY_SUBJECTS.contains(&finding.subject.as_str())
     });
     if machine.is_root && machine.has_nft {
+        findings.extend(nft::check_nft_reads_rules().await);
         findings.push(firewall::check_firewalls(&site).await);
     }
     findings.extend(overlaps);
