@@ -517,9 +517,13 @@ impl AgentTasks {
 /// Prepares the directories for pods and volumes. Returns the directory with the manifests of
 /// static pods, if one is configured.
 fn open_data_dir(config: &Config) -> anyhow::Result<Option<ManifestDir>> {
-    let pods_dir = config.data_dir.join("pods");
-    std::fs::create_dir_all(&pods_dir)
-        .with_context(|| format!("cannot create {}", pods_dir.display()))?;
+    for name in ["pods", "agent", "network"] {
+        let dir = config.data_dir.join(name);
+        // Another part of the node may have created the directory a moment ago.
+        skiff_files::private::create_dir(&dir)
+            .and_then(|()| skiff_files::private::close_unless_link(&dir))
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+    }
     let manifests = config.static_pods.as_ref().map(|path| {
         ManifestDir::open(path, &config.node_name)
             .with_context(|| format!("cannot watch static pods in {}", path.display()))

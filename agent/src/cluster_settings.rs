@@ -104,7 +104,7 @@ pub async fn follow(
 /// able to start on a full disk in order to free space.
 fn save_local_copy(info: &ClusterSettings, copy: &Path) {
     let text = serde_json::to_vec(info).map_err(std::io::Error::from);
-    if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Public)) {
+    if let Err(error) = text.and_then(|text| skiff_files::ensure(copy, &text, Access::Private)) {
         warn!(
             %error,
             file = %copy.display(),

@@ -37,6 +37,11 @@ pub(crate) struct Target {
     /// HTTP requests to the loopback port reach an Ingress or Gateway under this host name. If this
     /// is `None`, the port's TCP traffic is forwarded to the Service unchanged.
     pub(crate) site: Option<Site>,
+    /// The Service's UID. In a request without root, it proves that the user can read the Service.
+    /// An open port does not keep the UID, so that the port also leads to a later Service of the
+    /// same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) uid: Option<String>,
 }
 
 /// A host name that an Ingress or a Gateway serves, and whether it uses TLS.
@@ -118,6 +123,7 @@ impl Target {
             service: service["metadata"]["name"].as_str()?.to_owned(),
             port: port["port"].as_u64().filter(|_| port["protocol"] == "TCP")?.try_into().ok()?,
             site: None,
+            uid: service.pointer("/metadata/uid").and_then(Value::as_str).map(str::to_owned),
         })
     }
 }

@@ -118,6 +118,7 @@ def set_up(lab: Lab, skiff: Path, files: Path) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(skiff)
     lab.up()
+    lab.lab("up", "--share", str(files))
     shutil.rmtree(files, ignore_errors=True)
     write_source(files)
     lab.create(*pods(files))

@@ -143,11 +143,11 @@ fn a_reset_brings_back_machines_objects_and_volumes() {
     user("add lost --revoke");
     user("remove gone");
 
-    step("a hostPath volume causes a warning about the host's disk");
-    let on_host =
-        format!("---{SHOP_MANIFEST}").replace("emptyDir: {medium: Memory}", "hostPath: {path: /a}");
+    step("a hostPath volume causes a warning if the host has files there");
+    let on_host = format!("---{SHOP_MANIFEST}")
+        .replace("emptyDir: {medium: Memory}", "hostPath: {path: /etc}");
     let output = lab.kubectl_with(&words("create --dry-run=server -n kube-public -f -"), &on_host);
-    assert!(output.stderr.contains("hostPath \"/a\" is on the real disk"), "{output:?}");
+    assert!(output.stderr.contains("`--share /etc`"), "{output:?}");
 
     step("machines join and leave");
     assert!(run_lab_command(&lab, "remove master-1").refused().contains("needs a master"));

@@ -192,7 +192,9 @@ fn python_client_without_nodes() {
 fn python_client_with_pods() {
     let Some(interpreter) = python_interpreter() else { return };
     let files = tempfile::tempdir().unwrap();
-    let lab = Lab::up(1);
+    let mut lab = Lab::planned();
+    lab.set("SKIFF_SHARE", files.path().to_str().unwrap());
+    lab.begin(1, 1);
     run_python_client(&interpreter, &lab.kubeconfig(), &["--pods"]);
 
     // Also test the older Python client of Debian 12. That client reads only one frame each time it

@@ -9,7 +9,7 @@ use skiff_tests::{Lab, run, skiff, step};
 const LIMIT: Duration = Duration::from_secs(120);
 /// The claims of the test. Each entry has the name, the storage class, the access mode, and the
 /// node to which the claim's pod moves after the backup. The claim `static` uses a `hostPath`
-/// volume. All nodes of a lab share that path, like a network file system.
+/// volume. The lab shares that path with all nodes, like a network file system.
 const CLAIMS: [[&str; 4]; 3] = [
     ["once", "shared", "ReadWriteOnce", "node-2"],
     ["many", "shared", "ReadWriteMany", "node-2"],
@@ -45,6 +45,7 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
     let scratch = tempfile::tempdir().unwrap();
     let lab = Lab::up(2);
     let gate = scratch.path().to_str().unwrap();
+    lab.lab(&["up", "--share", gate]).ok();
     let master = lab.path().join("master-1");
     let dir = master.to_str().unwrap();
     let file = format!("{gate}/backup");

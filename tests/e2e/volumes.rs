@@ -7,7 +7,13 @@ use skiff_tests::{Lab, Namespace, Shared, docker, run, skiffctl};
 
 use crate::bystanders::UserContainerAndImage;
 
-static LAB: Shared<Lab> = Shared::new(|| Lab::up(2));
+static LAB: Shared<Lab> = Shared::new(|| {
+    let mut lab = Lab::planned();
+    // Several tests give pods a temporary directory of the host.
+    lab.set("SKIFF_SHARE", std::env::temp_dir().to_str().unwrap());
+    lab.begin(1, 2);
+    lab
+});
 
 /// Returns the manifest of a claim for 1 MiB. `extra_spec` contains additional YAML lines for the
 /// claim's spec.

@@ -3,13 +3,16 @@
 //! Only one node on a machine can use the standard paths, such as `/var/lib/kubelet` (see `owner`).
 //! Every other node, such as a node of a lab, has these directories in its data directory. The
 //! `hostPath` volumes of its pods are redirected there. So a DaemonSet works unchanged on both
-//! kinds of node. `logs` creates links to Docker's log files.
+//! kinds of node. `logs` creates links to Docker's log files. `lab_disk` also gives a lab's
+//! node its own files at the other paths.
 
+pub(crate) mod lab_disk;
 pub(crate) mod logs;
 mod owner;
 
 use std::path::{Path, PathBuf};
 
+use lab_disk::LabDisk;
 use owner::is_in_host_network_namespace;
 
 const KUBELET: &str = "/var/lib/kubelet";
@@ -82,6 +85,16 @@ impl Layout {
         self.log.clone()
     }
 
+    /// Returns the root directory of the files that a lab's node has for `hostPath` volumes.
+    pub(crate) fn lab_root(&self) -> PathBuf {
+        self.kubelet.with_file_name("host")
+    }
+
+    /// Returns whether `location` is in the data directory of a lab's node.
+    fn is_in_lab_data_dir(&self, location: &Path) -> bool {
+        self.kubelet.ancestors().nth(2).is_some_and(|data_dir| location.starts_with(data_dir))
+    }
+
     fn pod_logs_dir(&self) -> PathBuf {
         self.log.join("pods")
     }
@@ -93,6 +106,10 @@ impl Layout {
     /// Translates a standard path, such as `/var/lib/kubelet`, to this node's real path on the
     /// host. Pods and plug-ins specify standard paths.
     pub fn on_host(&self, path: impl AsRef<Path>) -> PathBuf {
+        // A plug-in may name a file in one of its own `hostPath` volumes.
+        if let Some(location) = LabDisk::of(self).and_then(|disk| disk.find(path.as_ref())) {
+            return location;
+        }
         // If this node is a simulated machine with its own network namespace, replace `/var/log` by
         // the node's own log directory. Its pods must not see the other logs of the real machine.
         if path.as_ref() == Path::new(LOG) && !is_in_host_network_namespace() {

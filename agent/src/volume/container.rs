@@ -6,8 +6,11 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 
+use super::lab_mounts::{self, MountPart};
 use super::{NoMount, Prepared, Volumes, mounts, run_blocking, subpath};
 use crate::env::{EnvError, expand, variable_value};
+use crate::layout::Layout;
+use crate::layout::lab_disk::LabDisk;
 use crate::runtime::{Mount, Propagation};
 
 /// Prepares the mounts of one container, and returns them in the order of the container's spec.
@@ -20,6 +23,8 @@ pub async fn container_mounts(
     let config_error = |message| NoMount { reason: "CreateContainerConfigError", message };
     let mut resolved_mounts: Vec<Mount> = Vec::new();
     let mut projections = BTreeMap::new();
+    let lab_disk = LabDisk::of(&Layout::of(super::data_dir_of(pod_dir)));
+    let mut inner_mounts = Vec::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
         let volume = volumes.paths.get(&mount.name).ok_or_else(|| {
             config_error(format!(
@@ -45,16 +50,7 @@ pub async fn container_mounts(
             projections
                 .insert(target.clone(), volume.path.join(sub_path.as_deref().unwrap_or_default()));
         }
-        let create = is_projection || !volume.read_only;
-        let path = prepare_mount_source(
-            volume,
-            sub_path,
-            create,
-            is_recursive_read_only(mount),
-            bind_dir.join(index.to_string()),
-        )
-        .await
-        .map_err(|error| {
+        let failure = |error| {
             let name = &mount.name;
             let container = &container.name;
             let failed = config_error(format!(
@@ -64,21 +60,34 @@ pub async fn container_mounts(
             // never change, so preparing the mount again would not help.
             let reason = if volume.of_image { "CreateContainerError" } else { failed.reason };
             NoMount { reason, ..failed }
-        })?;
+        };
+
+        // Only a directory of a lab's node can need more than one mount.
+        let whole = MountPart::whole(volume, sub_path);
+        let (first, inner_parts) = match &lab_disk {
+            Some(disk) => lab_mounts::plan_parts(disk, whole),
+            None => (whole, Vec::new()),
+        };
+        let bind_target = bind_dir.join(index.to_string());
+        let resolved = prepare_mount(mount, &first, is_projection, bind_target).await;
         // The mount paths `/a` and `/a/` together pass validation, but Docker rejects them as
         // duplicates. So keep only the later mount.
         resolved_mounts.retain(|earlier| earlier.target != target);
-        resolved_mounts.push(Mount {
-            source: path.to_string_lossy().into_owned(),
-            target,
-            read_only: volume.read_only || mount.read_only == Some(true),
-            propagation: match mount.mount_propagation.as_deref() {
-                Some("HostToContainer") => Propagation::HostToContainer,
-                Some("Bidirectional") => Propagation::Bidirectional,
-                _ => Propagation::Private,
-            },
-        });
+        resolved_mounts.push(resolved.map_err(failure)?);
+
+        for (number, part) in inner_parts.iter().enumerate() {
+            let bind_target = bind_dir.join(format!("{index}-{number}"));
+            let inner = prepare_mount(mount, part, false, bind_target).await.map_err(failure)?;
+            inner_mounts.push((target.clone(), inner));
+        }
+        // The runtime cannot create the inner mount points if the container's mount is read-only.
+        if let Some(disk) = lab_disk.as_ref().filter(|_| !inner_parts.is_empty()) {
+            let parts = inner_parts.iter().chain([&first]);
+            let of_node = parts.filter(|part| disk.path_in_pods(&part.location()).is_some());
+            projections.extend(of_node.map(|part| (part.target_in(&target), part.location())));
+        }
     }
+    lab_mounts::add_unless_hidden(&mut resolved_mounts, inner_mounts);
     for NestedMount { root, sub, source } in find_nested_mounts(&resolved_mounts, &projections) {
         let failed = format!("cannot create the mount point {sub:?} in {root:?}");
         let create_mount_point = move || subpath::ensure_mount_point(&root, &sub, &source);
@@ -87,6 +96,29 @@ pub async fn container_mounts(
             .map_err(|error| config_error(format!("{failed}: {error}")))?;
     }
     Ok(resolved_mounts)
+}
+
+/// Prepares one part of a `volumeMount`. `bind_target` is a free path for a bind mount.
+async fn prepare_mount(
+    mount: &VolumeMount,
+    part: &MountPart,
+    is_projection: bool,
+    bind_target: PathBuf,
+) -> std::io::Result<Mount> {
+    let MountPart { volume, sub_path, .. } = part;
+    let create = is_projection || !volume.read_only;
+    let is_recursive = is_recursive_read_only(mount);
+    let path = prepare_mount_source(volume, sub_path.clone(), create, is_recursive, bind_target);
+    Ok(Mount {
+        source: path.await?.to_string_lossy().into_owned(),
+        target: part.target_in(&normalize_mount_path(&mount.mount_path)),
+        read_only: volume.read_only || mount.read_only == Some(true),
+        propagation: match mount.mount_propagation.as_deref() {
+            Some("HostToContainer") => Propagation::HostToContainer,
+            Some("Bidirectional") => Propagation::Bidirectional,
+            _ => Propagation::Private,
+        },
+    })
 }
 
 /// Normalizes a path in a container, so that it is absolute and has no redundant slashes.

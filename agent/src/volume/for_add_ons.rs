@@ -64,6 +64,10 @@ impl KubeletDir {
         if !layout.has_kubelet() {
             super::hanging::detach_mounts(&layout.staging_dir()).await?;
         }
+        if layout.lab_root().starts_with(data_dir) && layout.lab_root().exists() {
+            // A pod with bidirectional mount propagation may have left mounts there.
+            super::hanging::detach_mounts(&layout.lab_root()).await?;
+        }
         let dir = layout.kubelet_dir();
         let work = move |dir: &Path| {
             crate::layout::logs::prune_log_links(&layout)?;
@@ -190,8 +194,10 @@ fn plan_log_mounts(
                 add(&log_dir.join(part), &target.join(part), &source.join(part));
             }
         }
-        if let Some(runtime_logs) = logs_dir
-            .filter(|runtime_logs| source == Path::new(DOCKER_LOGS) && source != *runtime_logs)
+        // If the computer has no such directory, a lab's node has it below its own root directory.
+        let is_for_docker_logs = source.ends_with(DOCKER_LOGS.trim_start_matches('/'));
+        if let Some(runtime_logs) =
+            logs_dir.filter(|runtime_logs| is_for_docker_logs && source != *runtime_logs)
         {
             add(runtime_logs, runtime_logs, runtime_logs);
         }
@@ -210,6 +216,7 @@ mod tests {
             ("/var/log", "/d", "/disk", "/d/pods:/in/pods /d/containers:/in/containers"),
             (DOCKER_LOGS, "/d", DOCKER_LOGS, ""),
             (DOCKER_LOGS, "/d", "/disk", "/disk:/disk"),
+            ("/d/agent/host/var/lib/docker/containers", "/d", "/disk", "/disk:/disk"),
         ] {
             let source = path.into();
             let target = "/in".into();

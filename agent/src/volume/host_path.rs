@@ -1,4 +1,4 @@
-//! Checks that the path of a `hostPath` volume has the volume's `type`.
+//! Finds the path of a `hostPath` volume on this node, and checks that it has the volume's `type`.
 //!
 //! The agent itself allows any path of the node. To forbid `hostPath` volumes, give the namespace a
 //! Pod Security level. The API server's admission then rejects such pods.
@@ -8,16 +8,33 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Pod};
 use skiff_api::messages::HOST_PATH;
 use skiff_api::pod::spec;
+use skiff_files::lab_paths::LabPaths;
 
+use super::Lookup;
 use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use crate::layout::Layout;
+use crate::layout::lab_disk::LabDisk;
 
-/// Translates the path of a pod's `hostPath` volume into the real path on this node.
-pub(super) fn resolve_host_path(pod_dir: &Path, path: &str) -> PathBuf {
-    Layout::of(super::data_dir_of(pod_dir)).on_host(path)
+/// Checks or creates the path of a pod's `hostPath` volume. Returns the real path on this node.
+pub(super) async fn prepare(host: &HostPathVolumeSource, pod_dir: &Path) -> io::Result<PathBuf> {
+    with_real_path(host, pod_dir, ensure_host_path).await
+}
+
+/// Records an Event if a pod in a lab gets its node's own directory, `location`, although the
+/// computer has files at the same path. The pod probably expects those files.
+pub(super) async fn warn_if_not_shared(location: &Path, pod_dir: &Path, lookup: &dyn Lookup) {
+    let disk = LabDisk::of(&Layout::of(super::data_dir_of(pod_dir)));
+    let Some(path) = disk.and_then(|disk| disk.path_in_pods(location)) else { return };
+    let explain = |path: &Path| {
+        let paths = LabPaths::of_this_process().filter(|_| path.exists());
+        Ok(paths.and_then(|paths| paths.explain_if_not_shared(path)))
+    };
+    if let Ok(Some(message)) = run_with_hang_timeout(&path, RESPONSE_TIMEOUT, explain).await {
+        lookup.warn("HostPathNotShared", message);
+    }
 }
 
 /// Sets the container's `hostPath` volumes up again if their paths have disappeared, which can
@@ -30,21 +47,33 @@ pub(crate) async fn restore_host_paths(
     for volume in spec(pod).volumes.iter().flatten() {
         let is_mounted =
             container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name);
-        if let Some(host) = volume.host_path.clone().filter(|_| is_mounted) {
-            let kind = host.type_;
-            let restore = move |path: &Path| match path.try_exists()? {
+        if let Some(host) = volume.host_path.as_ref().filter(|_| is_mounted) {
+            let restore = |path: &Path, kind: Option<&str>| match path.try_exists()? {
                 true => Ok(()),
-                false => ensure_host_path(path, kind.as_deref()),
+                false => ensure_host_path(path, kind),
             };
-            run_with_hang_timeout(
-                &resolve_host_path(pod_dir, &host.path),
-                RESPONSE_TIMEOUT,
-                restore,
-            )
-            .await?;
+            with_real_path(host, pod_dir, restore).await?;
         }
     }
     Ok(())
+}
+
+/// Calls `work` with the real path and the type of a `hostPath` volume, and returns that path.
+async fn with_real_path(
+    host: &HostPathVolumeSource,
+    pod_dir: &Path,
+    work: fn(&Path, Option<&str>) -> io::Result<()>,
+) -> io::Result<PathBuf> {
+    let layout = Layout::of(super::data_dir_of(pod_dir));
+    let kind = host.type_.clone();
+    let locate_and_work = move |path: &Path| {
+        let real_path = match LabDisk::of(&layout) {
+            Some(disk) => disk.prepare(path, kind.as_deref())?,
+            None => layout.on_host(path),
+        };
+        work(&real_path, kind.as_deref()).map(|()| real_path)
+    };
+    run_with_hang_timeout(Path::new(&host.path), RESPONSE_TIMEOUT, locate_and_work).await
 }
 
 /// Checks that `path` has the `hostPath` type `kind`. Creates a missing path if the type allows

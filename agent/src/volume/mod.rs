@@ -30,6 +30,7 @@ mod hanging;
 mod hidden_files;
 mod host_path;
 mod image;
+mod lab_mounts;
 pub(crate) mod local;
 mod marks;
 mod mount_points;
@@ -268,6 +269,9 @@ pub(crate) async fn prepare_with_drivers(
         let wanted = WantedVolume { pod, volume, pod_dir, lookup };
         let is_known = known.paths.contains_key(&volume.name);
         let prepared = Box::pin(drivers.prepare(wanted, is_known, &mut volumes)).await?;
+        if !is_known {
+            host_path::warn_if_not_shared(&prepared.path, pod_dir, lookup).await;
+        }
         volumes.paths.insert(volume.name.clone(), prepared);
     }
     Ok(volumes)
@@ -343,10 +347,8 @@ async fn prepare_non_image_volume(
         return Ok(Prepared { path: dir, ..Prepared::default() });
     }
     if let Some(host) = &volume.host_path {
-        let path = host_path::resolve_host_path(pod_dir, &host.path);
-        let kind = host.type_.clone();
-        let check_or_create = move |path: &Path| host_path::ensure_host_path(path, kind.as_deref());
-        mounts::run_with_hang_timeout(&path, mounts::RESPONSE_TIMEOUT, check_or_create).await?;
+        let path = host_path::prepare(host, pod_dir).await?;
+        host_path::warn_if_not_shared(&path, pod_dir, lookup).await;
         mark_volume_as_prepared(pod_dir, &name, &path)?;
         return Ok(Prepared { path, ..Prepared::default() });
     }

@@ -18,6 +18,8 @@ use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, siz
 use super::local::StoredVolume;
 use super::{host_path, run_blocking};
 use crate::error::AgentStepError;
+use crate::layout::Layout;
+use crate::layout::lab_disk::LabDisk;
 
 /// The directory or file on this node that stores a persistent volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,11 +105,16 @@ pub(super) fn locate_on_node(
         .as_ref()
         .and_then(|annotations| annotations.get(PROVISIONED_BY));
     if let Some(host) = &spec.host_path {
-        return Ok(NodeVolumeSource::HostPath(PathBuf::from(&host.path), host.type_.clone()));
+        let path = real_path(&host.path, host.type_.as_deref(), volumes_dir)?;
+        return Ok(NodeVolumeSource::HostPath(path, host.type_.clone()));
     }
     let local = spec.local.as_ref().ok_or("the claim's volume is not a local directory")?;
     if provisioner.map(String::as_str) != Some(LOCAL_PROVISIONER) {
-        return Ok(NodeVolumeSource::Local(PathBuf::from(&local.path)));
+        return Ok(NodeVolumeSource::Local(real_path(
+            &local.path,
+            Some("Directory"),
+            volumes_dir,
+        )?));
     }
     let stored = StoredVolume::from_object(volume, volumes_dir)?;
     if skiff_files::is_same_place(Path::new(&local.path), stored.path()) {
@@ -119,6 +126,15 @@ pub(super) fn locate_on_node(
             "the volume's path is {path}, but this node keeps its volumes in {expected_dir}"
         )
         .into())
+    }
+}
+
+/// Returns where the files of a PersistentVolume's `path` are. Only a lab's node has them elsewhere.
+/// `kind` is a `hostPath` type.
+fn real_path(path: &str, kind: Option<&str>, volumes_dir: &Path) -> io::Result<PathBuf> {
+    match volumes_dir.parent().and_then(|data_dir| LabDisk::of(&Layout::of(data_dir))) {
+        Some(disk) => disk.prepare(Path::new(path), kind),
+        None => Ok(path.into()),
     }
 }
 

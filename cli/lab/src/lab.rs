@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 use skiff_files::Access;
+use skiff_files::lab_paths::{LAB_DIR_VARIABLE, LabPaths};
 
 use crate::plan::{Machine, Plan, PlanError, Role, Size};
 use crate::{process, switch};
@@ -133,7 +134,9 @@ impl Lab {
         let mut lab = match Self::open(&dir, program) {
             Err(LabError::Missing(_)) => {
                 let port = with_io_context("find a free loopback port", free_port(&dir))?;
-                Self { plan: Plan::new(&dir, size, port)?, program: program.to_owned() }
+                let plan = Plan::new(&dir, size, port)?;
+                with_io_context("write the lab's shared paths", LabPaths::new(&dir).save())?;
+                Self { plan, program: program.to_owned() }
             }
             Ok(lab) if lab.plan.size() != size => {
                 return Err(LabError::OtherSize { dir, size: lab.plan.size() });
@@ -144,6 +147,7 @@ impl Lab {
             lab.plan.docker_socket = socket.to_owned();
         }
         lab.save()?;
+        lab.close_to_other_accounts()?;
         Ok(lab)
     }
 
@@ -259,6 +263,7 @@ impl Lab {
             return Ok(());
         }
         self.check_can_start(machine, token.is_some())?;
+        self.close_logs_and_credentials()?;
         let what = format!("start {}", machine.name);
         let mut command =
             with_io_context(&what, process::command(&machine.namespace, &self.program))?;
@@ -300,10 +305,14 @@ impl Lab {
             command.args(["--node-name", &machine.name]);
             command.arg("--docker-socket").arg(self.plan.docker_socket(machine));
         }
-        with_io_context(format!("make {}", data_dir.display()), fs::create_dir_all(&data_dir))?;
+        with_io_context(
+            format!("make {}", data_dir.display()),
+            skiff_files::private::create_dir(&data_dir),
+        )?;
         command.args(["--node-ip", &machine.ips().to_string(), "--data-dir"]).arg(&data_dir);
         command.args(["--node-lease-seconds", NODE_LEASE_SECONDS]);
         command.env(crate::MACHINE_VARIABLE, &machine.name).env_remove("SKIFF_API_ONLY");
+        command.env(LAB_DIR_VARIABLE, &self.plan.dir);
         // Pass the token in an environment variable, because every user can see a process's
         // arguments.
         command.env_remove("SKIFF_TOKEN").envs(token.map(|token| ("SKIFF_TOKEN", token)));
@@ -349,6 +358,31 @@ impl Lab {
         let file = self.plan.dir.join("without");
         let written = skiff_files::replace(&file, parts.as_bytes(), skiff_files::Access::Public);
         with_io_context("write the lab's file `without`", written)
+    }
+
+    /// Shares real paths of the computer with all nodes, in addition to the paths that are already
+    /// shared. The word `none` ends the sharing of all earlier paths.
+    pub fn share(&self, paths: &[PathBuf]) -> Result<(), LabError> {
+        let mut lab_paths =
+            with_io_context("read the lab's shared paths", LabPaths::read(&self.plan.dir))?;
+        for path in paths {
+            if path == Path::new("none") {
+                lab_paths.shared.clear();
+                continue;
+            }
+            let what = format!("share {}", path.display());
+            let path = with_io_context(&what, std::path::absolute(path))?;
+            // Pods cannot name a path with `..`, and the list has one path on each line.
+            let is_plain = path.to_str().is_some_and(|text| !text.contains('\n'))
+                && path.iter().all(|name| name != "..");
+            if !is_plain {
+                return refuse_with_reason(what, "give the path as pods name it, without `..`");
+            }
+            if !lab_paths.shared.contains(&path) {
+                lab_paths.shared.push(path);
+            }
+        }
+        with_io_context("write the lab's shared paths", lab_paths.save())
     }
 
     /// Refuses to start a master that would bootstrap a second cluster, because it has neither data
@@ -571,6 +605,25 @@ mod tests {
         assert!(
             first != second && HOST_API_PORTS.contains(&first) && HOST_API_PORTS.contains(&second)
         );
+    }
+
+    #[test]
+    fn a_lab_keeps_its_shared_paths_until_they_are_cleared() {
+        let dir = tempfile::tempdir().unwrap();
+        let size = Size { masters: 1, nodes: 0, hollow: 0 };
+        let share = |paths: &[&str]| {
+            let lab = Lab::create(dir.path(), size, None, Path::new("skiff")).unwrap();
+            lab.share(&Vec::from_iter(paths.iter().map(PathBuf::from)))?;
+            Ok::<_, LabError>(LabPaths::read(dir.path()).unwrap().shared)
+        };
+        assert_eq!(share(&["/a"]).unwrap(), ["/a"].map(PathBuf::from));
+        assert_eq!(share(&["/b", "/a/"]).unwrap(), ["/a", "/b"].map(PathBuf::from));
+        assert!(share(&["/a/../etc"]).is_err() && share(&["/a\n/"]).is_err());
+
+        // A lab of an earlier release has no list.
+        fs::remove_file(dir.path().join(skiff_files::lab_paths::SHARED_PATHS_FILE)).unwrap();
+        assert_eq!(share(&[]).unwrap(), ["/"].map(PathBuf::from));
+        assert_eq!(share(&["none", "/c"]).unwrap(), ["/c"].map(PathBuf::from));
     }
 
     #[test]

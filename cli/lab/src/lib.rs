@@ -15,6 +15,7 @@
 //! - [`lab`] combines these modules for the command line.
 //! - `outside` adds a router to other networks, if the user asks for it.
 //! - `guests` runs the user's own programs on a machine, and `vacancy` makes room for them.
+//! - `private` closes the lab's files to other accounts.
 //! - `removal` removes a lab or one machine.
 //! - [`saved`] saves and restores the machines' data.
 //!
@@ -32,6 +33,7 @@ pub mod front;
 mod guests;
 pub mod lab;
 mod outside;
+mod private;
 mod removal;
 pub mod saved;
 mod vacancy;

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -33,9 +34,9 @@ pub fn command(namespace: &str, program: &Path) -> io::Result<Command> {
 }
 
 /// Starts `command` detached from this process and its terminal. Appends its
-/// output to `log` and writes `pid_file`.
+/// output to the private file `log` and writes `pid_file`.
 pub fn start(mut command: Command, log: &Path, pid_file: &Path) -> io::Result<u32> {
-    let log = File::options().create(true).append(true).open(log)?;
+    let log = File::options().create(true).append(true).mode(0o600).open(log)?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // SAFETY: between fork and exec, the closure calls only setsid, which is a plain system call.
     unsafe {

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skiff_files::lab_paths::SHARED_PATHS_FILE;
 use skiff_files::{data_dir, remove_tree};
 
 use crate::lab::{
@@ -14,7 +15,7 @@ use crate::plan::{Machine, Role};
 use crate::{netns, outside, switch};
 
 /// The files in the lab's directory that do not belong to a single machine.
-const LAB_WIDE_FILES: [&str; 10] = [
+pub(crate) const LAB_WIDE_FILES: [&str; 11] = [
     "revoked-accounts",
     "admin.kubeconfig",
     "internal.kubeconfig",
@@ -24,6 +25,7 @@ const LAB_WIDE_FILES: [&str; 10] = [
     outside::ROUTER_NAME,
     "ports.json",
     "frozen",
+    SHARED_PATHS_FILE,
     RESET_MARKER_FILE,
 ];
 /// The maximum number of nodes that are stopped or cleaned in parallel.

@@ -15,7 +15,7 @@ use crate::remove::{mount_id, remove_tree};
 pub const LOCK_FILE: &str = "skiff.lock";
 
 /// The subdirectories of the data directory that contain the paths in [`ENTRIES`].
-const DIRECTORIES: [&str; 6] = ["pods", "volumes", "network", "agent", "store", "pki"];
+pub(crate) const DIRECTORIES: [&str; 6] = ["pods", "volumes", "network", "agent", "store", "pki"];
 
 /// The files and directory trees that Skiff creates in a data directory. A `?` matches one
 /// hexadecimal digit. The Debian package's `postrm` script runs without the Skiff binary, so the
@@ -29,6 +29,7 @@ volumes/pvc-????????-????-????-????-????????????.grow
 network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-former-settings
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
 agent/kubelet agent/log agent/devices.json agent/shared agent/last-node-name network/dns.json
+agent/host
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
 store.restoring pki.restoring

@@ -8,10 +8,13 @@
 //! file.
 //!
 //! Skiff deletes directory trees only with [`remove_tree`]. The module [`data_dir`] knows which
-//! files belong to Skiff and may be deleted.
+//! files belong to Skiff and may be deleted, and [`private`] closes them to other accounts.
+//! [`lab_paths`] decides which of the computer's files the pods of a lab can reach.
 
 pub mod data_dir;
+pub mod lab_paths;
 pub mod output;
+pub mod private;
 pub mod progress;
 mod remove;
 pub mod room;

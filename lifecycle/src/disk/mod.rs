@@ -117,7 +117,7 @@ pub(crate) fn read_trimmed(path: &Path) -> anyhow::Result<Option<String>> {
 
 /// Writes a file atomically. Does nothing if the file already has this content.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let written = skiff_files::ensure(path, content, Access::Public);
+    let written = skiff_files::ensure(path, content, Access::Private);
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 

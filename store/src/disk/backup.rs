@@ -307,7 +307,7 @@ fn restore_at_revision(
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
     // Replace the store's files with the restored data. The file `RESTORING` exists during this
     // step, and keeps a half-written store from being opened.
-    std::fs::create_dir_all(dir)
+    skiff_files::private::create_dir(dir)
         .and_then(|()| skiff_files::sync_parent(dir))
         .map_err(to_backup_error)?;
     write_durably(&restoring_marker, b"").map_err(to_backup_error)?;

@@ -75,7 +75,7 @@ pub(crate) fn open(
     cipher: Arc<Cipher>,
 ) -> Result<LoadedStoreParts<EngineLog>, StoreError> {
     let dir = &config.dir;
-    std::fs::create_dir_all(dir).map_err(|error| disk_error(dir, &error))?;
+    skiff_files::private::create_dir(dir).map_err(|error| disk_error(dir, &error))?;
     let lock = lock_data_dir(dir)?;
     if dir.join(RESTORING_FILE).exists() {
         let reason =

@@ -28,6 +28,8 @@ static LAB: Shared<Lab> = Shared::new(|| {
     lab.set("SKIFF_LOG_FORMAT", "json");
     lab.set("SKIFF_LOG", "info,skiff_apiserver::request_handler=debug,skiff_agent::server=debug");
     lab.set("SKIFF_OTLP_ENDPOINT", format!("http://{COLLECTOR}"));
+    // The test of the monitoring example runs the host's Prometheus in a pod.
+    lab.set("SKIFF_SHARE", "/usr");
     lab.begin(1, 2);
     lab
 });

@@ -56,6 +56,7 @@ impl SoakLab {
         let size = Size { masters: 3, nodes: 3, hollow: 0 };
         let planned = skiff_lab::Lab::create(&lab.path(), size, Some(&socket), &new_binary());
         let planned = planned.unwrap();
+        planned.share(&[dir("record")]).unwrap();
         planned.ensure_network().unwrap();
         // Start the lab's front proxy with the new binary. The proxy is not part of the cluster, so
         // no upgrade replaces it.

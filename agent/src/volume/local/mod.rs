@@ -358,7 +358,9 @@ impl StoredVolume {
     }
 
     fn ensure_volumes_dir(&self) -> io::Result<()> {
-        self.path.parent().map_or(Ok(()), |parent| ensure_dir(parent, 0o711))
+        // Any user of a pod may write to a volume, so only this directory keeps other accounts of
+        // the node out. Docker and the NFS server pass through it as root.
+        self.path.parent().map_or(Ok(()), |parent| ensure_dir(parent, 0o700))
     }
 
     /// Runs `work` in the host's mount namespace while holding the volume's lock.

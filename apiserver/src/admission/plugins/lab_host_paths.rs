@@ -1,25 +1,32 @@
-//! Warns the user of a lab if a volume is a directory on the real disk of their computer.
+//! Warns the user of a lab if a volume's host path is not where the user probably expects it.
 //!
-//! Kubernetes courses assume disposable machines, so their exercises let pods write to host paths
-//! such as `/etc/foo`.
+//! Each node of a lab has its own files at most paths (see [`LabPaths`]). So a pod that should read
+//! a directory of the user's computer finds that directory empty, unless the lab shares it. But a
+//! lab can also share all paths, and an exercise that writes to `/etc/foo` then changes the
+//! computer.
 
 use std::path::Path;
 
 use serde_json::Value;
 use skiff_api::pod_security::template;
 use skiff_api::untyped::items;
+use skiff_files::lab_paths::{LabPaths, Place};
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
-use crate::request::user::CONTROLLER_MANAGER;
-
-/// In a lab, each node has a private copy of these directories. So a `hostPath` volume inside them
-/// does not touch the computer's real files, and the user gets no warning about it. The directory
-/// `/var/log` itself is also private.
-const PER_NODE_DIRECTORIES: [&str; 3] =
-    ["/var/lib/kubelet", "/var/log/pods", "/var/log/containers"];
+use crate::request::user::{CONTROLLER_MANAGER, MASTERS};
 
 pub(crate) struct LabHostPaths;
+
+/// The host path of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct HostPath<'a> {
+    /// The volume's type, which is `hostPath` or `local`.
+    source: &'static str,
+    path: &'a Path,
+    /// Whether the volume needs the path to exist already.
+    must_exist: bool,
+}
 
 impl Plugin for LabHostPaths {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
@@ -28,22 +35,43 @@ impl Plugin for LabHostPaths {
         }
         let paths = |object| host_paths(&request.info.api_group, &request.info.resource, object);
         let old_paths = request.old.map(paths).unwrap_or_default();
-        for (source, path) in
-            paths(object).into_iter().filter(|host_path| !old_paths.contains(host_path))
-        {
-            request.recorder.warn(format!(
-                "{source} {path:?} is on the real disk of the computer that runs this lab: all \
-                 nodes share it, and changes remain after the lab is deleted; for temporary \
-                 data use an emptyDir, or a PersistentVolumeClaim of the default StorageClass"
-            ));
+        let mut new_paths = paths(object);
+        new_paths.retain(|path| !old_paths.contains(path));
+        if new_paths.is_empty() {
+            return Ok(());
+        }
+        let Some(lab) = LabPaths::of_this_process() else { return Ok(()) };
+        for host_path in new_paths {
+            if let Some(warning) = warning_for(&lab, host_path, request.user.in_group(MASTERS)) {
+                request.recorder.warn(warning);
+            }
         }
         Ok(())
     }
 }
 
-/// Returns the paths on the real host that a pod, a workload or a PersistentVolume uses. Each item
-/// is the volume's type (`hostPath` or `local`) and the path.
-fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<(&'static str, &'a str)> {
+fn warning_for(lab: &LabPaths, host_path: HostPath<'_>, is_administrator: bool) -> Option<String> {
+    let HostPath { source, path, must_exist } = host_path;
+    if lab.shares_everything() {
+        let is_real = path != Path::new("/var/log") && lab.place_of(path) == Place::Computer;
+        return is_real.then(|| {
+            format!(
+                "{source} {path:?} is on the real disk of the computer that runs this lab: all \
+                 nodes share it, and changes remain after the lab is deleted; to give each node \
+                 its own files, add the flag `--share none` to the command `skiff lab up`"
+            )
+        });
+    }
+    // Only an administrator may learn from a warning which paths the computer has.
+    let expects_real_files = must_exist || (is_administrator && path.exists());
+    if !expects_real_files {
+        return None;
+    }
+    Some(format!("{source}: {}", lab.explain_if_not_shared(path)?))
+}
+
+/// Returns the host paths that a pod, a workload or a PersistentVolume uses.
+fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<HostPath<'a>> {
     let volumes = match template(group, resource, object) {
         Some(pod) => items(&pod["spec"]["volumes"]),
         None if (group, resource) == ("", "persistentvolumes") => {
@@ -51,16 +79,14 @@ fn host_paths<'a>(group: &str, resource: &str, object: &'a Value) -> Vec<(&'stat
         }
         None => &[],
     };
-    let paths = volumes.iter().filter_map(|volume| {
-        ["hostPath", "local"]
-            .into_iter()
-            .find_map(|source| Some((source, volume[source]["path"].as_str()?)))
-    });
-    let is_per_node = |path: &Path| {
-        path == Path::new("/var/log")
-            || PER_NODE_DIRECTORIES.iter().any(|directory| path.starts_with(directory))
+    let host_path = |volume: &'a Value, source| {
+        let path = Path::new(volume[source]["path"].as_str()?);
+        let kind = volume[source]["type"].as_str().unwrap_or_default();
+        let must_exist = source == "local" || matches!(kind, "Directory" | "File");
+        Some(HostPath { source, path, must_exist })
     };
-    paths.filter(|(_, path)| !is_per_node(Path::new(path))).collect()
+    let of_volume = |volume| host_path(volume, "hostPath").or_else(|| host_path(volume, "local"));
+    volumes.iter().filter_map(of_volume).collect()
 }
 
 #[cfg(test)]
@@ -70,17 +96,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_the_host_are_found_and_those_of_a_node_are_not() {
-        let volumes = ["/etc/foo", "/var/log/", "/var/lib/kubelet/plugins"]
-            .map(|path| json!({"hostPath": {"path": path}}));
-        let pod = json!({"spec": {"volumes": volumes}});
+    fn host_paths_are_found_in_pods_workloads_and_volumes() {
+        let volume = json!({"hostPath": {"path": "/etc/foo", "type": "Directory"}});
+        let pod = json!({"spec": {"volumes": [volume, {"emptyDir": {}}]}});
+        let expected = HostPath { source: "hostPath", path: "/etc/foo".as_ref(), must_exist: true };
         for (group, resource, object) in [
             ("apps", "deployments", json!({"spec": {"template": pod}})),
-            ("", "persistentvolumes", json!({"spec": volumes[0]})),
+            ("", "persistentvolumes", json!({"spec": volume})),
             ("", "pods", pod),
         ] {
-            assert_eq!(host_paths(group, resource, &object), [("hostPath", "/etc/foo")]);
+            assert_eq!(host_paths(group, resource, &object), [expected]);
             assert_eq!(host_paths("example.com", resource, &object), []);
+        }
+    }
+
+    #[test]
+    fn a_warning_names_the_flag_that_changes_the_path() {
+        for (shared, path, must_exist, is_administrator, flag) in [
+            ("/srv", "/etc/skiff-exercise", false, true, None),
+            ("/srv", "/etc/skiff-exercise", true, false, Some("--share /etc/skiff-exercise")),
+            ("/srv", "/etc", false, true, Some("--share /etc")),
+            ("/srv", "/etc", false, false, None),
+            ("/srv", "/srv/site", true, true, None),
+            ("/srv", "/var/log", true, true, None),
+            ("/srv", "/proc", true, true, None),
+            ("/", "/etc/foo", false, false, Some("--share none")),
+            ("/", "/var/lib/kubelet/plugins", true, true, None),
+        ] {
+            let mut lab = LabPaths::new(Path::new("/lab"));
+            lab.shared.push(shared.into());
+            let host_path = HostPath { source: "hostPath", path: path.as_ref(), must_exist };
+            let warning = warning_for(&lab, host_path, is_administrator);
+            let named_flag = warning.as_ref().and_then(|warning| warning.split('`').nth(1));
+            assert_eq!(named_flag, flag, "{path} with {shared}");
         }
     }
 }

@@ -41,6 +41,18 @@ pub(crate) fn master_nodes_flag() -> Arg {
     )
 }
 
+/// The name of the flag `lab up --share`.
+pub(crate) const SHARE: &str = "share";
+
+pub(crate) fn share_flag() -> Arg {
+    let flag = Arg::new(SHARE).long(SHARE).value_name("PATH").env("SKIFF_SHARE");
+    let flag = flag.action(clap::ArgAction::Append).value_delimiter(',');
+    flag.value_parser(clap::value_parser!(std::path::PathBuf)).help(
+        "Let hostPath and local volumes use this real directory or file of the host; the lab keeps \
+         the list, and `none` clears it [default: each node has its own files]",
+    )
+}
+
 /// Additional subcommands of `skiff lab`, which act on an existing lab.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdditionalLabCommand {

@@ -576,7 +576,7 @@ pub struct LabArgs {
 pub enum LabCommand {
     /// Start a cluster in which each machine is a network namespace
     #[command(arg = without::flag(), arg = lab::outside_network_access_flag(), arg = lab::api_port_flag())]
-    #[command(arg = lab::master_nodes_flag())]
+    #[command(arg = lab::master_nodes_flag(), arg = lab::share_flag())]
     Up {
         /// Number of masters
         ///

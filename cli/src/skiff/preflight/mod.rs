@@ -4,10 +4,10 @@
 pub(crate) mod overlaps;
 pub(crate) mod reachability;
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -21,6 +21,7 @@ use skiff_agent::runtime::engine::{self, Engine};
 use skiff_agent::runtime::shims::Sharing;
 use skiff_client::machine_problems;
 use skiff_files::data_dir::LOCK_FILE;
+use skiff_files::private;
 
 use super::args::NodeArgs;
 
@@ -140,16 +141,15 @@ pub(super) fn require_unused_data_dir(path: &Path) -> anyhow::Result<()> {
 }
 
 impl LockedDataDir {
-    /// Creates the directory if it is missing (mode 0700) and locks it.
+    /// Creates the directory if it is missing, closes it to other accounts, and locks it.
     pub(super) fn create_and_lock(path: &Path) -> anyhow::Result<Self> {
         let path = std::path::absolute(path)?;
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&path)
+        private::create_dir(&path)
             .with_context(|| format!("cannot make the data directory {}", path.display()))?;
+        close_data_dir(&path)?;
         let lock = File::options()
             .create(true)
+            .mode(0o600)
             .truncate(false)
             .write(true)
             .read(true)
@@ -172,6 +172,20 @@ impl LockedDataDir {
             Err(error) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
         }
     }
+}
+
+/// Closes Skiff's data to other accounts, and reports each directory that only the user can close.
+fn close_data_dir(data_dir: &Path) -> io::Result<()> {
+    for link in private::close_data_dir(data_dir)? {
+        let link = link.display();
+        let warning = format!(
+            "other accounts of this machine can reach the data in {link}, because it is a link to \
+             a directory that also contains your files; move those files elsewhere, and then \
+             restart Skiff"
+        );
+        machine_problems::warn("DataDirectoryOpen", warning);
+    }
+    Ok(())
 }
 
 /// Adds the path of the running binary to the lock file, unless the file already lists it.
@@ -231,6 +245,8 @@ pub(super) fn host_name() -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -97,7 +97,13 @@ fn http_forward(namespace: &str, service: &str, port: u16, host: &str, tls: bool
     PortForward {
         label: format!("{}:{port}", site.as_ref().map_or("*", |site| &site.host)),
         scheme: if tls && site.is_none() { "https://" } else { "http://" },
-        target: Target { namespace: namespace.into(), service: service.into(), port, site },
+        target: Target {
+            namespace: namespace.into(),
+            service: service.into(),
+            port,
+            site,
+            uid: None,
+        },
     }
 }
 

@@ -39,7 +39,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches, Subcommand};
 use skiff_lab::{Lab, Machine, Role};
 
-use crate::skiff::args::lab::{API_PORT, AdditionalLabCommand, MASTER_NODES, OUTSIDE};
+use crate::skiff::args::lab::{API_PORT, AdditionalLabCommand, MASTER_NODES, OUTSIDE, SHARE};
 use crate::skiff::args::{DownArgs, LabArgs, LabCommand, Machines};
 use crate::skiff::{preflight, run_with_text_log};
 use faults::ShutdownKind;
@@ -87,6 +87,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         )?;
         let lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
         crate::skiff::args::without::save_omitted_components_in_lab(&lab, matches)?;
+        if let Some(paths) = flags.get_many::<PathBuf>(SHARE) {
+            lab.share(&Vec::from_iter(paths.cloned()))?;
+        }
         let outside = flags.get_one::<bool>(OUTSIDE).copied();
         let api_port = flags.get_one::<u16>(API_PORT).copied();
         run_with_text_log(

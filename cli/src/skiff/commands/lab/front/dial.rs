@@ -54,6 +54,7 @@ pub(super) struct ServiceDialler {
 /// The addresses and nodes that lead to one port of a Service.
 #[derive(Clone)]
 pub(super) struct ResolvedServicePort {
+    pub(super) uid: Option<String>,
     cluster_ip: IpAddr,
     node_port: Option<u16>,
     /// Whether `internalTrafficPolicy` is `Local`. Each node then uses only its own pods, so
@@ -143,7 +144,9 @@ impl ServiceDialler {
         let mut targets = Vec::new();
         for service in &services {
             let ports = items(&service["spec"]["ports"]);
-            targets.extend(ports.iter().filter_map(|port| Target::for_service_port(service, port)));
+            let of_service =
+                ports.iter().filter_map(|port| Target::for_service_port(service, port));
+            targets.extend(of_service.map(|target| Target { uid: None, ..target }));
         }
         Ok(targets)
     }
@@ -179,6 +182,7 @@ impl ServiceDialler {
                 spec.ports?.into_iter().filter(|port| port.port == i32::from(target.port));
             let port = ports.find(|port| port.protocol.as_deref() == Some("TCP"))?;
             Some(ResolvedServicePort {
+                uid: service.metadata.uid,
                 cluster_ip: spec.cluster_ip?.parse().ok()?,
                 node_port: port.node_port.and_then(|port| port.try_into().ok()),
                 is_local: spec.internal_traffic_policy.as_deref() == Some("Local"),

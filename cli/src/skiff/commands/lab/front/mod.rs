@@ -5,8 +5,8 @@
 //! `DIR/ports.json` so that the next start opens them again. The module `dial` connects to a
 //! Service, and `site` sets the host name of an Ingress in HTTP requests.
 //!
-//! Any user of the host may request a port for a Service, just as any user of a node can reach the
-//! Service's cluster IP. All other requests need root.
+//! A user without root may request a port only for a Service that the user can read in the API. All
+//! other requests need root.
 
 mod dial;
 mod site;
@@ -191,15 +191,21 @@ impl ForwardedPorts {
     }
 
     async fn apply_request(&self, request: Request, is_root: bool) -> anyhow::Result<u16> {
-        let is_allowed_for_any_user =
+        let is_allowed_without_root =
             matches!(request, Request::Open(Target { site: None, .. }, None));
         ensure!(
-            is_root || is_allowed_for_any_user,
+            is_root || is_allowed_without_root,
             "this request to the lab's front proxy needs root; without root, you can only ask \
              the proxy to forward any free local port to a Service"
         );
         match request {
-            Request::Open(target, wanted) => return self.open_port(target, wanted).await,
+            Request::Open(mut target, wanted) => {
+                let uid = target.uid.take();
+                if !is_root {
+                    self.require_uid_of_service(&target, uid).await?;
+                }
+                return self.open_port(target, wanted).await;
+            }
             Request::Reload => self.masters.follow(&self.dialler.reload_lab()?.servers()),
             Request::Close => {
                 let mut open = self.open.lock().await;
@@ -208,6 +214,24 @@ impl ForwardedPorts {
             }
         }
         Ok(0)
+    }
+
+    /// Fails unless `uid` is the UID of the target's Service, which only a reader of the Service
+    /// can know. The error does not reveal whether the Service exists.
+    async fn require_uid_of_service(
+        &self,
+        target: &Target,
+        uid: Option<String>,
+    ) -> anyhow::Result<()> {
+        let resolved = self.dialler.resolve_target(target).await;
+        ensure!(
+            uid.is_some() && resolved.is_ok_and(|service| service.uid == uid),
+            "the lab cannot confirm that you may read the service {}/{}; run `skiffctl service` \
+             again, with the skiffctl of the release that runs the lab",
+            target.namespace,
+            target.service
+        );
+        Ok(())
     }
 
     async fn open_port(&self, target: Target, wanted: Option<u16>) -> anyhow::Result<u16> {
