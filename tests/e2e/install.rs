@@ -15,6 +15,8 @@ use skiff_tests::{
 };
 use tempfile::TempDir;
 
+use crate::files_and_ports::{assert_files_are_as_listed, check_ports, files_below};
+
 /// A script that replaces `systemctl`. The script offers no notification socket, so a service
 /// counts as ready when it prints a line that starts with `skiff: `. The log file contains only the
 /// output of the most recently started service.
@@ -148,6 +150,23 @@ impl SimulatedMachine {
         network.unwrap().run(|| read_back(&kubeconfig, None)).unwrap();
     }
 
+    /// Compares the machine's new files and its ports with the manual's list.
+    fn assert_files_and_ports_are_as_listed(&self, user_file: &Path) {
+        // The upper directory of an overlay has the files that the machine has written.
+        let mut files = files_below(self.dir.path());
+        files.retain(|file| !file.starts_with(self.dir.path().join("tools")) && file != user_file);
+        assert_files_are_as_listed(&files, |file| {
+            let path = file.strip_prefix(self.dir.path()).unwrap().to_str().unwrap();
+            match path.strip_prefix("data/") {
+                Some(in_data_dir) => format!("DIR/{in_data_dir}"),
+                None => format!("/{}", path.replacen("/up/", "/", 1)),
+            }
+        });
+        let network =
+            Sandbox::at(format!("/proc/{}/ns/net", self.holder.id()), Vec::new()).unwrap();
+        assert_eq!(check_ports(&network, "172.30.11.1", &network), [""; 0]);
+    }
+
     fn footprint(&self) -> String {
         self.run_script(FOOTPRINT_SCRIPT).stdout
     }
@@ -187,8 +206,15 @@ fn files_alone_start_nothing() {
 #[test]
 fn a_second_installation_changes_nothing() {
     let machine = SimulatedMachine::new();
+    // The data directory exists already, and Skiff must share it with a file of the user.
+    let user_file = machine.data_dir().join("notes");
+    std::fs::create_dir_all(machine.data_dir().join("volumes")).unwrap();
+    std::fs::write(&user_file, "").unwrap();
     let output = machine.install_cluster();
     assert!(output.contains("started skiff.service: ready in "), "{output}");
+    machine.assert_files_and_ports_are_as_listed(&user_file);
+    let modes = format!("cd {}; stat --format %a . notes volumes", machine.data_dir().display());
+    assert_eq!(machine.run_script(&modes).ok(), "755\n644\n700");
     assert_eq!(machine.install_cluster(), "skiff: nothing to change");
     let labels =
         machine.run_script("skiffctl get node solo -o jsonpath={.metadata.labels.disk}").ok();

@@ -21,6 +21,7 @@ mod examples;
 mod extensions;
 mod failover;
 mod faults;
+mod files_and_ports;
 mod gateway;
 mod home_lab;
 mod images;
