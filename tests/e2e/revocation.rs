@@ -125,4 +125,7 @@ fn revoked_credentials_stay_locked_out() {
     assert_eq!(statuses(), ["401", "401", "403"]);
     list_nodes(&renewed).unwrap();
     eventually("the pod", LIMIT, || lab.kubectl_line("exec web -- true").result());
+
+    lab.lab(&["down"]).ok();
+    assert!(!lab.path().exists());
 }

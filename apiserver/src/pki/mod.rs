@@ -296,7 +296,7 @@ impl Pki {
         };
         let url = format!("https://{}", SocketAddr::new(host, server.port()));
         let url_file = self.config.data_dir.join(URL_FILE);
-        if let Err(error) = skiff_files::ensure(&url_file, url.as_bytes(), Access::Public) {
+        if let Err(error) = skiff_files::ensure(&url_file, url.as_bytes(), Access::Private) {
             // Only log the error, because a master must be able to start when its disk is full.
             tracing::warn!(%error, "cannot write {}", url_file.display());
         }

@@ -67,7 +67,7 @@ impl ApiServer {
     }
 
     /// Makes the server warn clients that use `hostPath` volumes. This is meant for labs. In a lab,
-    /// one computer runs all nodes, and such a path is on that computer's disk.
+    /// one computer runs all nodes, and a pod may expect that computer's files at such a path.
     pub fn warn_of_host_paths(&self) {
         self.service.0.registry.admission.enable_warnings_about_host_paths();
     }

@@ -120,6 +120,13 @@ impl Lab {
                 .chain(&SETTINGS_FILES)
                 .map(|file| remove_with_error_context(&dir.join(file), remove_tree)),
         );
+        // The lab's copy of the revocations has the same name as a master's copy.
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("revoked-") && data_dir::is_ours(&name) {
+                results.push(remove_with_error_context(&entry.path(), remove_tree));
+            }
+        }
         // Remove `lab.json` last, because this file tells a later attempt that there is still a lab
         // to remove.
         if results.iter().all(Result::is_ok) {

@@ -38,6 +38,7 @@ pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
 api-url recovery.key recovery.paths former store/former audit-policy.yaml.restored
+revoked-????????????????
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
 ";
 

@@ -16,9 +16,6 @@ use rustix::process::geteuid;
 
 use crate::data_dir::{DIRECTORIES, LOCK_FILE, is_ours};
 
-/// The start of the name of a master's file of revocations.
-const REVOCATIONS_PREFIX: &str = "revoked-";
-
 const GROUP_BITS: u32 = 0o070;
 const OTHER_BITS: u32 = 0o007;
 /// The mark of a directory that is meant for all accounts, such as `/tmp`.
@@ -45,7 +42,7 @@ pub fn close_data_dir(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
             } else if path.metadata()?.mode() & (GROUP_BITS | OTHER_BITS) != 0 {
                 still_open.push(path);
             }
-        } else if name == LOCK_FILE || name.starts_with(REVOCATIONS_PREFIX) || is_ours(&name) {
+        } else if name == LOCK_FILE || is_ours(&name) {
             close_unless_link(&path)?;
         } else {
             has_user_files = true;
