@@ -79,7 +79,7 @@ impl Pod {
 
     /// Returns an imaginary pod that represents the gateway, so that selectors can be matched
     /// against the gateway's namespace and label.
-    pub(crate) fn imaginary_gateway_pod() -> Self {
+    pub fn imaginary_gateway_pod() -> Self {
         Self {
             name: Name { namespace: "kube-system".into(), name: GATEWAY_NAME.into() },
             labels: Labels::read(&json!({GATEWAY_LABEL: GATEWAY_NAME})),

@@ -107,14 +107,21 @@ pub fn denied_counter(pod: &Name, direction: Direction) -> String {
 /// Plans the chains and sets for all pods of `node` that a policy isolates.
 pub(crate) fn plan_ruleset(view: &View, node: &Node, groups: &mut PodGroupCache) -> Ruleset {
     let mut planner = RulesetPlanner { view, node, groups, ruleset: Ruleset::default() };
+    let mut ingress_chains = Vec::new();
     for pod in view.local_pods(&node.name) {
         let policies = view.policies_selecting(pod);
         for direction in [Direction::Ingress, Direction::Egress] {
             if policies.iter().any(|(_, policy)| policy.rules(direction).is_some()) {
-                planner.add_pod_chain(pod, direction, &policies);
+                let chain = planner.add_pod_chain(pod, direction, &policies);
+                if direction == Direction::Ingress {
+                    let addresses = pod.addresses.iter();
+                    ingress_chains.extend(addresses.map(|address| (*address, chain.clone())));
+                }
             }
         }
     }
+    let jumps = gateway::plan_jumps_by_address(&ingress_chains);
+    planner.ruleset.chains.insert(gateway::REDIRECTED_CHAIN.to_owned(), jumps);
     Ruleset { sets: planner.groups.collect_used_sets_and_prune_cache(), ..planner.ruleset }
 }
 
@@ -126,7 +133,13 @@ struct RulesetPlanner<'a> {
 }
 
 impl RulesetPlanner<'_> {
-    fn add_pod_chain(&mut self, pod: &Pod, direction: Direction, policies: &[(&Name, &Policy)]) {
+    /// Adds the chain that checks a pod's packets in one direction, and returns the chain's name.
+    fn add_pod_chain(
+        &mut self,
+        pod: &Pod,
+        direction: Direction,
+        policies: &[(&Name, &Policy)],
+    ) -> String {
         let interface = (self.node.interface)(&pod.uid);
         let mut lines = vec!["jump clear".to_owned()];
         if direction == Direction::Egress {
@@ -150,7 +163,8 @@ impl RulesetPlanner<'_> {
         lines.push(nft_statement_to_deny_packet(&pod.name, direction));
         let chain = format!("{direction}-pod/{interface}");
         self.ruleset.chains.insert(chain.clone(), lines.join("\n"));
-        self.ruleset.pods.insert((direction, interface), chain);
+        self.ruleset.pods.insert((direction, interface), chain.clone());
+        chain
     }
 
     /// Returns the nftables rule that allows or denies a pod's queries to cluster DNS.
@@ -243,8 +257,14 @@ impl RulesetPlanner<'_> {
         for family in Family::ALL {
             let Some(ranges) = peers.blocks.to_nft_expression(family) else { continue };
             let peer = peer(family);
+            let mut node_addresses =
+                self.node.addresses.iter().filter(|address| Family::of(**address) == family);
+            let contains_node = node_addresses.any(|address| peers.blocks.contains_node(*address));
             if direction == Direction::Ingress {
                 matches.push(format!("{peer} {ranges}"));
+                // A pod's interface has no address on the node. So the kernel may give the packets
+                // of this node's gateway the address of any other interface.
+                matches.extend(contains_node.then(|| gateway::match_local_gateway(family)));
                 continue;
             }
             // Two special destinations stand for this node, so an `ipBlock` must match them only if
@@ -256,9 +276,7 @@ impl RulesetPlanner<'_> {
             let loopback = loopback(family).trunc();
             let offline = family.offline();
             matches.push(format!("{peer} {ranges} {peer} != {loopback} {peer} != {offline}"));
-            let mut node_addresses =
-                self.node.addresses.iter().filter(|address| Family::of(**address) == family);
-            if node_addresses.any(|address| peers.blocks.contains_node(*address)) {
+            if contains_node {
                 matches.push(format!("{peer} {{ {loopback}, {offline} }}"));
             }
         }

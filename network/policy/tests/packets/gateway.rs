@@ -1,10 +1,12 @@
 //! Tests that a selector for the gateway allows the gateway, but no other client that has the
-//! address of the gateway's node.
+//! address of the gateway's node. Also tests that policies apply to the gateway of the pod's own
+//! node.
 
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use serde_json::json;
+use skiff_hostnet::nft;
 use skiff_ip::Family;
 use skiff_policy::{Kind, Table, View};
 use skiff_test_needs::{ROOT, scaled, skipped};
@@ -77,4 +79,76 @@ async fn a_selector_admits_the_gateway_but_not_its_node() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn policies_apply_to_the_gateway_of_the_pods_node_but_not_to_probes() {
+    if skipped(ROOT) {
+        return;
+    }
+    let [pod, node, service] = [0, 1, 2].map(host_addresses);
+    let router = Namespace::router();
+    let [pod_namespace, network] = [(); 2].map(|()| Namespace::new());
+    router.connect("skiff0", &pod_namespace, &[0]);
+    router.connect("eth1", &network, &[2]);
+    router.ip(&format!(
+        "link set lo up\naddress add {} dev lo\naddress add {} dev lo nodad\n",
+        node[0], node[1]
+    ));
+    // As with a cluster IP, the route to the Service's address does not lead to the pod.
+    let redirect = format!(
+        "table inet services {{ chain output {{ type nat hook output priority -100; \
+         ip daddr {} dnat ip to {}; ip6 daddr {} dnat ip6 to {}; }}; }}",
+        service[0], pod[0], service[1], pod[1]
+    );
+    nft::apply_script(&redirect).await.unwrap();
+    let mut table = Table::new(test_node(NODES[0]));
+    let mut view = View::default();
+    let metadata = json!({"namespace": "a", "name": "web", "uid": "0"});
+    let status = json!({"podIPs": pod.map(|ip| json!({"ip": ip}))});
+    let spec = json!({"nodeName": NODES[0]});
+    view.put(Kind::Namespace, &json!({"metadata": {"name": "kube-system"}}));
+    view.put(Kind::Pod, &json!({"metadata": metadata, "spec": spec, "status": status}));
+    pod_namespace.enter();
+    let servers = pod.map(|address| UdpSocket::bind((address, 7)).unwrap());
+    router.enter();
+
+    let labels = json!({"app.kubernetes.io/name": "skiff-gateway"});
+    let gateway = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": labels}});
+    let node_network = json!({"ipBlock": {"cidr": "192.0.2.0/24"}});
+    let open_port = |port: u16| json!([{"protocol": "UDP", "port": port}]);
+    // The last value says whether the gateway is admitted over IPv4 and over IPv6.
+    for (ingress, expected) in [
+        (json!([]), [false, false]),
+        (json!([{"from": [gateway], "ports": open_port(7)}]), [true, true]),
+        (json!([{"from": [gateway], "ports": open_port(8)}]), [false, false]),
+        (json!([{"from": [{"podSelector": {}}]}]), [false, false]),
+        (json!([{"from": [node_network]}]), [true, false]),
+    ] {
+        let spec = json!({"policyTypes": ["Ingress"], "ingress": ingress});
+        view.put(Kind::Policy, &json!({"metadata": metadata, "spec": spec}));
+        table.sync(&mut view).await.unwrap();
+        for family in Family::ALL {
+            let index = family.pick(0, 1);
+            let server = &servers[index];
+            server.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
+            for address in [pod[index], service[index]] {
+                // The gateway sends first, so its datagram arrives first if it is allowed.
+                for (sender, ttl) in [(b"g", 255), (b"p", 64)] {
+                    let client = UdpSocket::bind((node[index], 0)).unwrap();
+                    let hops = socket2::SockRef::from(&client).set_unicast_hops_v6(ttl);
+                    family.pick(client.set_ttl(ttl), hops).unwrap();
+                    // Sending fails if the node's own rules drop the datagram.
+                    let _ = client.send_to(sender, SocketAddr::new(address, 7));
+                }
+                let expected_senders = if expected[index] { "gp" } else { "p" };
+                for expected_sender in expected_senders.bytes() {
+                    let mut sender = [0];
+                    server.recv(&mut sender).unwrap();
+                    assert_eq!(sender, [expected_sender], "{ingress} at {address}");
+                }
+            }
+        }
+    }
+    crate::network::assert_rules_load_at_boot();
 }
