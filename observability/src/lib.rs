@@ -24,6 +24,7 @@ pub mod reader;
 pub mod trace;
 pub mod traffic;
 
+pub mod blocked_routes;
 pub mod mesh;
 pub mod otlp;
 pub mod page;

@@ -146,6 +146,18 @@ impl<K: DeserializeOwned> Api<K> {
         items.into_iter().flatten().map(decode_without_managed_fields).collect()
     }
 
+    /// Lists the objects of a kind whose CRD may serve only some versions, or may be missing.
+    /// `versions` has a client for each version. The list is empty if no version is served.
+    pub async fn list_any_version(versions: impl IntoIterator<Item = Self>) -> Result<Vec<K>> {
+        for api in versions {
+            match api.list(&ListParams::default()).await {
+                Err(Error::Api(status)) if status.code == 404 => {}
+                listed => return listed,
+            }
+        }
+        Ok(Vec::new())
+    }
+
     /// Creates an object.
     pub async fn create(&self, params: &PostParams, object: &K) -> Result<K>
     where

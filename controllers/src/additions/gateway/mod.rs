@@ -7,10 +7,12 @@
 //! wait for that status before any gateway pod runs. The gateway's pods write all other statuses.
 //!
 //! If an Ingress refers to a class that does not exist, this controller records the Event. There
-//! may be no running gateway pod that could record it.
+//! may be no running gateway pod that could record it. The module `blocked_routes` records the
+//! Events about NetworkPolicies that keep the gateway out.
 
 mod addresses;
 mod authority;
+mod blocked_routes;
 mod class;
 mod host_ports;
 mod pods;
@@ -34,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::addresses::ManualEndpointAddresses;
 pub(crate) use self::authority::IngressCaController;
+use self::blocked_routes::BlockedRoutes;
 use crate::additions::daemon::ManagedDaemonSet;
 use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS};
 use crate::framework::context::Context;
@@ -57,6 +60,7 @@ pub(crate) struct GatewayController {
     referenced_addresses: ManualEndpointAddresses,
     /// The uid and the class name of each Ingress that already got the Event `UnknownClass`.
     warned: Mutex<BTreeSet<(Option<String>, String)>>,
+    blocked_routes: BlockedRoutes,
     daemon: ManagedDaemonSet,
 }
 
@@ -99,6 +103,7 @@ impl GatewayController {
         });
         let controller = Self {
             context: context.clone(),
+            blocked_routes: BlockedRoutes::new(context, &ingresses, &queue),
             ingresses,
             ingress_classes,
             warned: Mutex::default(),
@@ -134,7 +139,9 @@ impl GatewayController {
             let events = watch_any_version(apis, watcher::Config::default(), RECONNECT_DELAYS);
             cache.clone().update_cache_from_watch(plural, events, cancel.clone())
         });
-        futures::future::join_all(feeds).await;
+        let policies = &self.blocked_routes.policies;
+        let policy_feed = policies.run(&self.context.client, watcher::Config::default(), &cancel);
+        tokio::join!(futures::future::join_all(feeds), policy_feed);
         Ok(())
     }
 
@@ -285,6 +292,7 @@ impl Controller for GatewayController {
         }
         if is_used {
             self.annotate_gateway_pods().await?;
+            self.blocked_routes.report(&self.context).await?;
         }
         Ok(next)
     }

@@ -15,6 +15,7 @@ use super::{
     Answers, MAX_SERVICES, Scope, Stage, Step, is_live, join_sorted, list_in_namespace,
     live_pods_selected_by, route,
 };
+use crate::blocked_routes::rule_for_gateway;
 use crate::kind::Kind;
 use crate::names::nearest;
 use crate::object::{Object, Port};
@@ -289,14 +290,12 @@ impl PolicyCheck<'_> {
             rules_admit_peer(scope, &self.rules_allowing_port(pod, port, number), &peer)
                 != PolicyRuleMatch::No
         };
-        // NetworkPolicies never block a pod's own node. In a cluster with one node, the gateway can
-        // therefore always reach the pod.
-        if admits(number) || scope.cluster.agents().count() == 1 {
+        if admits(number) {
             return None;
         }
         let message = format!(
-            "No rule in {} admits the gateway to port {number} of pod {}: requests for {} time \
-             out unless they enter the cluster on the pod's node",
+            "No rule in {} admits the gateway to port {number} of pod {}, so requests for {} \
+             time out",
             self.policy_names(),
             pod.name(),
             route.kind_and_name()
@@ -304,12 +303,8 @@ impl PolicyCheck<'_> {
         let advice = if admits(port.port) {
             advice_to_use_target_port(port.port, number)
         } else {
-            format!(
-                "Add an ingress rule with one peer that has the namespaceSelector \
-                 {NAMESPACE_NAME_LABEL}={} and the podSelector {}.",
-                peer.namespace,
-                format_labels(labels.iter())
-            )
+            let rule = rule_for_gateway(port.protocol(), number);
+            format!("Add this rule to the policy's spec.ingress: {rule}")
         };
         Some(self.new_trace_step_for_service_port("ingress", pod, port).warning(&message, &advice))
     }

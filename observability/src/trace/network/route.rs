@@ -307,6 +307,10 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
     if event.reason == reasons::PORT_UNAVAILABLE {
         return has_port_become_available(scope, route, event);
     }
+    // The steps about NetworkPolicies report the current state of this problem.
+    if event.reason == crate::blocked_routes::REASON {
+        return true;
+    }
     let mut mentioned_objects = messages::objects_in(&event.message);
     mentioned_objects.any(|(kind_name, namespace, name)| {
         let kind = Kind::named(kind_name).filter(|kind| scope.cluster.may_read(*kind));

@@ -1,0 +1,151 @@
+//! Records an Event for each Ingress or route whose backends a NetworkPolicy closes to the gateway.
+//!
+//! The gateway cannot do this itself, because it may read neither pods nor NetworkPolicies. The
+//! controller has no cache of the routes' backends. So it lists the routes, but only after a change
+//! in a namespace that has a NetworkPolicy.
+//!
+//! Left out: a new Gateway API route to a Service whose pods and policies do not change. A watch of
+//! each kind of route would cost memory in every cluster. `skiffctl trace` explains such a route.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::{IngressClass, NetworkPolicy};
+use kube::api::{DynamicObject, ListParams};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use skiff_api::gateway::{NAME, NAMESPACE, versions};
+use skiff_client::Api;
+use skiff_observability::blocked_routes::{self, BlockedRoute, Objects, REASON, ROUTE_RESOURCES};
+
+use crate::framework::cache::{Cache, CacheOptions};
+use crate::framework::context::Context;
+use crate::framework::error::{ApiErrorContext, Error};
+use crate::framework::events::Severity::Warning;
+use crate::framework::meta::{self, Key};
+use crate::framework::queue::Queue;
+
+/// The time between a change and the check. A user often applies a policy that denies everything
+/// just before the policy that admits the gateway, and an Event cannot be withdrawn.
+const CHECK_DELAY: Duration = Duration::from_secs(2);
+
+pub(super) struct BlockedRoutes {
+    pub(super) policies: Cache<NetworkPolicy>,
+    /// Whether anything has changed since the last successful check.
+    is_outdated: Arc<AtomicBool>,
+    /// The uid of the route and the message of each Event whose problem still exists.
+    reported: Mutex<HashSet<(String, String)>>,
+}
+
+impl BlockedRoutes {
+    /// Creates the checker, and lets it wake the controller's `queue`.
+    pub(super) fn new(
+        context: &Context,
+        ingresses: &Cache<DynamicObject>,
+        queue: &Queue<&'static str>,
+    ) -> Self {
+        let policies = Cache::<NetworkPolicy>::new(CacheOptions::default());
+        let is_outdated = Arc::new(AtomicBool::new(false));
+        let request_check = {
+            let (queue, is_outdated) = (queue.clone(), Arc::clone(&is_outdated));
+            move || {
+                is_outdated.store(true, Relaxed);
+                queue.add_after(NAME, CHECK_DELAY);
+            }
+        };
+        let request_check_if_isolated = {
+            let (request_check, policies) = (request_check.clone(), policies.clone());
+            move |namespace: &str| {
+                if !policies.in_namespace(namespace).is_empty() {
+                    request_check();
+                }
+            }
+        };
+        policies.subscribe(move |_, _| request_check());
+        let on_new_ingress = request_check_if_isolated.clone();
+        ingresses.subscribe(move |_, new| {
+            if let Some(ingress) = new {
+                on_new_ingress(meta::namespace(&ingress.metadata));
+            }
+        });
+        context.caches.slices.subscribe(move |old, new| {
+            let has_pods = |slice: &&Arc<EndpointSlice>| !slice.endpoints.is_empty();
+            if let (None, Some(slice)) = (old.filter(has_pods), new.filter(has_pods)) {
+                request_check_if_isolated(meta::namespace(&slice.metadata));
+            }
+        });
+        Self { policies, is_outdated, reported: Mutex::default() }
+    }
+
+    /// Records the missing Events, if anything has changed since the last call.
+    pub(super) async fn report(&self, context: &Context) -> Result<(), Error> {
+        if !self.is_outdated.swap(false, Relaxed) {
+            return Ok(());
+        }
+        self.check_routes(context).await.inspect_err(|_| self.is_outdated.store(true, Relaxed))
+    }
+
+    async fn check_routes(&self, context: &Context) -> Result<(), Error> {
+        let policies = self.policies.all();
+        if policies.is_empty() {
+            self.reported.lock().clear();
+            return Ok(());
+        }
+        let routes = list_routes(context).await?;
+        let classes = context.api::<IngressClass>().list(&ListParams::default()).await;
+        let classes = classes.with_action_context(|| "list ingress classes".to_owned())?;
+        let caches = &context.caches;
+        let namespaces =
+            BTreeSet::from_iter(policies.iter().map(|policy| meta::namespace(&policy.metadata)));
+        let pods =
+            Vec::from_iter(namespaces.iter().flat_map(|name| caches.pods.in_namespace(name)));
+        let services = caches.services.all();
+        let objects = Objects {
+            routes: &routes,
+            ingress_classes: &classes,
+            services: &Vec::from_iter(services.iter().map(Arc::as_ref)),
+            pods: &Vec::from_iter(pods.iter().map(Arc::as_ref)),
+            policies: &Vec::from_iter(policies.iter().map(|policy| json!(**policy))),
+            gateway_namespace: &json!(caches.namespaces.get(&Key::new("", NAMESPACE)).as_deref()),
+        };
+
+        let mut reported = self.reported.lock();
+        let reported_before = std::mem::take(&mut *reported);
+        for BlockedRoute { route, problem, advice } in blocked_routes::find(&objects) {
+            let entry = (skiff_api::meta::uid(route).to_owned(), format!("{problem}; {advice}"));
+            if !reported_before.contains(&entry) {
+                context.events.record(NAME, &reference_to(route), Warning, REASON, entry.1.clone());
+            }
+            reported.insert(entry);
+        }
+        Ok(())
+    }
+}
+
+async fn list_routes(context: &Context) -> Result<Vec<Value>, Error> {
+    let mut routes = Vec::new();
+    for (group, preferred, plural) in ROUTE_RESOURCES {
+        let api = |version| Api::of_resource(context.client.clone(), group, version, plural, "");
+        let apis = Vec::from_iter(versions(group, preferred).into_iter().map(api));
+        let listed = Api::<Value>::list_any_version(apis).await;
+        routes.extend(listed.with_action_context(|| format!("list {plural}"))?);
+    }
+    Ok(routes)
+}
+
+fn reference_to(route: &Value) -> ObjectReference {
+    let field = |name| route.get(name)?.as_str().map(str::to_owned);
+    ObjectReference {
+        api_version: field("apiVersion"),
+        kind: field("kind"),
+        namespace: Some(skiff_api::meta::namespace(route).to_owned()),
+        name: Some(skiff_api::meta::name(route).to_owned()),
+        uid: Some(skiff_api::meta::uid(route).to_owned()),
+        ..ObjectReference::default()
+    }
+}
