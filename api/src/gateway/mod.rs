@@ -40,8 +40,16 @@ pub const IMAGE: &str = "skiff/gateway:built-in";
 /// `--wait-until-started`. Because of `--help`, such a binary succeeds at once instead of rejecting
 /// the unknown flag.
 pub const STARTUP_PROBE: [&str; 4] = ["/skiff", "gateway", "--help", "--wait-until-started"];
-/// The gateway's pods serve metrics, explanations and shared rate limits on this port.
+/// The gateway's pods serve statistics, explanations and shared rate limits on this port. Except
+/// for the health check, a request needs the token from the gateway's Secret.
 pub const ADMIN_PORT: u16 = 10254;
+/// The abstract Unix socket at which the gateway gives its metrics to the node's agent.
+pub const METRICS_SOCKET: &str = "\0skiff-gateway/metrics";
+/// The abstract Unix socket at which the gateway gives the counters of its routes to the node's
+/// agent.
+pub const ROUTES_SOCKET: &str = "\0skiff-gateway/routes";
+/// The abstract Unix socket at which the mesh proxy gives its metrics to the node's agent.
+pub const MESH_METRICS_SOCKET: &str = "\0skiff-mesh/metrics";
 /// The controller name with which an IngressClass or GatewayClass selects Skiff's gateway.
 pub const CONTROLLER: &str = "skiff.dev/gateway";
 /// Name of the built-in IngressClass and GatewayClass.

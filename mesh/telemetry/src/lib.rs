@@ -3,7 +3,7 @@
 //!
 //! The mesh proxy passes each request to an `observer`. The observer looks up the client and the
 //! server in the directory of pods, and passes the result to `series`, `tap` and `spans`. The
-//! module `ports` serves the metrics to Prometheus, and the statistics and taps to the API server.
+//! module `ports` serves the metrics to the agent, and the statistics and taps to the API server.
 //! The API server combines the data of all nodes, and checks the users' permissions.
 //!
 //! Telemetry never delays a request. If a reader is too slow, data is dropped, and the dropped

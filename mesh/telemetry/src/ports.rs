@@ -1,5 +1,6 @@
-//! Serves the mesh proxy's metrics port, which is open to everyone, and its admin port, which
-//! requires mutual TLS.
+//! Serves the mesh proxy's health port, which is open to everyone, and its admin port, which
+//! requires mutual TLS. Also offers the metrics to the node's agent, which checks the permissions
+//! of their readers.
 //!
 //! On the admin port, only a master may read traffic statistics and live streams of request events
 //! (taps). Only the other mesh proxies may use the shared rate limits. Each port has its own limit
@@ -7,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,13 +22,13 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use rustls::ServerConfig;
+use skiff_api::gateway::MESH_METRICS_SOCKET;
 use skiff_api::mesh::{self, ADMIN_PORT, METRICS_PORT};
-use skiff_gateway::server::Proxy;
+use skiff_gateway::server::{Proxy, offer_report};
 use skiff_http::{Executor, Stream};
 use skiff_observability::mesh::tap::Filter;
 use skiff_panics::{Work, guard, spawn_blocking};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -36,20 +38,22 @@ use crate::{Telemetry, prometheus};
 /// The maximum number of unauthenticated connections to one port. At the limit, a new connection
 /// replaces the oldest one, so that idle connections cannot lock other clients out.
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 128;
-/// The time limit for a TLS handshake on the admin port, and for a whole connection to the metrics
+/// The time limit for a TLS handshake on the admin port, and for a whole connection to the health
 /// port.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(20);
 /// The delay before another attempt to bind a port or to accept a connection. Binding has to be
 /// retried, because the kernel sends no notification when a port becomes free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_BODY_BYTES: usize = 64 << 10;
+const NOT_SERVED: &str = "the mesh proxy does not serve this path to this client; to read the \
+    metrics, request /metrics/mesh from the node's agent";
 const JSON: &str = "application/json";
 
 #[derive(Clone)]
 pub(crate) struct PortServer {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) proxy: Arc<Proxy>,
-    /// The TLS settings of the admin port, or `None` for the metrics port.
+    /// The TLS settings of the admin port, or `None` for the health port.
     pub(crate) tls: Option<Arc<ServerConfig>>,
 }
 
@@ -60,15 +64,8 @@ enum Caller {
     MeshProxy,
 }
 
-/// A rendered page of Prometheus metrics. A page can take megabytes. So each page holds a semaphore
-/// permit, which limits the number of pages that exist at the same time.
-struct MetricsPage {
-    text: String,
-    _permit: SemaphorePermit<'static>,
-}
-
 impl Telemetry {
-    /// Serves the metrics port and the admin port until the future is dropped. If an older mesh
+    /// Serves the two ports and the metrics until the future is dropped. If an older mesh
     /// proxy still uses the ports, waits until they are free.
     pub async fn serve(
         self: Arc<Self>,
@@ -85,8 +82,8 @@ impl Telemetry {
                 });
             }
         }
-        join_all(ports).await;
-        std::future::pending().await
+        let metrics = offer_report(MESH_METRICS_SOCKET, || render_metrics_page(self.clone()));
+        tokio::join!(join_all(ports), metrics);
     }
 }
 
@@ -99,7 +96,7 @@ async fn bind_with_retry(address: SocketAddr) -> TcpListener {
                 tracing::info!(
                     %address,
                     %error,
-                    "cannot bind the metrics or admin port yet, waiting until it is free"
+                    "cannot bind the health or admin port yet, waiting until it is free"
                 );
             }
             Err(_) => sleep(RETRY_DELAY).await,
@@ -140,7 +137,7 @@ impl PortServer {
         }
     }
 
-    /// On the metrics port, serves the whole connection and returns `None`. On the admin port,
+    /// On the health port, serves the whole connection and returns `None`. On the admin port,
     /// performs the TLS handshake. If the caller is a master or a mesh proxy, it then returns the
     /// stream and the caller.
     async fn serve_or_authenticate(self, stream: TcpStream) -> Option<(Box<dyn Stream>, Caller)> {
@@ -171,6 +168,7 @@ impl PortServer {
                     *response.body_mut() = body;
                 } else {
                     *response.status_mut() = StatusCode::NOT_FOUND;
+                    *response.body_mut() = NOT_SERVED.into();
                 }
                 Ok::<_, Infallible>(response)
             }
@@ -180,7 +178,7 @@ impl PortServer {
         server.http2().timer(TokioTimer::new()).keep_alive_interval(skiff_http::IDLE);
         let server = if caller == Caller::MeshProxy { server } else { server.http1_only() };
         if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-            tracing::debug!(%error, "a connection to the metrics or admin port has failed");
+            tracing::debug!(%error, "a connection to the health or admin port has failed");
         }
     }
 
@@ -199,9 +197,6 @@ impl PortServer {
         };
         Some(match (caller, head.uri.path()) {
             (_, "/healthz") => ("text/plain", "ok".into()),
-            (_, "/metrics") => {
-                (skiff_metrics::CONTENT_TYPE, render_metrics_page(telemetry).await?.into())
-            }
             (Caller::Master, "/stats") => {
                 let window = Duration::from_secs(parameter("window").parse().ok()?);
                 let series = telemetry.series.recent_traffic_statistics(
@@ -227,19 +222,10 @@ impl PortServer {
     }
 }
 
-async fn render_metrics_page(telemetry: Arc<Telemetry>) -> Option<Bytes> {
-    static PAGE_PERMITS: Semaphore = Semaphore::const_new(2);
-    let permit = PAGE_PERMITS.acquire().await.ok()?;
+async fn render_metrics_page(telemetry: Arc<Telemetry>) -> io::Result<Bytes> {
     let render = move || {
-        let text =
-            prometheus::render_metrics(&telemetry.series, telemetry.spans.dropped.load(Relaxed));
-        Bytes::from_owner(MetricsPage { text, _permit: permit })
+        prometheus::render_metrics(&telemetry.series, telemetry.spans.dropped.load(Relaxed))
     };
-    spawn_blocking(Work::Connection, "the mesh's metrics", render).await.ok()
-}
-
-impl AsRef<[u8]> for MetricsPage {
-    fn as_ref(&self) -> &[u8] {
-        self.text.as_bytes()
-    }
+    let page = spawn_blocking(Work::Connection, "the mesh's metrics", render).await;
+    page.map(Bytes::from).map_err(io::Error::other)
 }

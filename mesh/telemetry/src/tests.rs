@@ -259,7 +259,7 @@ async fn spans_of_both_ends_form_a_chain() {
 }
 
 #[tokio::test]
-async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
+async fn the_health_port_serves_nothing_else_and_outlasts_idle_clients() {
     let (listener, address) = listen_on_free_port().await;
     let proxy = Arc::new(Proxy::start(Options::default()).unwrap());
     tokio::spawn(
@@ -270,7 +270,8 @@ async fn the_metrics_port_serves_no_tap_and_outlasts_idle_clients() {
     for _ in 0..150 {
         idle.push(TcpStream::connect(address).await.unwrap());
     }
-    for (path, status) in [("\0", 400), ("/tap", 404), ("/stats?window=9", 404), ("/metrics", 200)]
+    for (path, status) in
+        [("\0", 400), ("/tap", 404), ("/stats?window=9", 404), ("/metrics", 404), ("/healthz", 200)]
     {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let mut response = String::new();

@@ -41,17 +41,12 @@ pub(crate) async fn print_top_routes(
     args: &TopRoutesArgs,
 ) -> anyhow::Result<()> {
     let paths = admin_proxy_paths(session).await?;
-    // The gateway's pods hide the names of users unless the request has the admin token.
-    let token = if args.consumers {
-        Some(fetch_admin_token(session).await.unwrap_or_default())
-    } else {
-        None
-    };
-    let token = token.as_deref();
+    let token = &fetch_admin_token(session).await?;
     let fetch_stats = |path: String| async move {
-        match token {
-            Some(token) => fetch_consumer_stats(session, path, token).await,
-            None => fetch_route_stats(session, path).await,
+        if args.consumers {
+            fetch_consumer_stats(session, path, token).await
+        } else {
+            fetch_route_stats(session, path, token).await
         }
     };
     let mut answers = stream::iter(paths).map(fetch_stats).buffer_unordered(16);
@@ -84,8 +79,13 @@ pub(crate) async fn print_top_routes(
 /// requests.
 type StatsRow = (RouteStats, Option<String>);
 
-async fn fetch_route_stats(session: &Session, path: String) -> anyhow::Result<Vec<StatsRow>> {
-    let answer = session.send_raw_request(Request::get(path + "/routes").body(Vec::new())?).await?;
+async fn fetch_route_stats(
+    session: &Session,
+    path: String,
+    token: &[u8],
+) -> anyhow::Result<Vec<StatsRow>> {
+    let request = Request::get(path + "/routes").header(TOKEN_HEADER, token);
+    let answer = session.send_raw_request(request.body(Vec::new())?).await?;
     let routes: Vec<RouteStats> = serde_json::from_slice(&answer)?;
     Ok(routes.into_iter().map(|route| (route, None)).collect())
 }

@@ -1,6 +1,7 @@
-//! Serves the gateway's admin port, which provides metrics, routing explanations and the calls
-//! between gateways.
+//! Serves the gateway's admin port, which provides statistics, routing explanations and the calls
+//! between gateways. Only the health check needs no token.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,13 +13,40 @@ use serde::de::DeserializeOwned;
 use skiff_panics::{Work, spawn_blocking};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::StateSharedByWorkers;
 use super::listen::ActiveRequest;
+use super::{Proxy, StateSharedByWorkers, offer_report};
 use crate::message::RequestRefusal;
 use crate::message::body::{Body, BodyLimits};
 use crate::peers::TOKEN_HEADER;
+use crate::telemetry::consumers::UserNames;
 use crate::telemetry::explain;
 use crate::telemetry::metrics::{self, ProcessStats};
+
+impl Proxy {
+    /// Offers the metrics and the counters of the routes to the node's agent, at the abstract Unix
+    /// sockets with these names. The returned future never completes.
+    pub fn offer_reports(
+        &self,
+        metrics_socket: &'static str,
+        routes_socket: &'static str,
+    ) -> impl Future<Output = ()> + use<> {
+        let shared = self.shared.clone();
+        async move {
+            let report = |render: fn(&StateSharedByWorkers) -> Option<String>| {
+                let shared = &shared;
+                move || async move {
+                    let report = render_report(shared, render).await;
+                    report.map_err(|refusal| io::Error::other(refusal.reason.to_string()))
+                }
+            };
+            let metrics = report(|shared| render_metrics(shared, UserNames::Hidden));
+            tokio::join!(
+                offer_report(metrics_socket, metrics),
+                offer_report(routes_socket, report(render_routes)),
+            );
+        }
+    }
+}
 
 pub(super) async fn serve_admin_request(
     active_request: &ActiveRequest,
@@ -41,29 +69,26 @@ async fn handle_admin_request(
     let has_token = shared.filters.peers.accepts_token(head.headers.get(TOKEN_HEADER));
     match head.uri.path() {
         "/healthz" => Ok(ok_response("text/plain", "ok".into())),
+        _ if !has_token => Err(RequestRefusal::new(
+            StatusCode::FORBIDDEN,
+            "the gateway's token is missing or wrong; to read the metrics, request \
+             /metrics/gateway from the node's agent",
+        )),
         "/metrics" => {
             let text =
-                render_report(shared, move |shared| render_metrics(shared, has_token)).await?;
+                render_report(shared, |shared| render_metrics(shared, UserNames::Shown)).await?;
             Ok(ok_response(skiff_metrics::CONTENT_TYPE, text))
         }
         "/routes" => {
-            let text = render_report(shared, |shared| {
-                serde_json::to_string(&shared.metrics.route_reports(&shared.table)).ok()
-            })
-            .await?;
-            Ok(ok_response("application/json", text))
+            Ok(ok_response("application/json", render_report(shared, render_routes).await?))
         }
         "/consumers" => {
-            let render = move |shared: &StateSharedByWorkers| {
+            let render = |shared: &StateSharedByWorkers| {
                 shared.metrics.prune_deleted_routes(&shared.table.lock());
-                serde_json::to_string(&shared.metrics.consumer_stats(has_token)).ok()
+                serde_json::to_string(&shared.metrics.consumer_stats(UserNames::Shown)).ok()
             };
             Ok(ok_response("application/json", render_report(shared, render).await?))
         }
-        _ if !has_token => Err(RequestRefusal::new(
-            StatusCode::FORBIDDEN,
-            "the gateway's token is missing or wrong",
-        )),
         path => {
             let limits = BodyLimits {
                 idle: Some(shared.options.first_request_timeout),
@@ -93,14 +118,17 @@ async fn handle_admin_request(
     }
 }
 
-fn render_metrics(shared: &StateSharedByWorkers, has_token: bool) -> Option<String> {
+fn render_routes(shared: &StateSharedByWorkers) -> Option<String> {
+    serde_json::to_string(&shared.metrics.route_reports(&shared.table)).ok()
+}
+
+fn render_metrics(shared: &StateSharedByWorkers, names: UserNames) -> Option<String> {
     let (open_connections, refused_connections) =
         shared.connection_limiter.open_and_refused_counts();
     let dropped_log_lines = shared.access_log.as_ref().map_or(0, |log| log.dropped_line_count());
     let process = ProcessStats { open_connections, refused_connections, dropped_log_lines };
     let routes = shared.metrics.route_stats(&shared.table);
-    let page =
-        metrics::render_metrics_page(routes, shared.metrics.consumer_stats(has_token), process);
+    let page = metrics::render_metrics_page(routes, shared.metrics.consumer_stats(names), process);
     Some([page, shared.tunnels.render()].concat())
 }
 

@@ -297,6 +297,11 @@ pub(super) fn route_request(
     request: &mut Request,
 ) -> Result<forward::MatchedRoute, RequestRefusal> {
     let (found, policies) = match config {
+        // The port's clients may have been limited after this connection was accepted.
+        ConnectionConfig::Port(port) if !connection.may_use(port) => {
+            let reason = "the port no longer accepts this client";
+            return Err(RequestRefusal::new(StatusCode::FORBIDDEN, reason));
+        }
         ConnectionConfig::Port(port) => {
             let listener = find_listener(connection, port, &request.host)?;
             request.normalize_path()?;

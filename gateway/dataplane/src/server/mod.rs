@@ -13,6 +13,7 @@ mod exchange;
 mod forward;
 mod forwarding;
 mod listen;
+mod reports;
 mod tunnel;
 mod upgrade;
 mod worker;
@@ -27,6 +28,7 @@ pub use listen::{Hop, Serving, Side};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use listen::{fuzzing, hop_fuzzing};
 use parking_lot::{Mutex, RwLock};
+pub use reports::offer_report;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -177,9 +179,8 @@ impl Proxy {
         }
     }
 
-    /// Opens the admin port, and returns its address. Everyone can read the metrics there. A caller
-    /// needs `token` to ask how a request would be routed, or to use the rate-limit counters that
-    /// the gateways share.
+    /// Opens the admin port, and returns its address. A caller needs `token` for
+    /// everything but the health check.
     pub fn serve_admin(&self, bind: SocketAddr, token: String) -> io::Result<SocketAddr> {
         self.shared.filters.peers.set_token(&token)?;
         listen::open_admin_port(&self.shared, bind)

@@ -5,6 +5,7 @@
 //! listener. Only [`Endpoints`] change in place, so the rollout of a Deployment rebuilds no route.
 
 mod backend;
+mod clients;
 mod destination;
 mod dialler;
 mod endpoints;
@@ -29,6 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 pub use backend::*;
+pub use clients::AllowedClients;
 /// Another name for [`AppProtocol`], which is kept because it is part of the released API.
 pub use destination::AppProtocol as Speaks;
 pub use destination::{AppProtocol, Destination};
@@ -78,6 +80,8 @@ pub struct Port {
     /// The protocol that this port serves, such as HTTP or TCP. The value also contains the port's
     /// listeners, or its TCP or UDP route.
     pub protocol: Protocol,
+    /// The clients that may connect to this port.
+    pub clients: AllowedClients,
 }
 
 /// The protocol of a port.
@@ -136,6 +140,11 @@ impl Table {
 }
 
 impl Port {
+    /// Creates a port to which all clients may connect.
+    pub fn new(number: u16, protocol: Protocol) -> Self {
+        Self { number, protocol, clients: AllowedClients::default() }
+    }
+
     /// Returns the listeners of an HTTP or TLS port.
     pub fn listeners(&self) -> &[Listener] {
         match &self.protocol {

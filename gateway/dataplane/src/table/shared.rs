@@ -78,7 +78,7 @@ impl Port {
             Protocol::Tls(_) => Protocol::Tls(listeners),
             _ => Protocol::Http(listeners),
         };
-        Self { number: self.number, protocol }
+        Self::new(self.number, protocol)
     }
 
     /// Returns whether `listener` is the best match for `server_name`, the name that the client
@@ -131,7 +131,7 @@ mod tests {
             serves: Serves::Streams(Vec::new()),
             policies: Vec::new(),
         };
-        let part = Port { number: 443, protocol: Protocol::Tls(["", "own"].map(listener).into()) };
+        let part = Port::new(443, Protocol::Tls(["", "own"].map(listener).into()));
         let [first, second] = [0, 1].map(|index| Share::new(Some(index), None));
         let port = part.shared(&[&part, &part], &[("", first), ("any", second), ("own", second)]);
         for (host, expected) in [("any", [true, true, false]), ("own", [false, false, true])] {

@@ -55,13 +55,20 @@ impl ClientMetricNamePolicy {
     }
 }
 
+/// Whether a report shows the names of consumers who have logged in as users.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum UserNames {
+    Shown,
+    Hidden,
+}
+
 impl Metrics {
-    pub(crate) fn consumer_stats(&self, has_token: bool) -> Vec<ConsumerStats> {
+    pub(crate) fn consumer_stats(&self, names: UserNames) -> Vec<ConsumerStats> {
         let mut all = Vec::new();
         for (source, counters) in self.counters_by_source() {
             let mut sums = BTreeMap::<String, Stats>::new();
             for (consumer, stats) in counters.lock().stats_by_consumer() {
-                let name = if has_token || consumer.is_public {
+                let name = if names == UserNames::Shown || consumer.is_public {
                     consumer.name.as_str()
                 } else {
                     "<private>"

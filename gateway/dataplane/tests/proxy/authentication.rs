@@ -174,11 +174,10 @@ async fn an_external_service_behind_its_own_route_is_asked_only_a_few_times() {
         &spec.to_string(),
         &[],
     )]));
-    let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
     assert_eq!(gateway.send_request("GET /cart").await.status, 500);
     // The gateway counts a request only after it has sent the response, so the metrics may still
     // lack the latest requests.
-    let metrics = send_request_to(admin, "GET /metrics").await.body;
+    let metrics = gateway.metrics().await;
     let counted = metrics.lines().find_map(|line| line.split_once(r#"code="5xx"} "#));
     assert!(matches!(counted, Some((_, "1" | "2" | "3" | "4"))), "{metrics}");
 }

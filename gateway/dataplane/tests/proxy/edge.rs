@@ -230,14 +230,13 @@ async fn a_tunnel_counts_bytes_and_ends_when_its_table_refuses_it() {
         (tcp(), listed("allow: [127.0.0.1]"), listed("deny: [127.0.0.1]"), request.len() + 4),
     ] {
         let gateway = Gateway::with_options(test_options(), first);
-        let admin = gateway.proxy.serve_admin(ANY_PORT, "token".into()).unwrap();
         let mut client = connect(gateway.address).await;
         client.write_all(request.as_bytes()).await.unwrap();
         assert!(read_until(&mut client, "\r\n\r\n").await.starts_with("HTTP/1.1 101"));
         gateway.replace_table(same);
         client.write_all(b"ping").await.unwrap();
         read_until(&mut client, "ping").await;
-        let metrics = send_request_to(admin, "GET /metrics").await.body;
+        let metrics = gateway.metrics().await;
         assert!(metrics.contains(&format!("direction=\"received\"}} {bytes}\n")), "{metrics}");
         gateway.replace_table(refusing);
         assert!(with_test_timeout(client.read_u8()).await.is_err());

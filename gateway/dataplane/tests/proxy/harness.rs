@@ -44,12 +44,30 @@ impl Gateway {
     /// Replaces the routing table by a table with one port that serves `protocol`. Returns the
     /// address of that port.
     pub(crate) fn replace_table(&self, protocol: Protocol) -> SocketAddr {
-        let socket = Socket {
-            name: String::new(),
-            bind: ANY_PORT,
-            port: Arc::new(Port { number: 80, protocol }),
-        };
+        self.replace_port(Port::new(80, protocol))
+    }
+
+    pub(crate) fn replace_port(&self, port: Port) -> SocketAddr {
+        let socket = Socket { name: String::new(), bind: ANY_PORT, port: Arc::new(port) };
         self.proxy.apply(&Table { sockets: vec![socket] }).remove(0).unwrap()
+    }
+
+    /// Reads the metrics in the same way as the node's agent.
+    pub(crate) async fn metrics(&self) -> String {
+        let socket = |report| &*format!("\0test-{}/{report}", self.address).leak();
+        let (metrics_socket, routes_socket) = (socket("metrics"), socket("routes"));
+        let read = async {
+            let mut page = String::new();
+            let mut stream = tokio::net::UnixStream::connect(metrics_socket).await.unwrap();
+            stream.read_to_string(&mut page).await.unwrap();
+            page
+        };
+        // The first arm binds the sockets before the second arm connects.
+        tokio::select! {
+            biased;
+            () = self.proxy.offer_reports(metrics_socket, routes_socket) => unreachable!(),
+            page = read => page,
+        }
     }
 
     pub(crate) async fn send_request(&self, request: &str) -> ReceivedResponse {

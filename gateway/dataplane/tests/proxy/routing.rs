@@ -178,7 +178,12 @@ async fn the_admin_port_counts_and_explains() {
     gateway.send_raw("GET /cart HTTP/1.0\r\nstatuses: 500\r\n\r\n").await;
     let series =
         r#"requests_total{kind="HTTPRoute",namespace="default",route="shop",code="5xx"} 1"#;
-    assert!(send_request_to(admin, "GET /metrics").await.body.contains(series));
+    assert!(gateway.metrics().await.contains(series));
+    for path in ["/metrics", "/routes", "/consumers", "/peer/take", "/other"] {
+        let response = send_request_to(admin, &format!("GET {path}")).await;
+        assert!(response.status == 403 && !response.body.contains("shop"), "{path}");
+    }
+    assert_eq!(send_request_to(admin, "GET /healthz").await.status, 200);
 
     let question = json!({"method": "GET", "url": "http://shop.test/cart", "headers": []});
     let explain = async |token| {
@@ -195,7 +200,10 @@ async fn the_admin_port_counts_and_explains() {
     );
     gateway.replace_table(http_protocol([]));
     assert_eq!(explain("token").await.json()[0]["outcome"], "404 Not Found: no route matches");
-    assert_eq!(send_request_to(admin, "GET /routes").await.body, "[]");
+    assert_eq!(
+        send_request_to(admin, "GET /routes\nx-skiff-gateway-token: token").await.body,
+        "[]"
+    );
 }
 
 #[tokio::test]

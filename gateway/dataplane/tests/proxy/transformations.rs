@@ -127,7 +127,7 @@ async fn names_of_users_need_the_token_unless_a_policy_publishes_them() {
         for credentials in ["", "X-API-Key: key\r\nAuthorization: Basic YW5uOng=\r\n"] {
             gateway.send_raw(&format!("GET / HTTP/1.0\r\n{credentials}\r\n")).await;
         }
-        let metrics = send_request_to(admin, "GET /metrics").await.body;
+        let metrics = gateway.metrics().await;
         assert!(metrics.contains(&format!("consumer=\"{open}\",code=\"2xx\"}} 1")), "{metrics}");
         assert_eq!(metrics.matches("consumer=").count(), 1);
         let report = send_request_to(admin, "GET /consumers\nx-skiff-gateway-token: token").await;

@@ -54,6 +54,9 @@ pub(crate) struct Connection {
     /// always `None` in the gateway.
     pub(super) hop_session: Option<Arc<MeshClientSession>>,
     permit: ConnectionPermit,
+    /// The address that the connection comes from, even if a PROXY protocol header names another
+    /// client.
+    source: IpAddr,
     open_requests: AtomicU32,
     waiting_requests: AtomicU32,
     /// The last time when a request began or a response made progress.
@@ -100,6 +103,7 @@ impl Connection {
             is_closing,
             role,
             hop_session: None,
+            source: permit.client,
             permit,
             uploading: true.into(),
             open_requests: 0.into(),
@@ -110,6 +114,11 @@ impl Connection {
 
     pub(crate) fn client(&self) -> IpAddr {
         self.permit.client
+    }
+
+    /// Returns whether `port` accepts the machine that this connection comes from.
+    pub(crate) fn may_use(&self, port: &Port) -> bool {
+        port.clients.contains(self.source)
     }
 
     /// Replaces the proxy's address with the client and destination from the PROXY protocol header.

@@ -59,6 +59,9 @@ async fn prepare_stream(
 ) -> io::Result<PreparedStream> {
     let mut is_http = true;
     if let Some(port) = connection.port() {
+        if !connection.may_use(&port) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         identify_client_and_destination(connection, &port, &mut stream.stream).await?;
         is_http = match port.protocol {
             Protocol::Tls(_) => return prepare_tls_stream(connection, &port, stream).await,
@@ -134,7 +137,7 @@ async fn prepare_tls_stream(
 /// Returns the TCP or TLS route for a connection without HTTP, according to the newest routing
 /// table. Returns `None` if no route matches, or if the client is not allowed.
 fn find_stream_route(connection: &Connection) -> Option<Arc<StreamRoute>> {
-    let port = connection.port()?;
+    let port = connection.port().filter(|port| connection.may_use(port))?;
     let peer = &*connection.peer;
     let listener = match &port.protocol {
         Protocol::Tcp(route) | Protocol::Udp(route) => {

@@ -53,8 +53,11 @@ pub(super) async fn serve_udp_socket(
             Ok(()) = port_rx.changed() => {
                 // Close the flows of clients that the new route rejects. Otherwise a flow would
                 // last as long as its backend keeps sending, even if the client sends nothing.
-                if let Protocol::Udp(route) = &port_rx.borrow().protocol {
-                    flows.retain(|client, _| route.admits(client.ip()));
+                let port = port_rx.borrow();
+                if let Protocol::Udp(route) = &port.protocol {
+                    flows.retain(|client, _| {
+                        route.admits(client.ip()) && port.clients.contains(client.ip())
+                    });
                 }
                 continue;
             }
@@ -71,6 +74,9 @@ pub(super) async fn serve_udp_socket(
         });
         if needs_new_flow {
             flows.remove(&client);
+            if !port.clients.contains(client.ip()) {
+                continue;
+            }
             let Some((address, fence)) = choose_endpoint(route).filter(|_| flows.len() < MAX_FLOWS)
             else {
                 continue;
