@@ -82,16 +82,21 @@ data:
       tls_config: *cluster-ca
       kubernetes_sd_configs: [{role: node}]
       relabel_configs: *node-label
-    # The mesh's process on each node, while some pod is a member.
+    # Each agent also serves the metrics of its node's gateway and mesh proxy, while these run.
+    - job_name: gateway
+      scheme: https
+      metrics_path: /metrics/gateway
+      authorization: *token
+      tls_config: *cluster-ca
+      kubernetes_sd_configs: [{role: node}]
+      relabel_configs: *node-label
     - job_name: mesh
-      kubernetes_sd_configs:
-      - role: pod
-        namespaces: {names: [kube-system]}
-        selectors: [{role: pod, label: app.kubernetes.io/name=skiff-mesh}]
-      relabel_configs:
-      - {source_labels: [__meta_kubernetes_pod_ip], regex: "([0-9.]+)", target_label: __address__, replacement: "$1:10265"}
-      - {source_labels: [__meta_kubernetes_pod_ip], regex: "(.*:.*)", target_label: __address__, replacement: "[$1]:10265"}
-      - {source_labels: [__meta_kubernetes_pod_node_name], target_label: node}
+      scheme: https
+      metrics_path: /metrics/mesh
+      authorization: *token
+      tls_config: *cluster-ca
+      kubernetes_sd_configs: [{role: node}]
+      relabel_configs: *node-label
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -26,6 +26,7 @@ mod pod_connection;
 mod pod_facts;
 mod pod_log_files;
 mod port_forward;
+mod proxy_reports;
 mod redirect;
 mod request_log;
 mod revocation;
@@ -246,8 +247,6 @@ async fn serve_tls_connection(
     // `slot` counts this connection as one of them. If the client has a certificate, drop `slot`
     // now.
     let _slot = (caller == Caller::Anonymous).then_some(slot);
-    let local = stream.get_ref().0.local_addr().ok().map(|local| local.ip().to_canonical());
-    let router = router.layer(Extension(service_traffic::NodeAddress(local)));
     let router = router.layer(Extension(node));
     let service = TowerToHyperService::new(router.layer(Extension(caller)));
     let serving = hyper::server::conn::http1::Builder::new()
@@ -317,6 +316,8 @@ fn build_router(backend: SharedBackend, reviewer: token_access::SharedReviewer) 
         .route("/pods/", get(list_pods))
         .route("/metrics/cadvisor", get(usage::serve_cadvisor_metrics))
         .route("/metrics/resource", get(usage::serve_resource_metrics))
+        .route("/metrics/gateway", get(proxy_reports::serve_gateway_metrics))
+        .route("/metrics/mesh", get(proxy_reports::serve_mesh_metrics))
         .route("/stats/summary", get(usage::serve_stats_summary))
         .route("/stats/summary/", get(usage::serve_stats_summary))
         .layer(middleware::from_fn(request_log::log_request))

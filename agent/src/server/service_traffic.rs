@@ -1,28 +1,22 @@
 //! Serves `/serviceTraffic`. It reports the state of the node's Service rules, the counted packets,
 //! and the requests that the node's gateway has served.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
-use axum::{Extension, Json, body::Body, extract::Query};
+use axum::{Json, extract::Query};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skiff_api::gateway::ADMIN_PORT;
+use skiff_api::gateway::ROUTES_SOCKET;
 use skiff_hostnet::{packet_counts, passes};
+
+use super::proxy_reports::read_report;
 
 /// The longest time that a request waits for the Service proxy, and again for the gateway. It is
 /// short because `skiffctl trace` should take at most a second.
 const COMPONENT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The agent asks the gateway how many requests each route has served. This is the maximum size of
-/// the gateway's response, in bytes.
-const MAX_COUNTERS_BYTES: usize = 8 << 20;
 /// The maximum number of the gateway's routes that are reported.
 const MAX_ROUTES: usize = 4096;
-
-/// The node's own IP address to which the client has connected.
-#[derive(Clone, Copy)]
-pub(super) struct NodeAddress(pub(super) Option<IpAddr>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -38,10 +32,7 @@ pub(super) struct Options {
     packets: bool,
 }
 
-pub(super) async fn serve_service_traffic(
-    Query(options): Query<Options>,
-    node: Option<Extension<NodeAddress>>,
-) -> Json<Value> {
+pub(super) async fn serve_service_traffic(Query(options): Query<Options>) -> Json<Value> {
     let Options { services, slices, packets } = options;
     // Wait until the Service proxy has applied the requested revisions. A timeout is not an error:
     // this route's response then shows that the node's rules for Services are out of date.
@@ -56,10 +47,9 @@ pub(super) async fn serve_service_traffic(
         flows = read.inspect_err(|error| tracing::debug!(%error, "cannot count packets")).ok();
     }
     let mut routes = Vec::new();
-    if let Some(Extension(NodeAddress(Some(address)))) = node.filter(|_| packets) {
+    if packets {
         // Most nodes run no gateway, so a failed request only gives an empty list.
-        let served =
-            tokio::time::timeout(COMPONENT_TIMEOUT, fetch_gateway_route_counters(address)).await;
+        let served = tokio::time::timeout(COMPONENT_TIMEOUT, fetch_gateway_route_counters()).await;
         routes = served.ok().flatten().unwrap_or_default();
     }
     let (passes, failed) = passes::report();
@@ -68,12 +58,8 @@ pub(super) async fn serve_service_traffic(
 
 /// Requests the counters of each route from the node's gateway. They are needed because the gateway
 /// connects to pods directly, without passing through a Service rule.
-async fn fetch_gateway_route_counters(address: IpAddr) -> Option<Vec<Value>> {
-    let stream = tokio::net::TcpStream::connect((address, ADMIN_PORT)).await.ok()?;
-    let request = http::Request::get("/routes").header("host", "gateway").body(Body::empty());
-    let response = skiff_http::send_once(stream, request.ok()?).await.ok()?;
-    let body =
-        axum::body::to_bytes(Body::new(response.into_body()), MAX_COUNTERS_BYTES).await.ok()?;
+async fn fetch_gateway_route_counters() -> Option<Vec<Value>> {
+    let body = read_report(ROUTES_SOCKET).await.ok()?;
     let routes: Vec<Value> = serde_json::from_slice(&body).ok()?;
     let summaries = routes.iter().take(MAX_ROUTES).map(|route| {
         json!({

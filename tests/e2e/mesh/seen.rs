@@ -4,7 +4,6 @@
 use std::io::Write;
 use std::process::Command;
 
-use skiff_api::mesh::METRICS_PORT;
 use skiff_test_needs::{CHROMIUM, skipped};
 use skiff_tests::{Browser, dashboard, eventually, fetch, run, skiffctl, step, words};
 
@@ -62,8 +61,8 @@ fn calls_are_seen_and_a_tap_needs_its_own_right() {
     assert!(ctl(&format!("{TAP_COMMAND} -A")).refused().contains("pods/tap"));
 
     step("Prometheus and the dashboard");
-    let port = (world.machine_network_and_ip("node-2").1, METRICS_PORT).into();
-    let page = eventually("the metrics", LIMIT, || client.run(|| fetch(port, "/metrics")));
+    let page = world.lab.kubectl(&["get", "--raw", "/api/v1/nodes/node-2/proxy/metrics/mesh"]).ok();
+    let page = page.trim_end().to_owned() + "\n";
     let labels = r#"_account="client",destination_account="server",security="mTLS",code="404"}"#;
     assert!(page.contains(labels), "{page}");
     let mut promtool = Command::new("promtool");
