@@ -1,6 +1,6 @@
 //! Tests the gateway on a lab of two nodes, from the creation of the first Ingress to the deletion
 //! of the last. The tests cover the examples, annotations, TLS, a port that is already in use, the
-//! loss of the leader pod, and the clean-up.
+//! loss of the leader pod, NetworkPolicies, an internal Gateway, and the clean-up.
 
 use std::process::Command;
 use std::time::Duration;
@@ -58,11 +58,13 @@ fn the_gateway_runs_while_it_is_needed() {
     kubectl(&lab, "delete crd udproutes.gateway.networking.k8s.io --wait=false");
     check_ingresses_use_only_free_ports(&lab);
     check_requests_are_counted(&lab);
+    check_policies_apply_on_every_node(&lab);
     check_killed_gateway_restarts(&lab);
     check_ingresses_terminate_tls(&lab);
     check_annotations_are_applied_or_reported(&lab);
     let address = check_gateway_has_separate_address(&lab);
     check_another_gateway_pod_takes_over(&lab, &address);
+    check_cluster_ip_gateway_is_internal(&lab, &address);
 
     step("the gateway's pods and Services are removed with the last Ingress and Gateway");
     kubectl(&lab, "delete ingresses,gateways --all");
@@ -154,7 +156,74 @@ fn check_requests_are_counted(lab: &Lab) {
 }
 
 fn gateway_metrics(lab: &Lab) -> String {
-    lab.exec("node-1", &["curl", "-sS", "--noproxy", "*", "172.29.1.1:10254/metrics"]).ok() + "\n"
+    kubectl(lab, "get --raw /api/v1/nodes/node-1/proxy/metrics/gateway") + "\n"
+}
+
+/// Checks that a policy keeps out the gateways of both nodes, and that the rule in the Event admits
+/// them again.
+fn check_policies_apply_on_every_node(lab: &Lab) {
+    step("a NetworkPolicy without a rule for the gateway");
+    let apply_policy = |rules: &str| {
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: closed}}\n\
+             spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: [{rules}]}}"
+        );
+        lab.kubectl_with(&["apply", "-f", "-"], &policy).ok();
+    };
+    apply_policy("");
+    let advice = "add this rule to spec.ingress of NetworkPolicy default/closed: ";
+    wait_for_warning_event(lab, advice);
+    let nodes = ["172.29.1.1", "172.29.1.2"];
+    for node in nodes {
+        eventually("the gateway is kept out", LIMIT, || {
+            let page = fetch_from(lab, "node-1", "shop.test", node);
+            (!page.contains("shop v")).then_some(()).ok_or(page)
+        });
+    }
+    let message = kubectl(
+        lab,
+        "get events --field-selector reason=BlockedByNetworkPolicy,involvedObject.name=shop -o \
+         jsonpath={.items[0].message}",
+    );
+    let rule = message.split_once(advice).expect("the Event has the advice").1;
+    let trace = run(skiffctl(&lab.kubeconfig(), &["trace", "ingress/shop"]), None).stdout;
+    assert!(Vec::from_iter(trace.split_whitespace()).join(" ").contains(rule), "{trace}");
+    apply_policy(rule);
+    for node in nodes {
+        wait_for_curl_output(
+            lab,
+            &format!("-m 2 -H Host:shop.test -H X-Canary:never {node}"),
+            "shop v1",
+        );
+    }
+    kubectl(lab, "delete networkpolicy closed");
+}
+
+/// Makes the Gateway of the example internal. The master is not a node, so it stands for a machine
+/// outside the cluster.
+fn check_cluster_ip_gateway_is_internal(lab: &Lab, address: &str) {
+    step("a Gateway with the Service type ClusterIP");
+    let target_port = kubectl(
+        lab,
+        r#"get endpointslices -l kubernetes.io/service-name=blog-skiff -o jsonpath={.items[0].endpoints[0].addresses[0]}:{.items[0].ports[?(@.name=="tcp-80")].port}"#,
+    );
+    let ports = ["172.29.1.1:80", &target_port];
+    let is_served = |port: &str| fetch_from(lab, "master-1", "blog.test", port).contains("blog v");
+    assert_eq!(ports.map(is_served), [true, true]);
+    kubectl(lab, "annotate gateway blog skiff.dev/service-type=ClusterIP");
+    eventually("the Gateway is internal", LIMIT, || {
+        let served = ports.map(is_served);
+        (served == [false, false]).then_some(()).ok_or(format!("{served:?}"))
+    });
+    for destination in [address, &target_port] {
+        wait_for_curl_output(lab, &format!("-H Host:blog.test {destination}"), "blog v1");
+    }
+}
+
+/// Returns the page that `machine` gets for `host` at `address`, or nothing if the request fails.
+fn fetch_from(lab: &Lab, machine: &str, host: &str, address: &str) -> String {
+    let host = format!("Host:{host}");
+    lab.exec(machine, &["curl", "-s", "--noproxy", "*", "-m", "1", "-H", &host, address]).stdout
 }
 
 /// Kills the gateway on node-1 under load, and checks that it restarts. Meanwhile, the gateway on

@@ -15,9 +15,11 @@ use crate::kind::ObjectKey;
 use crate::memo::{ConfigUpdate, MissingReferences};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
-use crate::ports::{HostPortAssignments, PortUnavailable, transport_protocol};
+use crate::ports::{
+    Accounts, HostPortAssignments, PortUnavailable, RefusedHosts, transport_protocol,
+};
 use crate::services::Services;
-use crate::translation::{FrontendPortGroup, Warnings};
+use crate::translation::{Audience, FrontendPortGroup, Warnings, key_of_exposing_service};
 
 /// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;
@@ -34,6 +36,11 @@ pub(crate) struct GatewayModel {
     /// Ingresses together have another.
     pub(crate) frontends: Vec<FrontendPortGroup>,
     pub(crate) host_port_assignments: HostPortAssignments,
+    /// The clients that may connect to each of the `frontends`.
+    audiences: BTreeMap<ObjectKey, Audience>,
+    accounts: Accounts,
+    /// The host names that some namespaces may not use, because of the separation of accounts.
+    pub(crate) refused_hosts: RefusedHosts,
     /// Warnings about conflicts over host names. A conflict can occur between several Gateways,
     /// between a Gateway and the Ingresses, or between the routes of several namespaces.
     pub(crate) warnings: Warnings,
@@ -89,10 +96,39 @@ impl GatewayModel {
         // exist after the last Ingress is deleted.
         translated.extend(changes.edited.get(&FrontendPortGroup::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
+        translated.extend(self.frontends_with_new_audience(objects, changes));
+        if self.accounts.update(objects, changes) {
+            translated.push(FrontendPortGroup::ingress_key());
+        }
         if !translated.is_empty() {
             translated.extend(self.assemble_gateways_and_ingresses(objects));
         }
         translated
+    }
+
+    /// Returns the frontends whose Service has got other source ranges.
+    fn frontends_with_new_audience(
+        &self,
+        objects: &WatchedObjects,
+        changes: &ObjectChanges,
+    ) -> Vec<ObjectKey> {
+        let changed = self.frontends.iter().filter(|frontend| {
+            changes.edited.contains(&key_of_exposing_service(&frontend.key))
+                && self.audiences.get(&frontend.key) != Some(&frontend.audience(objects))
+        });
+        changed.map(|frontend| frontend.key.clone()).collect()
+    }
+
+    /// Decides which namespaces may not use a host name, because the name belongs to an account or
+    /// because they are an account.
+    fn separate_accounts(&mut self, objects: &WatchedObjects) -> RefusedHosts {
+        if !self.accounts.are_separated() {
+            return RefusedHosts::default();
+        }
+        let ingresses = FrontendPortGroup::ingress_key();
+        let mut requests = self.ingresses.host_requests(&ingresses);
+        requests.extend(self.gateway_api.host_requests());
+        self.accounts.assign_hosts(objects, &requests, &mut self.host_port_assignments.holders)
     }
 
     /// Builds the groups of ports with their routes: one group for each Gateway, and one for all
@@ -100,14 +136,23 @@ impl GatewayModel {
     /// may have new warnings.
     fn assemble_gateways_and_ingresses(&mut self, objects: &WatchedObjects) -> Vec<ObjectKey> {
         let old_warnings = std::mem::take(&mut self.warnings);
-        self.frontends = self.gateway_api.assemble_frontends(&mut self.warnings);
+        self.refused_hosts = self.separate_accounts(objects);
+        self.refused_hosts.add_warnings(&mut self.warnings);
+        self.frontends =
+            self.gateway_api.assemble_frontends(&self.refused_hosts, &mut self.warnings);
         let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
-        self.frontends.extend(
-            self.ingresses.assemble_http_and_https_ports(&mut self.host_port_assignments.holders),
-        );
+        self.frontends.extend(self.ingresses.assemble_http_and_https_ports(
+            &self.accounts,
+            &self.refused_hosts,
+            &mut self.host_port_assignments.holders,
+        ));
         self.frontends
             .sort_by_key(|frontend| objects.get(&frontend.oldest).map(|object| object.created));
-        self.read_ownership_records(objects, &BTreeSet::new());
+        let audiences = self
+            .frontends
+            .iter()
+            .map(|frontend| (frontend.key.clone(), frontend.audience(objects)));
+        self.audiences = audiences.collect();
         self.host_port_assignments.assign_ports(
             objects,
             &self.frontends,
@@ -119,7 +164,9 @@ impl GatewayModel {
             self.warnings.iter().filter(|&(key, list)| old_warnings.get(key) != Some(list));
         let conflicts = self.ingresses.conflicts.iter();
         let new_conflicts = conflicts.filter(|&(key, list)| old_conflicts.get(key) != Some(list));
-        new_warnings.chain(new_conflicts).map(|(key, _)| key.clone()).collect()
+        // The status of a route changes too if its conflict has ended.
+        let resolved = old_warnings.iter().filter(|(key, _)| !self.warnings.contains_key(key));
+        new_warnings.chain(new_conflicts).chain(resolved).map(|(key, _)| key.clone()).collect()
     }
 
     /// The leading gateway pod records which ports and host names belong to each Gateway and to the
@@ -130,13 +177,9 @@ impl GatewayModel {
         objects: &WatchedObjects,
         changed: &BTreeSet<ObjectKey>,
     ) -> Vec<ObjectKey> {
-        let keys = self
-            .frontends
-            .iter()
-            .chain(&self.gateway_api.closed_frontends)
-            .map(|frontend| &frontend.key);
-        // Always read which host names the Ingresses own, even if `self.frontends` has no entry for
-        // the Ingresses yet. That information is needed to build the entry.
+        // The records are needed to build `self.frontends`, so read them for all Gateways and for
+        // the Ingresses, even if that list has no entry for them yet.
+        let keys = self.gateway_api.gateways.oldest_first().into_iter().map(|(key, _)| key);
         let ingresses = FrontendPortGroup::ingress_key();
         self.host_port_assignments.holders.read_records(
             objects,
@@ -177,18 +220,22 @@ impl GatewayModel {
             first..table.sockets.len()
         };
         let ingresses = FrontendPortGroup::ingress_key();
-        let ingresses_use_balancer =
-            self.frontend(&ingresses).is_some_and(|frontend| !frontend.wants_host_ports(objects));
+        let ingresses_use_balancer = self
+            .frontend(&ingresses)
+            .is_some_and(|frontend| frontend.service_type(objects) == "LoadBalancer");
         // First add the sockets that listen on the configured port numbers on the node. If several
         // Gateways, or a Gateway and the Ingresses, use the same port, they share its sockets.
         for frontend in &self.frontends {
             let wants_host_ports = frontend.wants_host_ports(objects);
+            let audience = &self.audiences[&frontend.key];
             for port in &frontend.ports {
                 let name = format!("{}/{}", transport_protocol(port), port.number);
                 let shared = self.host_port_assignments.assigned_port(&frontend.key, port);
                 let shared_port =
                     self.host_port_assignments.shared_port_for_ingress_service(objects, port);
-                let node = if !wants_host_ports {
+                let node = if *audience != Audience::Everyone {
+                    Err(PortUnavailable::Restricted)
+                } else if !wants_host_ports {
                     Err(PortUnavailable::OwnAddresses)
                 } else if ingresses_use_balancer && shared_port.is_some() && shared.is_ok() {
                     Err(PortUnavailable::Balanced)
@@ -204,8 +251,16 @@ impl GatewayModel {
                 };
                 let port =
                     shared_port.as_ref().filter(|_| frontend.key == ingresses).unwrap_or(port);
+                // Any machine can connect to a private socket without passing the Service's rules.
+                // So the socket itself must check its clients.
+                let port = match audience {
+                    Audience::Everyone => port.clone(),
+                    Audience::ClusterAnd(_) => {
+                        let clients = self.services.isolation.allowed_clients(audience);
+                        Arc::new(Port { clients, ..Port::clone(port) })
+                    }
+                };
                 let frontend = frontend.key.clone();
-                let port = port.clone();
                 placements.push(PortSockets { frontend, port, private: 0..0, node });
             }
         }

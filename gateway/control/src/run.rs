@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt as _, stream};
 use jiff::Timestamp;
 use kube::Client;
-use skiff_api::gateway::ADMIN_PORT;
+use skiff_api::gateway::{ADMIN_PORT, METRICS_SOCKET, ROUTES_SOCKET};
 use skiff_gateway::server::{Options, Proxy};
 use skiff_gateway::table::{Dialler, Port};
 use tokio::sync::mpsc;
@@ -103,6 +103,9 @@ pub async fn run_until_moved(
     info!(addresses = ?config.addresses, "the gateway is starting");
     let mut tasks = JoinSet::new();
     tasks.spawn(crate::scale::serve_scale_requests(client.clone(), scale_rx).boxed());
+    if config.pod.is_some() {
+        tasks.spawn(proxy.offer_reports(METRICS_SOCKET, ROUTES_SOCKET).boxed());
+    }
     let watches = stream::select_all(Kind::ALL.iter().map(|&kind| watch_kind(&client, kind)));
     // Read the events in batches, so that events that arrive together cause only one new routing
     // table.

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
+use serde_json::Value;
 use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, service_type};
+use skiff_api::meta;
 use skiff_gateway::table::Port;
 
+use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::WatchedObjects;
@@ -41,6 +45,17 @@ impl<'a> TranslationContext<'a> {
 /// node.
 pub(crate) const UNAVAILABLE: &str = "unavailable.skiff.dev/";
 
+/// The annotation that is the older form of a Service's field `loadBalancerSourceRanges`.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// The clients that may connect to a Gateway or to the Ingresses.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Audience {
+    Everyone,
+    /// The cluster's pods and nodes, and the clients in these ranges.
+    ClusterAnd(Vec<IpNet>),
+}
+
 /// For each object, the problems that result from conflicts with other objects. Each problem
 /// becomes an Event.
 pub(crate) type Warnings = BTreeMap<ObjectKey, Vec<Problem>>;
@@ -70,12 +85,47 @@ impl FrontendPortGroup {
         service_type(&objects.value(&self.key)).to_owned()
     }
 
-    /// Returns whether these ports should be opened directly on the nodes. That is not the case if
-    /// the user has requested IP addresses or a LoadBalancer Service. A load balancer without an
+    /// Returns whether these ports should be opened directly on the nodes, where every client can
+    /// reach them. That is not the case if the user has requested IP addresses, or has limited the
+    /// clients. Nor is it the case for a LoadBalancer Service, because a load balancer without an
     /// address pool needs the nodes' ports for itself.
     pub(crate) fn wants_host_ports(&self, objects: &WatchedObjects) -> bool {
-        self.addresses.is_empty() && self.service_type(objects) != "LoadBalancer"
+        self.addresses.is_empty()
+            && self.service_type(objects) == "NodePort"
+            && self.audience(objects) == Audience::Everyone
     }
+
+    /// Returns the clients that the type and the source ranges of the Service allow.
+    pub(crate) fn audience(&self, objects: &WatchedObjects) -> Audience {
+        // A Gateway passes its annotations on to its Service. Read them at their origin too,
+        // because the Service may not exist yet, or the API server may have refused them.
+        let frontend = objects.value(&self.key);
+        let requested = frontend.pointer("/spec/infrastructure/annotations");
+        let requested = requested.and_then(|all| all.get(SOURCE_RANGES_ANNOTATION)?.as_str());
+        let service = objects.value(&key_of_exposing_service(&self.key));
+        let ranges = allowed_source_ranges(&service).or_else(|| parse_source_ranges(requested?));
+        // A misspelled type counts as ClusterIP, so that the mistake publishes nothing.
+        let is_published = matches!(service_type(&frontend), "NodePort" | "LoadBalancer")
+            || !self.addresses.is_empty();
+        match ranges {
+            _ if !is_published => Audience::ClusterAnd(Vec::new()),
+            Some(ranges) => Audience::ClusterAnd(ranges),
+            None => Audience::Everyone,
+        }
+    }
+}
+
+/// Returns the ranges of client addresses that a Service's load balancer accepts, or `None` if it
+/// accepts all clients. An invalid range matches no client.
+pub(crate) fn allowed_source_ranges(service: &Value) -> Option<Vec<IpNet>> {
+    let listed = service["spec"]["loadBalancerSourceRanges"].texts().join(",");
+    let annotated = || meta::annotation(service, SOURCE_RANGES_ANNOTATION);
+    parse_source_ranges(&listed).or_else(|| parse_source_ranges(annotated()?))
+}
+
+fn parse_source_ranges(text: &str) -> Option<Vec<IpNet>> {
+    let ranges = text.split(',').filter_map(|range| range.trim().parse().ok());
+    (!text.trim().is_empty()).then(|| ranges.collect())
 }
 
 /// Clients reach a Gateway or the Ingresses through a Service. Returns the key of this Service.

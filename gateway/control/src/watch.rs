@@ -39,16 +39,7 @@ pub(crate) fn watch_kind(client: &Client, kind: Kind) -> WatchEventStream {
     let reflector = Reflector::over(kind.name(), events)
         .keyed(move |object| ObjectKey::from_object(kind, object));
     let changes = stream::unfold(reflector.logging(warn_seldom), move |mut reflector| async move {
-        let mut change = reflector.next().await;
-        // On a master with an older version, the gateway's role does not allow it to list Nodes.
-        // The gateway must still start, so treat a 403 as an empty list.
-        if kind == Kind::Node
-            && !reflector.is_synced()
-            && matches!(change, Change::Listing)
-            && matches!(reflector.list_error(), Some(kube::Error::Api(status)) if status.code == 403)
-        {
-            change = Change::Listed([].into());
-        }
+        let change = reflector.next().await;
         Some(((kind, change), reflector))
     });
     changes.boxed()

@@ -134,7 +134,7 @@ impl TestCluster {
         let group = "gateway.networking.k8s.io/v1";
         let gateway = json!({
             "apiVersion": group, "kind": "Gateway",
-            "metadata": {"name": "front", "annotations": {"skiff.dev/service-type": "ClusterIP"}},
+            "metadata": {"name": "front"},
             "spec": {"gatewayClassName": "skiff", "listeners": [{"name": "tcp", "protocol": "TCP", "port": GATEWAY_PORT}]},
         });
         let route = json!({

@@ -21,6 +21,7 @@ use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
 use crate::objects::WatchedObjects;
 use crate::policies::Policies;
+use crate::ports::{Accounts, PortAndHostAssignments, RefusedHosts};
 use crate::services::Services;
 use crate::settings::Settings;
 
@@ -170,7 +171,11 @@ impl<'a> SimulatedCluster<'a> {
             Some(policies::forbidden_server_errors(reader, policy))
         });
         let routes = ingresses
-            .assemble_http_and_https_ports(&mut crate::ports::PortAndHostAssignments::default())
+            .assemble_http_and_https_ports(
+                &Accounts::default(),
+                &RefusedHosts::default(),
+                &mut PortAndHostAssignments::default(),
+            )
             .and_then(|frontend| {
                 let Protocol::Http(listeners) = &frontend.ports.first()?.protocol else {
                     return None;

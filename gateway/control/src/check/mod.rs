@@ -15,6 +15,7 @@ mod policies;
 mod routing;
 #[cfg(test)]
 mod tests;
+pub mod upgrade;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -4,15 +4,18 @@
 //! would go to a less specific listener or rule. That listener or rule might lack the access rules
 //! or belong to another namespace.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
 
+use super::GatewayApi;
 use super::gateway::Gateway;
 use super::listener::{Listener, ProtocolFamily};
-use super::route::{RouteRules, pattern_covers_host};
+use super::route::{ParentAttachment, RouteRules, pattern_covers_host};
 use crate::kind::{Kind, ObjectKey};
+use crate::ports::{HostRequest, RefusedHosts, Subdomains};
 use crate::problem::Problem;
 use crate::translation::{Warnings, describe_host};
 
@@ -21,11 +24,85 @@ pub(super) struct AttachedRoute<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) rules: &'a RouteRules,
     /// The route's host names that match the listener's host name.
-    pub(super) hosts: &'a [String],
+    pub(super) hosts: Cow<'a, [String]>,
 }
 
 /// For each host, the oldest route of each namespace that uses the host. Older routes come first.
 type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a ObjectKey>>;
+
+impl GatewayApi {
+    /// Lists the hosts that the routes want to serve at each of their listeners.
+    pub(crate) fn host_requests(&self) -> Vec<HostRequest<'_>> {
+        let mut requests = Vec::new();
+        for (object, parents) in self.routes.oldest_first() {
+            for parent in parents {
+                for (listener, host) in self.listeners_and_hosts(parent) {
+                    let name = requested_host(host, listener);
+                    let subdomains = if name == host { Subdomains::All } else { Subdomains::None };
+                    let frontend = &parent.gateway;
+                    requests.push(HostRequest {
+                        frontend,
+                        object,
+                        host: name,
+                        subdomains,
+                        is_canary: false,
+                    });
+                }
+            }
+        }
+        requests
+    }
+
+    /// Returns the reason why the route `key` gets none of its hosts at this parent, if that is so.
+    pub(crate) fn refusal_of_all_hosts<'a>(
+        &self,
+        refused: &'a RefusedHosts,
+        key: &ObjectKey,
+        parent: &ParentAttachment,
+    ) -> Option<&'a Problem> {
+        let reasons = self.listeners_and_hosts(parent).map(|(listener, host)| {
+            refused.reason(&parent.gateway, key, &requested_host(host, listener))
+        });
+        reasons.collect::<Option<Vec<_>>>()?.pop()
+    }
+
+    fn listeners_and_hosts<'a>(
+        &'a self,
+        parent: &'a ParentAttachment,
+    ) -> impl Iterator<Item = (&'a Listener, &'a str)> {
+        let gateway = self.gateways.get(&parent.gateway);
+        let listeners = parent.listeners.iter();
+        let listeners = listeners
+            .filter_map(move |(index, hosts)| Some((gateway?.listeners.get(*index)?, hosts)));
+        listeners.flat_map(|(listener, hosts)| hosts.iter().map(move |host| (listener, &**host)))
+    }
+}
+
+/// Removes the refused hosts from the routes of the Gateway `key`, and removes the routes that have
+/// no host left. `routes` contains the attached routes of each listener.
+pub(super) fn remove_refused_hosts(
+    (key, gateway): (&ObjectKey, &Gateway),
+    refused: &RefusedHosts,
+    routes: &mut [Vec<AttachedRoute<'_>>],
+) {
+    for (listener, routes) in gateway.listeners.iter().zip(routes) {
+        for route in routes.iter_mut().filter(|route| refused.affects(route.key)) {
+            let reason =
+                |host: &str| refused.reason(key, route.key, &requested_host(host, listener));
+            route.hosts.to_mut().retain(|host| reason(host).is_none());
+        }
+        routes.retain(|route| !route.hosts.is_empty());
+    }
+}
+
+/// Returns what a route with this `host` serves at `listener`, in the form of a [`HostRequest`].
+fn requested_host(host: &str, listener: &Listener) -> String {
+    match listener.family {
+        Some(ProtocolFamily::Tcp) => format!(":tcp/{}", listener.port),
+        Some(ProtocolFamily::Udp) => format!(":udp/{}", listener.port),
+        _ => more_specific_host(host, listener).to_owned(),
+    }
+}
 
 /// Builds the ports of a Gateway. Returns two lists: the ports that have a valid listener, and the
 /// ports that have none. `routes` contains the attached routes of each listener.
@@ -81,7 +158,7 @@ pub(super) fn build_ports(
     let mut open_ports = Vec::new();
     let mut closed_ports = Vec::new();
     for (key @ (number, _), protocol) in protocols {
-        let port = Arc::new(Port { number, protocol });
+        let port = Arc::new(Port::new(number, protocol));
         if ports_with_valid_listener.contains(&key) {
             open_ports.push(port);
         } else {
@@ -146,7 +223,7 @@ fn build_listener_routes(
 /// one namespace.
 fn find_namespaces_by_host<'a>(
     listener: &'a Listener,
-    routes: &[AttachedRoute<'a>],
+    routes: &'a [AttachedRoute<'a>],
     warnings: &mut Warnings,
 ) -> NamespacesByHost<'a> {
     let mut namespaces_by_host = NamespacesByHost::new();

@@ -20,6 +20,7 @@ use self::route::ParentAttachment;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
+use crate::ports::RefusedHosts;
 use crate::services::Services;
 use crate::translation::{FrontendPortGroup, TranslationContext, Warnings};
 
@@ -59,7 +60,11 @@ impl GatewayApi {
 
     /// Combines each Gateway with its attached routes. Returns one group of ports for each Gateway
     /// that has a valid listener.
-    pub(super) fn assemble_frontends(&mut self, warnings: &mut Warnings) -> Vec<FrontendPortGroup> {
+    pub(super) fn assemble_frontends(
+        &mut self,
+        refused: &RefusedHosts,
+        warnings: &mut Warnings,
+    ) -> Vec<FrontendPortGroup> {
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
         self.closed_frontends.clear();
@@ -67,7 +72,7 @@ impl GatewayApi {
         for (key, parents) in self.routes.oldest_first() {
             for ParentAttachment { gateway, listeners, rules, .. } in parents {
                 for (listener, hosts) in listeners {
-                    let attached = AttachedRoute { key, rules, hosts };
+                    let attached = AttachedRoute { key, rules, hosts: hosts.into() };
                     by_listener.entry((gateway, *listener)).or_default().push(attached);
                 }
                 for policy in &rules.tls_policies {
@@ -81,9 +86,10 @@ impl GatewayApi {
         let mut frontends = Vec::new();
         for (key, gateway) in self.gateways.oldest_first() {
             let indexes = 0..gateway.listeners.len();
-            let routes = Vec::from_iter(
+            let mut routes = Vec::from_iter(
                 indexes.map(|index| by_listener.remove(&(key, index)).unwrap_or_default()),
             );
+            join::remove_refused_hosts((key, gateway), refused, &mut routes);
             let accepted_counts =
                 routes.iter().zip(&gateway.listeners).map(|(attached, listener)| {
                     let allowed =

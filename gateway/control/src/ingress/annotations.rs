@@ -51,7 +51,27 @@ const HARMLESS: &str = "service-upstream client-body-buffer-size proxy-buffering
 /// Skiff has not applied it. The Ingress then rejects all requests, so that it is not left
 /// unprotected.
 const GUARDS: &str = "enable-modsecurity whitelist-source-range allow-list deny-list whitelist \
-    blacklist basic-auth-secret auth-type auth-url";
+    blacklist basic-auth-secret auth-type auth-url enable-owasp-core-rules modsecurity-snippet";
+
+/// An unknown annotation whose name contains one of these words is probably a misspelled or newer
+/// access rule, so it is treated like the annotations in [`GUARDS`].
+const GUARD_WORDS: &str = "auth allowlist allow-list whitelist white-list denylist deny-list \
+    blacklist blocklist source-range";
+
+/// The prefixes of the known annotations that contain one of the [`GUARD_WORDS`], but only adjust
+/// the access rule of another annotation.
+const GUARD_OPTIONS: &str = "auth-realm auth-secret-type auth-method auth-signin auth-snippet \
+    auth-response-headers auth-request-redirect auth-proxy-set-headers auth-cache- auth-keepalive \
+    auth-always-set-cookie auth-tls-verify-depth auth-tls-error-page auth-tls-pass-certificate \
+    enable-global-auth limit-";
+
+/// Each pair has an access annotation and the annotation that turns it on. If the second annotation
+/// is present but empty, the user has turned the whole rule off.
+const SWITCHES: [(&str, &str); 3] = [
+    ("auth-secret", "auth-type"),
+    ("auth-tls-verify-client", "auth-tls-secret"),
+    ("auth-tls-match-cn", "auth-tls-secret"),
+];
 
 /// Annotations that restrict who may use an Ingress. They have no effect if their value is empty,
 /// and Skiff warns about such a value.
@@ -240,6 +260,18 @@ impl<'a> Annotations<'a> {
         }
     }
 
+    /// Returns the annotations that restrict access, each with its value. It does not see
+    /// annotations that the method `text` has already consumed.
+    pub(super) fn access_annotations(&self) -> Vec<(String, String)> {
+        let restricting = self.unread.iter().filter(|(name, value)| {
+            is_access_annotation(name, value)
+                || (!name.starts_with(NGINX_PREFIX)
+                    && foreign::check_annotation(name, value, EnforcedAccessRules::default())
+                        .is_err())
+        });
+        restricting.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
     /// Returns an error for each access annotation that Skiff has not applied. An access annotation
     /// is one that restricts access. These annotations are removed from `unread`, so that they get
     /// no second warning.
@@ -251,9 +283,20 @@ impl<'a> Annotations<'a> {
         enforced_rules: EnforcedAccessRules,
     ) -> Vec<ConfigError> {
         let mut errors = Vec::new();
+        let switched_off =
+            Vec::from_iter(SWITCHES.iter().filter(|(_, switch)| self.is_blank(switch)));
         self.unread.retain(|name, value| {
-            let is_on = !value.is_empty() && !means_no(value);
-            let checked = if is_on && is_listed_annotation(name, GUARDS) {
+            let is_rule = |(rule, _): &(&str, &str)| is_listed_annotation(name, rule);
+            let checked = if switched_off.iter().copied().any(is_rule) {
+                Ok(())
+            } else if let Some((_, switch)) = SWITCHES.into_iter().find(is_rule)
+                && is_access_annotation(name, value)
+            {
+                Err(invalid!(
+                    "Skiff cannot enforce {name} without a valid annotation {switch}; add that \
+                     annotation, or remove this one"
+                ))
+            } else if is_access_annotation(name, value) {
                 Err(invalid!("Skiff cannot enforce {name}; replace or remove this annotation"))
             } else if name.starts_with(NGINX_PREFIX) {
                 Ok(())
@@ -338,6 +381,18 @@ fn lookup_annotation<'a>(annotations: &BTreeMap<&'a str, &'a str>, name: &str) -
 fn is_listed_annotation(name: &str, names: &str) -> bool {
     let short_name = name.strip_prefix(NGINX_PREFIX).or(name.strip_prefix(OLD_PREFIX));
     short_name.is_some_and(|short_name| names.split(' ').any(|listed| listed == short_name))
+}
+
+/// Returns whether an annotation of ingress-nginx is turned on, and restricts access or looks as if
+/// it did.
+fn is_access_annotation(name: &str, value: &str) -> bool {
+    let looks_like_guard = name.strip_prefix(NGINX_PREFIX).is_some_and(|short_name| {
+        let short_name = short_name.to_ascii_lowercase().replace('_', "-");
+        GUARD_WORDS.split(' ').any(|word| short_name.contains(word))
+            && !GUARD_OPTIONS.split(' ').any(|option| short_name.starts_with(option))
+    });
+    let is_on = !value.is_empty() && !means_no(value);
+    is_on && (looks_like_guard || is_listed_annotation(name, GUARDS))
 }
 
 fn is_harmless_to_ignore(name: &str, value: &str) -> bool {

@@ -9,7 +9,7 @@
 //! has no rule.
 //!
 //! Each host belongs to one namespace. Other namespaces cannot replace that namespace's certificate
-//! for the host.
+//! for the host. The certificate of an account never serves the hosts of another namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use super::translate::IngressPlan;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
+use crate::ports::Accounts;
 use crate::problem::Problem;
 use crate::references::certificate_in_secret;
 use crate::settings::{IngressDefaults, Settings};
@@ -48,9 +49,9 @@ pub(super) struct IngressTls {
     /// The certificate that the setting `default-ssl-certificate` refers to.
     default: PerObjectConfigCache<ConfigResult<Arc<LoadedCertificate>>>,
     served: Vec<(String, Arc<LoadedCertificate>)>,
-    /// The hosts that would inherit a wildcard or catch-all certificate that is not valid for them.
-    /// They have no certificate of their own. Instead, they get the default certificate or a
-    /// certificate from the ingress CA.
+    /// The hosts that would inherit a wildcard or catch-all certificate that is not valid for them,
+    /// or that belongs to another account. They have no certificate of their own. Instead, they
+    /// get the default certificate or a certificate from the ingress CA.
     uncovered_hosts: Vec<String>,
     /// The fallback for hosts without a configured certificate. During a TLS handshake, this value
     /// selects the certificate that the ingress CA has issued for the requested host.
@@ -138,11 +139,16 @@ impl IngressTls {
         &mut self,
         plans: &[(&ObjectKey, &IngressPlan)],
         sites: &IngressesByHost<'_>,
+        accounts: &Accounts,
         conflicts: &mut Conflicts,
     ) -> Option<Arc<ServerTls>> {
         let mut chosen = choose_certificates(plans, sites, conflicts);
-        let uncovered =
-            find_hosts_inheriting_invalid_certificate(sites.iter().map(|(host, _)| host), &chosen);
+        let is_foreign = |host: &str, loaded: &LoadedCertificate| {
+            let owner = sites.get(host).map(Site::owner_ingress);
+            owner.is_some_and(|owner| accounts.is_in_other_account(&loaded.secret, owner))
+        };
+        let hosts = sites.iter().map(|(host, _)| host);
+        let uncovered = find_hosts_inheriting_unusable_certificate(hosts, &chosen, &is_foreign);
         let mut fallback = self.issued.as_ref();
         match self.default.get(&Settings::key()) {
             Some(Ok(default)) => {
@@ -187,6 +193,12 @@ impl IngressTls {
                 .ok();
         }
         self.server.clone()
+    }
+
+    /// Returns the hosts that get the fallback certificate instead of an inherited certificate.
+    #[cfg(test)]
+    pub(super) fn uncovered_hosts(&self) -> &[String] {
+        &self.uncovered_hosts
     }
 
     /// Lists each host with the name of its certificate's Secret, as `HOST=SECRET`.
@@ -278,14 +290,16 @@ fn restore_default_certificate<'a>(
     chosen.extend(restored);
 }
 
-/// Returns the hosts that would inherit a certificate that is not valid for them.
+/// Returns the hosts that would inherit a certificate that is not valid for them, or for which
+/// `is_foreign` returns true.
 ///
 /// A host without its own certificate inherits one from a wildcard, or from an Ingress without a
 /// host. For example, `a.b.example.com` would inherit the certificate for `*.example.com`, which
 /// does not cover it.
-fn find_hosts_inheriting_invalid_certificate<'a>(
+fn find_hosts_inheriting_unusable_certificate<'a>(
     hosts: impl Iterator<Item = &'a str>,
     chosen: &CertificatesByHost<'_>,
+    is_foreign: &dyn Fn(&str, &LoadedCertificate) -> bool,
 ) -> Vec<String> {
     let wide = chosen.iter().filter(|(name, _)| is_wildcard_or_empty(name));
     let wide: CertificatesByHost<'_> =
@@ -296,12 +310,14 @@ fn find_hosts_inheriting_invalid_certificate<'a>(
     let is_uncovered = |host: &&str| {
         // The certificates of the host's parent domains, from the nearest domain to the farthest.
         let mut wider = host.match_indices('.').map(|(dot, _)| wide.get(&host[dot..]));
-        let has_direct_wildcard = wider.next().flatten().is_some();
-        if has_direct_wildcard || chosen.contains_key(*host) {
+        if chosen.contains_key(*host) {
             return false;
         }
+        if let Some(direct_wildcard) = wider.next().flatten() {
+            return is_foreign(host, direct_wildcard);
+        }
         let inherited = wider.flatten().next().or(wide.get(""));
-        inherited.is_some_and(|loaded| !loaded.is_valid_for(host))
+        inherited.is_some_and(|loaded| !loaded.is_valid_for(host) || is_foreign(host, loaded))
     };
     hosts.filter(is_uncovered).map(str::to_owned).collect()
 }
@@ -355,7 +371,10 @@ mod tests {
             let chosen =
                 CertificatesByHost::from_iter(patterns.split(',').map(|name| (name, &loaded)));
             assert_eq!(
-                find_hosts_inheriting_invalid_certificate(hosts.into_iter(), &chosen).join(" "),
+                find_hosts_inheriting_unusable_certificate(hosts.into_iter(), &chosen, &|_, _| {
+                    false
+                })
+                .join(" "),
                 expected,
                 "{patterns}"
             );

@@ -349,7 +349,9 @@ fn add_canary_backends_to_routes(
             let place = describe_host_and_path(host, &path.text);
             let message = match main {
                 Some(main) if main.route.backends.len() == 1 => {
-                    if check_canary_policies(&main.route, &path.route, member.key, conflicts) {
+                    if check_canary_annotations(main.member, *member, conflicts)
+                        && check_canary_policies(&main.route, &path.route, member.key, conflicts)
+                    {
                         canary.add_canary_backend_to_route(
                             Arc::make_mut(&mut main.route),
                             &path.route,
@@ -372,6 +374,28 @@ fn add_canary_backends_to_routes(
             );
         }
     }
+}
+
+/// A canary's requests pass only the access rules of its main Ingress. Returns whether `main` has
+/// all access annotations of `canary`, and adds a warning if it does not.
+fn check_canary_annotations(
+    main: IngressOnHost<'_>,
+    canary: IngressOnHost<'_>,
+    conflicts: &mut Conflicts,
+) -> bool {
+    let mut required = canary.plan.access_annotations.iter();
+    let Some((name, _)) = required.find(|entry| !main.plan.access_annotations.contains(entry))
+    else {
+        return true;
+    };
+    let message = format!(
+        "Skiff cannot enforce {name} on a canary, so the canary is turned off; give {} the same \
+         annotation and value, or remove the annotation",
+        main.key
+    );
+    let problem = Problem::causing_rejected_requests(reasons::INVALID_ANNOTATION, message);
+    record_conflict(conflicts, canary.key, problem);
+    false
 }
 
 /// Returns whether the route `main` has all access rules of the route `canary`. Adds a warning for

@@ -14,6 +14,8 @@ mod sites;
 pub(crate) mod tests;
 
 mod access;
+#[cfg(test)]
+mod access_tests;
 mod annotations;
 mod authentication;
 mod canary;
@@ -37,7 +39,7 @@ pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
-use crate::ports::PortAndHostAssignments;
+use crate::ports::{Accounts, HostRequest, PortAndHostAssignments, RefusedHosts, Subdomains};
 use crate::problem::Problem;
 use crate::services::Services;
 use crate::translation::{FrontendPortGroup, TranslationContext};
@@ -88,10 +90,29 @@ impl Ingresses {
         Some(self.plans.get(key)?.warnings.iter().chain(conflicts).cloned().collect())
     }
 
+    /// Lists the hosts and aliases of all Ingresses. `frontend` is the key that stands for all
+    /// Ingresses.
+    pub(super) fn host_requests<'a>(&'a self, frontend: &'a ObjectKey) -> Vec<HostRequest<'a>> {
+        let mut requests = Vec::new();
+        for (object, plan) in self.plans.oldest_first() {
+            let names = plan.hosts.iter().flat_map(|host| host.aliases.iter().chain([&host.name]));
+            requests.extend(names.map(|name| HostRequest {
+                frontend,
+                object,
+                host: name.clone(),
+                subdomains: Subdomains::OneLabel,
+                is_canary: plan.canary.is_some(),
+            }));
+        }
+        requests
+    }
+
     /// Combines the routes and certificates of all Ingresses into the configuration of the ports 80
     /// and 443. Returns `None` if there is no Ingress and no Gateway shares the Ingresses' address.
     pub(super) fn assemble_http_and_https_ports(
         &mut self,
+        accounts: &Accounts,
+        refused: &RefusedHosts,
         holders: &mut PortAndHostAssignments,
     ) -> Option<FrontendPortGroup> {
         self.conflicts.clear();
@@ -99,7 +120,7 @@ impl Ingresses {
         let oldest = plans.first().map(|plan| plan.0.clone());
         let oldest =
             oldest.or_else(|| self.is_address_shared.then(FrontendPortGroup::ingress_key))?;
-        let sites = sites::group_by_host(&plans, holders, &mut self.conflicts);
+        let sites = sites::group_by_host(&plans, refused, holders, &mut self.conflicts);
         let routes = Arc::new(join::build_routes(&sites, &mut self.conflicts));
         let passthrough_listeners = Vec::from_iter(sites.iter().filter_map(|(host, site)| {
             join::passthrough_listener(host, site, &mut self.conflicts)
@@ -114,9 +135,11 @@ impl Ingresses {
                 policies: Vec::new(),
             }]
         };
-        let port = |number, protocol| Arc::new(Port { number, protocol });
+        let port = |number, protocol| Arc::new(Port::new(number, protocol));
         let mut ports = vec![port(80, Protocol::Http(listeners(None)))];
-        if let Some(tls) = self.tls.assemble_server_tls(&plans, &sites, &mut self.conflicts) {
+        if let Some(tls) =
+            self.tls.assemble_server_tls(&plans, &sites, accounts, &mut self.conflicts)
+        {
             ports.push(port(
                 443,
                 Protocol::Tls([listeners(Some(tls)), passthrough_listeners].concat()),

@@ -4,7 +4,7 @@
 //! A host without an owner is given to the namespace of its oldest Ingress. That namespace keeps
 //! the host as long as it has an Ingress for the host. Other namespaces, called *guests*, may add
 //! paths unless the setting `exclusive-hosts` is on. Both the owner and the guest then get a
-//! warning.
+//! warning. If an account is involved, the module `ports::accounts` has already refused the guest.
 //!
 //! Only the owner controls the settings that affect the whole host: the default backend, aliases
 //! and `ssl-passthrough`.
@@ -17,8 +17,9 @@ use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
 use crate::kind::ObjectKey;
-use crate::ports::PortAndHostAssignments;
+use crate::ports::{PortAndHostAssignments, RefusedHosts};
 use crate::problem::Problem;
+use crate::translation::FrontendPortGroup;
 
 /// For each Ingress, the warnings about its conflicts with other Ingresses.
 pub(super) type Conflicts = BTreeMap<ObjectKey, Vec<Problem>>;
@@ -112,15 +113,18 @@ impl<'a> Site<'a> {
 /// must be sorted from oldest to newest.
 pub(super) fn group_by_host<'a>(
     plans: &[(&'a ObjectKey, &'a IngressPlan)],
+    refused: &RefusedHosts,
     holders: &mut PortAndHostAssignments,
     conflicts: &mut Conflicts,
 ) -> IngressesByHost<'a> {
+    let frontend = FrontendPortGroup::ingress_key();
+    let may_serve = |key, host: &str| refused.reason(&frontend, key, host).is_none();
     let mut sites = IngressesByHost::default();
     let mut with_aliases = Vec::new();
     sites.all.reserve(plans.len());
     sites.positions.reserve(plans.len());
     for (rank, &(key, plan)) in plans.iter().enumerate() {
-        for host in &plan.hosts {
+        for host in plan.hosts.iter().filter(|host| may_serve(key, &host.name)) {
             let member = IngressOnHost { key, plan, host, age_rank: rank };
             sites.ingresses_of_host_mut(&host.name).push(member);
             if !host.aliases.is_empty() {
@@ -137,7 +141,7 @@ pub(super) fn group_by_host<'a>(
     }
     let mut aliases = BTreeSet::new();
     for member in with_aliases {
-        for alias in &member.host.aliases {
+        for alias in member.host.aliases.iter().filter(|alias| may_serve(member.key, alias)) {
             aliases.insert(alias.as_str());
             if let Err(cause) = add_host_alias(&mut sites, holders, member, alias) {
                 let message = format!("server-alias {alias} has no effect: {cause}");

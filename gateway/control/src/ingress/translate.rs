@@ -49,6 +49,9 @@ pub(super) struct IngressPlan {
     /// same string have the same effect.
     pub(super) host_policies: Vec<(String, Arc<Policy>)>,
     pub(super) canary: Option<Box<Canary>>,
+    /// The annotations that restrict access, with their values. A canary is used only if its main
+    /// Ingress has all of the canary's entries too.
+    pub(super) access_annotations: Vec<(String, String)>,
     /// Whether `ssl-passthrough` is on. TLS connections for the Ingress's hosts are then forwarded,
     /// still encrypted, to the backend of the path `/`.
     pub(super) passes_tls: bool,
@@ -112,6 +115,7 @@ pub(super) fn plan_ingress(
     let dialect = scope.settings.defaults_for_class(class);
     let mut annotations = Annotations::from_ingress(scope, ingress, dialect);
     let max_paths = MAX_COPIED_BYTES / annotations.copied_bytes_per_route().max(1);
+    let access_annotations = annotations.access_annotations();
     let canary = Canary::from_annotations(&mut annotations).map(Box::new);
     let mut options = IngressOptions::from_annotations(&mut annotations, canary.is_some());
     if canary.is_none() {
@@ -128,6 +132,7 @@ pub(super) fn plan_ingress(
         is_exclusive: scope.settings.flag("exclusive-hosts") == Some(true),
         warnings: annotations.into_warnings(canary.is_some()),
         canary,
+        access_annotations,
         ..IngressPlan::default()
     };
     let mut builder = IngressPlanBuilder {

@@ -19,6 +19,7 @@ use super::BackendPermissions;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
+use crate::translation::allowed_source_ranges;
 
 #[derive(Default)]
 pub(super) struct AddressDirectory {
@@ -68,11 +69,12 @@ pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
 
 /// Returns whether the gateway has created this Service to expose its routes outside the cluster.
 /// Connecting to such a Service needs no ReferenceGrant, because the routes are public anyway and
-/// their access restrictions still apply.
+/// their access restrictions still apply. A Service with source ranges is not public.
 pub(super) fn is_public_gateway(service: &Value) -> bool {
     meta::label(service, MANAGED_BY) == Some(NAME)
         && !has_selector(service)
         && service["spec"]["type"] != "ClusterIP"
+        && allowed_source_ranges(service).is_none()
 }
 
 impl AddressDirectory {
@@ -96,6 +98,14 @@ impl AddressDirectory {
 
     pub(super) fn has_manual_endpoints(&self, service: &ObjectKey) -> bool {
         self.services.get(service).is_some_and(|service| !service.manual_endpoints.is_empty())
+    }
+
+    /// Returns whether `ip` is the address of a Node, or is in the pod range of a Node.
+    pub(super) fn is_pod_or_node(&self, ip: IpAddr) -> bool {
+        let mut nodes = self.nodes.iter().filter(|(key, _)| key.kind == Kind::Node);
+        nodes.any(|(_, node)| {
+            node.addresses.contains(&ip) || node.pod_ranges.iter().any(|range| range.contains(&ip))
+        })
     }
 
     /// Checks whether a route with these `permissions` may connect to the address `to`. Fails with

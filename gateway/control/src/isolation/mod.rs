@@ -13,14 +13,14 @@ mod directory;
 #[cfg(test)]
 mod tests;
 
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use skiff_api::gateway::references::permits;
 use skiff_api::meta;
-use skiff_gateway::table::{Address, ConfigResult, Fence, Upstream, invalid};
+use skiff_gateway::table::{Address, AllowedClients, ConfigResult, Fence, Upstream, invalid};
 
 use self::directory::{AddressDirectory, is_public_gateway};
 pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
@@ -28,6 +28,7 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::{ObjectChanges, WatchedObjects};
+use crate::translation::Audience;
 
 /// Creates the checks that keep a route from connecting to the pods of another namespace. It owns a
 /// table that says which namespace each cluster address belongs to. The checks run in the proxy's
@@ -111,18 +112,26 @@ impl NamespaceIsolation {
         }
     }
 
+    /// Returns the check that admits only the clients of `audience` to a port. The check follows
+    /// later changes of the Nodes.
+    pub(crate) fn allowed_clients(&self, audience: &Audience) -> AllowedClients {
+        let Audience::ClusterAnd(ranges) = audience.clone() else {
+            return AllowedClients::default();
+        };
+        let directory = self.0.clone();
+        AllowedClients::only(move |client| {
+            ranges.iter().any(|range| range.contains(&client))
+                || directory.read().is_pod_or_node(client)
+                || is_local_address(client)
+        })
+    }
+
     fn build_cross_namespace_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
         let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
         Fence::new(&id, move |address| {
-            // Find out whether the address belongs to this machine. Node ports are also reachable
-            // at local addresses that the Node object does not list.
-            //
-            // The test binds a UDP socket to the address, and connects the socket to itself. That
-            // works only for a local address. Binding alone would prove nothing, because the sysctl
-            // `ip_nonlocal_bind` allows binding to any address.
-            let bound = UdpSocket::bind((address.ip(), 0));
-            let is_local = bound.and_then(|socket| socket.connect(socket.local_addr()?)).is_ok();
+            // Node ports are also reachable at local addresses that the Node object does not list.
+            let is_local = is_local_address(address.ip());
             directory
                 .read()
                 .check_connection_is_permitted(&permissions, address, is_local)
@@ -173,6 +182,15 @@ impl BackendPermissions {
             from.namespace,
         )
     }
+}
+
+/// Returns whether the address belongs to this machine.
+///
+/// The test binds a UDP socket to the address, and connects the socket to itself. That works only
+/// for a local address. Binding alone would prove nothing, because the sysctl `ip_nonlocal_bind`
+/// allows binding to any address.
+fn is_local_address(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }
 
 /// Returns the Service that a DNS name such as `db.shop.svc.cluster.local` refers to, or `None` for

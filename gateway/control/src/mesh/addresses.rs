@@ -16,9 +16,7 @@ use super::port_router::PortRouter;
 use super::service::{AddressKind, MeshService};
 use crate::json::Json as _;
 use crate::objects::CachedObject;
-
-/// The annotation that is the older form of the field `loadBalancerSourceRanges`.
-const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+use crate::translation::allowed_source_ranges;
 
 #[derive(Default)]
 pub(super) struct ServiceAddressIndex {
@@ -199,13 +197,4 @@ fn may_bypass_balancer(ingress: &Value, port: u16) -> bool {
     ingress["ipMode"] != "Proxy"
         && (granted.is_empty()
             || granted.iter().any(|entry| entry["port"] == port && entry["protocol"] == "TCP"))
-}
-
-/// Returns the ranges of client addresses that a Service's load balancer accepts, or `None` if it
-/// accepts all clients. An invalid range matches no client.
-fn allowed_source_ranges(service: &Value) -> Option<Vec<IpNet>> {
-    let listed = service["spec"]["loadBalancerSourceRanges"].texts().join(",");
-    let annotated = service["metadata"]["annotations"][SOURCE_RANGES_ANNOTATION].text();
-    let text = [&listed, annotated].into_iter().find(|text| !text.trim().is_empty())?;
-    Some(text.split(',').filter_map(|range| range.trim().parse().ok()).collect())
 }

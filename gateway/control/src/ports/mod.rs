@@ -10,9 +10,13 @@
 //! A free port or host name goes to the oldest object that requests it. The holder then keeps it
 //! until the holder no longer requests it. The module `holders` remembers these assignments.
 //!
+//! Before that, the module `accounts` keeps the host names of an account's namespace apart from the
+//! host names of all other namespaces.
+//!
 //! If the setting `share-ingress-address` is on, the Service of the Ingresses also forwards traffic
 //! to the shared ports.
 
+mod accounts;
 mod holders;
 mod hosts;
 #[cfg(test)]
@@ -22,14 +26,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use skiff_gateway::table::{Port, Protocol};
+use skiff_gateway::table::{Port, Protocol, Share};
 
+pub(crate) use self::accounts::{Accounts, HostRequest, RefusedHosts, Subdomains};
 pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};
 use self::hosts::HostClaims;
 use crate::gateway_api::GatewayApi;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
-use crate::translation::{FrontendPortGroup, Warnings};
+use crate::translation::{Audience, FrontendPortGroup, Warnings};
 
 /// A LoadBalancer Service for the Ingresses can occupy a port of the nodes, so that a Gateway
 /// cannot listen there itself. This text is reported as the reason, and it causes no warning.
@@ -37,6 +42,11 @@ use crate::translation::{FrontendPortGroup, Warnings};
 /// Gateway pods write the reason into an annotation of their EndpointSlices. The leader recognizes
 /// it there by comparing the text.
 pub(crate) const BALANCED: &str = "the load balancer of the Ingresses serves it";
+
+/// The reason why a Gateway, or the group of all Ingresses, does not listen on the nodes' ports if
+/// only some clients may connect. Like [`BALANCED`], it is recognized in an EndpointSlice.
+pub(crate) const RESTRICTED: &str =
+    "only some clients may connect, so the node's port stays closed";
 
 /// The reason why a Gateway, or the group of all Ingresses, cannot listen on a port of the node.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -47,6 +57,8 @@ pub(crate) enum PortUnavailable {
     OwnAddresses,
     #[error("{}", BALANCED)]
     Balanced,
+    #[error("{}", RESTRICTED)]
+    Restricted,
     #[error("the port is reserved for the machine's own services")]
     Reserved,
     #[error("it is a hostPort of the pod {0}")]
@@ -79,10 +91,9 @@ struct PortRequest<'a> {
     /// still requested, so that traffic for these listeners does not reach another Gateway or the
     /// Ingresses.
     is_closed: bool,
-    /// Whether the requester's Service has the type ClusterIP. Such a Gateway or Ingress is meant
-    /// for clients inside the cluster. So it does not share a port of the nodes with the port's
-    /// assigned requester.
-    is_internal: bool,
+    /// Whether only some clients may connect to the requester. Such a requester takes part only if
+    /// `is_shared_address` is true, and its routes are not served at the nodes' port.
+    is_restricted: bool,
     /// Whether the requester is the group of all Ingresses, and their Service also forwards traffic
     /// to the Gateways that share the port.
     is_shared_address: bool,
@@ -130,17 +141,15 @@ impl HostPortAssignments {
         for (list, is_closed) in [(frontends, false), (&gateways.closed_frontends[..], true)] {
             for frontend in list {
                 let key = &frontend.key;
-                let has_shared_address = is_ingress_address_shared(objects);
-                let is_shared_address = has_shared_address && key.kind != Kind::Gateway;
-                let is_internal =
-                    !is_shared_address && frontend.service_type(objects) == "ClusterIP";
-                let wants_ports = is_shared_address || frontend.wants_host_ports(objects);
-                let is_hidden = |port: &Port| {
-                    has_shared_address && is_internal && is_shareable_port_80_or_443(port)
-                };
-                for port in frontend.ports.iter().filter(|port| wants_ports && !is_hidden(port)) {
+                let is_shared_address =
+                    is_ingress_address_shared(objects) && key.kind != Kind::Gateway;
+                if !is_shared_address && !frontend.wants_host_ports(objects) {
+                    continue;
+                }
+                let is_restricted = frontend.audience(objects) != Audience::Everyone;
+                for port in &frontend.ports {
                     let member =
-                        PortRequest { key, port, is_closed, is_internal, is_shared_address };
+                        PortRequest { key, port, is_closed, is_restricted, is_shared_address };
                     by_port.entry(port_name(port)).or_default().push(member);
                 }
             }
@@ -179,7 +188,6 @@ impl HostPortAssignments {
         let Some(holder) = holder.or(requests.first()) else { return Vec::new() };
         let shares = |member: &PortRequest<'_>| {
             is_shareable_port_80_or_443(holder.port)
-                && (!member.is_internal || member.key == holder.key)
                 && discriminant(&holder.port.protocol) == discriminant(&member.port.protocol)
         };
         for member in requests.iter().filter(|member| !member.is_closed) {
@@ -213,12 +221,25 @@ impl HostPortAssignments {
         let parts = Vec::from_iter(members.iter().map(|member| &**member.port));
         let shares = hosts.plan_dispatch_by_host_pattern(members);
         let port = Arc::new(first.port.shared(&parts, &shares));
+        // If the Ingresses are only for some clients, the port that the Gateways open on the nodes
+        // rejects the requests for the Ingresses' hosts.
+        let public_port = if members.iter().any(|member| member.is_restricted) {
+            let if_public =
+                |index: Option<usize>| index.filter(|index| !members[*index].is_restricted);
+            let public_shares = Vec::from_iter(shares.iter().map(|(pattern, share)| {
+                (*pattern, Share::new(if_public(share.near), if_public(share.deep)))
+            }));
+            Arc::new(first.port.shared(&parts, &public_shares))
+        } else {
+            port.clone()
+        };
         for (index, member) in members.iter().enumerate().filter(|(_, member)| !member.is_closed) {
             let has_share = member.is_shared_address
                 || shares.iter().any(|(_, share)| [share.near, share.deep].contains(&Some(index)));
             let outcome = match hosts.competing_holder(member.key).filter(|_| !has_share) {
                 Some(rival) => Err(PortUnavailable::HostsHeld(rival.clone())),
-                None => Ok(port.clone()),
+                None if member.is_restricted => Ok(port.clone()),
+                None => Ok(public_port.clone()),
             };
             self.outcomes.insert((member.key.clone(), port_name(&port)), outcome);
         }

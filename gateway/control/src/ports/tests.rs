@@ -6,6 +6,7 @@ use serde_json::json;
 use skiff_client::Change;
 use skiff_gateway::table::{Protocol, Table};
 
+use crate::check::upgrade::find_problems;
 use crate::kind::Kind;
 use crate::model::GatewayModel;
 use crate::objects::ObjectChanges;
@@ -356,6 +357,10 @@ fn a_gateway_is_published_only_where_it_was_meant_to_be() {
     for (class, gateway, shares, expected) in [
         ("NodePort", "NodePort", false, [true, false]),
         ("NodePort", "ClusterIP", false, [false, false]),
+        ("ClusterIP", "ClusterIP", false, [false, false]),
+        ("LoadBalancer", "ClusterIP", false, [false, false]),
+        ("LoadBalancer", "clusterip", false, [false, false]),
+        ("ClusterIP", "NodePort", false, [true, false]),
         ("ClusterIP", "NodePort", true, [true, true]),
         ("LoadBalancer", "NodePort", true, [false, true]),
         ("LoadBalancer", "ClusterIP", true, [false, false]),
@@ -436,5 +441,257 @@ fn an_access_rule_still_applies_if_its_route_rule_is_renamed() {
             expected,
             "{name}"
         );
+    }
+}
+
+/// Returns which of five clients any socket serves the host `a.test` to: a pod, a node, the
+/// gateway's own machine, a machine in 198.51.100.0/24, and a stranger.
+fn admitted_clients(cluster: &Cluster) -> String {
+    let clients = [
+        ("pod", [10, 244, 1, 7]),
+        ("node", [192, 0, 2, 2]),
+        ("local", [127, 0, 0, 1]),
+        ("office", [198, 51, 100, 9]),
+        ("stranger", [203, 0, 113, 9]),
+    ];
+    let (table, _) =
+        cluster.model.plan_table(&cluster.objects, &[[192, 0, 2, 1].into()], &[].into());
+    let admitted = clients.into_iter().filter(|(_, address)| {
+        let mut table = table.clone();
+        table.sockets.retain(|socket| socket.port.clients.contains((*address).into()));
+        table.sockets.into_iter().any(|socket| {
+            reached_route_in_table(&Table { sockets: vec![socket] }, "http://a.test/") != "-"
+        })
+    });
+    Vec::from_iter(admitted.map(|(name, _)| name)).join(" ")
+}
+
+fn put_node(cluster: &mut Cluster) {
+    let node = "{spec: {podCIDR: 10.244.1.0/24}, status: {addresses: [{address: 192.0.2.2}]}}";
+    cluster.put(Kind::Node, "/other", node);
+}
+
+#[test]
+fn every_port_of_a_gateway_admits_only_the_clients_of_its_service() {
+    const CLUSTER: &str = "pod node local";
+    const OFFICE: &str = "pod node local office";
+    const EVERYONE: &str = "pod node local office stranger";
+    let field = "loadBalancerSourceRanges: [198.51.100.0/24]";
+    let annotation = |ranges: &str| {
+        format!(
+            "infrastructure: {{annotations: {{service.beta.kubernetes.io/load-balancer-source-ranges: '{ranges}'}}}}"
+        )
+    };
+    // Each case has the Service type, more fields of the Gateway, and the spec of the Service.
+    for (service_type, fields, service, expected) in [
+        ("NodePort", "", "", EVERYONE),
+        ("LoadBalancer", "", "", EVERYONE),
+        ("ClusterIP", "", "", CLUSTER),
+        ("internal", "", "", CLUSTER),
+        ("ClusterIP", "addresses: [{value: 192.0.2.80}]", "", EVERYONE),
+        ("LoadBalancer", "", field, OFFICE),
+        ("LoadBalancer", &annotation("198.51.100.0/24"), "", OFFICE),
+        ("NodePort", &annotation("198.51.100.0/24"), "", OFFICE),
+        ("LoadBalancer", &annotation("typo"), "", CLUSTER),
+    ] {
+        for has_public_ingress in [false, true] {
+            let cluster = &mut cluster_with_listeners("");
+            let gateway = format!(
+                "{{metadata: {{annotations: {{skiff.dev/service-type: {service_type}}}}}, \
+                 spec: {{gatewayClassName: skiff, listeners: [{HTTP_LISTENER}], {fields}}}}}"
+            );
+            cluster.put(Kind::Gateway, "a/gw", &gateway);
+            create_http_route(cluster, "a/r", 1, "a.test", WEB_BACKEND);
+            if has_public_ingress {
+                create_ingress(cluster, "b/i", 2, "b.test");
+                assert_eq!(reached_route(cluster, "http://b.test/"), "b/i");
+            }
+            let translated =
+                cluster.put(Kind::Service, "a/gw-skiff", &format!("spec: {{{service}}}"));
+            assert_eq!(translated.is_empty(), service.is_empty(), "new ranges need a new table");
+            put_node(cluster);
+            assert_eq!(admitted_clients(cluster), expected, "{service_type} {fields} {service}");
+        }
+    }
+}
+
+#[test]
+fn internal_ingresses_stay_internal_if_a_public_gateway_shares_their_address() {
+    let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
+    put_node(cluster);
+    cluster.put(
+        Kind::ConfigMap,
+        "kube-system/skiff-gateway",
+        "data: {share-ingress-address: 'true'}",
+    );
+    let class = "{metadata: {annotations: {skiff.dev/service-type: ClusterIP}}, spec: {controller: skiff.dev/gateway}}";
+    cluster.put(Kind::IngressClass, "/skiff", class);
+    create_ingress(cluster, "b/i", 1, "a.test");
+    create_http_route(cluster, "a/r", 2, "r.test", WEB_BACKEND);
+    assert_eq!(admitted_clients(cluster), "pod node local");
+    assert_eq!(reached_route(cluster, "http://r.test/"), "a/r");
+}
+
+fn make_accounts(cluster: &mut Cluster, namespaces: &str) {
+    for name in namespaces.split_whitespace() {
+        let labels = format!("metadata: {{labels: {{skiff.dev/user: {name}}}}}");
+        cluster.put(Kind::Namespace, &format!("/{name}"), &labels);
+    }
+}
+
+/// Creates an Ingress or an HTTPRoute from a description such as `ingress a.test /api`. Further
+/// words are annotations. `-` stands for no host, and the path `default` for a default backend.
+fn publish(cluster: &mut Cluster, path: &str, second: u8, description: &str) {
+    let words = Vec::from_iter(description.split(' '));
+    let (host, prefix) = (words[1].trim_matches('-'), words[2]);
+    if words[0] == "route" {
+        let hosts = if host.is_empty() { String::new() } else { format!("'{host}'") };
+        let rule = format!("matches: [{{path: {{value: {prefix}}}}}], {WEB_BACKEND}");
+        return create_http_route(cluster, path, second, &hosts, &rule);
+    }
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let paths = json!([{"path": prefix, "pathType": "Prefix", "backend": backend}]);
+    let spec = match prefix {
+        "default" => json!({"defaultBackend": backend}),
+        _ => json!({"rules": [{"host": host, "http": {"paths": paths}}]}),
+    };
+    let annotations = words[3..].iter().filter_map(|pair| pair.split_once('='));
+    let annotations: serde_json::Value = annotations
+        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value))
+        .collect();
+    let created = format!("2020-01-01T00:00:{second:02}Z");
+    let metadata = json!({"creationTimestamp": created, "annotations": annotations});
+    cluster.put(Kind::Ingress, path, &json!({"metadata": metadata, "spec": spec}).to_string());
+}
+
+fn is_told_why(cluster: &Cluster, namespace: &str) -> bool {
+    let warnings = cluster.model.warnings.iter().filter(|(key, _)| *key.namespace == *namespace);
+    let mut warnings = warnings.flat_map(|(_, warnings)| warnings);
+    warnings.any(|warning| warning.message.contains("an account shares no host"))
+}
+
+#[test]
+fn an_account_shares_no_host() {
+    // Each case has the first namespace's object, the second namespace's object, and a host.
+    for (first, second, host) in [
+        ("ingress a.test /", "ingress a.test /api", "a.test"),
+        ("ingress a.test /", "ingress b.test /api server-alias=a.test", "a.test"),
+        ("ingress a.test /", "ingress a.test / canary=true canary-weight=100", "a.test"),
+        ("ingress a.test /", "route a.test /api", "a.test"),
+        ("ingress b.test / server-alias=a.test", "ingress a.test /api", "a.test"),
+        ("ingress *.a.test /", "ingress *.a.test /api", "x.a.test"),
+        ("ingress *.a.test /", "ingress x.a.test /api", "x.a.test"),
+        ("ingress *.a.test /", "ingress b.test /api server-alias=x.a.test", "x.a.test"),
+        ("ingress *.a.test /", "route x.a.test /api", "x.a.test"),
+        ("ingress - /", "ingress - /api", "192.0.2.1"),
+        ("ingress - default", "ingress - /api", "192.0.2.1"),
+        ("route a.test /", "route a.test /api", "a.test"),
+        ("route a.test /", "ingress a.test /api", "a.test"),
+        ("route *.a.test /", "route x.y.a.test /api", "x.y.a.test"),
+        ("route *.a.test /", "ingress *.y.a.test /api", "x.y.a.test"),
+        ("route - /", "route - /api", "192.0.2.1"),
+    ] {
+        // The second namespace also cannot take the host by editing an older object.
+        for (accounts, is_edit) in [("a b", false), ("b", false), ("a b", true)] {
+            let case = format!("{first}, {second}, accounts {accounts}, {is_edit}");
+            let listener = if case.contains("route") { HTTP_LISTENER } else { "" };
+            let cluster = &mut cluster_with_listeners(listener);
+            make_accounts(cluster, accounts);
+            publish(cluster, "a/first", 2, first);
+            publish(cluster, "b/second", if is_edit { 1 } else { 3 }, second);
+            let url = format!("http://{host}/api/login");
+            assert_eq!(reached_route(cluster, &url), "a/first", "{case}");
+            assert!(is_told_why(cluster, "b") && !is_told_why(cluster, "a"), "{case}");
+            apply_leader_writes(cluster);
+            restart_gateway(cluster);
+            assert_eq!(reached_route(cluster, &url), "a/first", "{case}, after a restart");
+        }
+    }
+}
+
+#[test]
+fn only_accounts_are_kept_from_sharing() {
+    // Each case has the accounts, the setting `exclusive-hosts`, the two namespaces' objects, and
+    // the object that gets a request for a.a.test/api.
+    let (site, api) = ("ingress a.a.test /", "ingress a.a.test /api");
+    for (accounts, setting, first, second, expected) in [
+        ("", "", site, api, "b/second"),
+        ("c", "", site, api, "b/second"),
+        ("a", "", site, api, "a/first"),
+        ("a b", "false", site, api, "b/second"),
+        ("a b", "", "ingress - /", api, "b/second"),
+        ("a b", "", "route - /", "route a.a.test /api", "b/second"),
+        ("a b", "", "ingress *.test /", api, "b/second"),
+        ("a", "", "ingress *.a.test /", api, "b/second"),
+        ("a b", "", "ingress a.a.test / canary=true", api, "b/second"),
+        ("a b", "", site, "ingress *.a.test /api", "a/first"),
+        ("a b", "", "ingress a.a.test /x", "ingress *.a.test /api", "-"),
+        ("a b", "", "ingress a.a.test /x", "ingress - default", "-"),
+    ] {
+        let cluster = &mut cluster_with_listeners(
+            "{protocol: HTTP, port: 80, hostname: '*.test', allowedRoutes: {namespaces: {from: All}}}",
+        );
+        cluster.put(
+            Kind::ConfigMap,
+            "kube-system/skiff-gateway",
+            &format!("data: {{exclusive-hosts: '{setting}'}}"),
+        );
+        publish(cluster, "a/first", 1, first);
+        publish(cluster, "b/second", 2, second);
+        make_accounts(cluster, accounts);
+        let reached = reached_route(cluster, "http://a.a.test/api");
+        assert_eq!(reached, expected, "{accounts}, {setting}, {first}, {second}");
+    }
+}
+
+#[test]
+fn a_refused_route_says_so_in_its_status_until_the_host_is_free() {
+    let tcp = "{name: t, protocol: TCP, port: 5432, allowedRoutes: {namespaces: {from: All}}}";
+    for kind in [Kind::HttpRoute, Kind::TcpRoute] {
+        let cluster = &mut cluster_with_listeners(&format!("{HTTP_LISTENER}, {tcp}"));
+        make_accounts(cluster, "a b");
+        let spec = format!("parentRefs: [{{namespace: a, name: gw}}], rules: [{{{WEB_BACKEND}}}]");
+        create_at_second(cluster, kind, "a/r", 2, &spec);
+        create_at_second(cluster, kind, "b/r", 1, &spec);
+        let reasons = |cluster: &Cluster| {
+            let mut writes = cluster.planned_writes(kind, "b/r").into_iter();
+            writes.find_map(|write| match write {
+                PlannedWrite::Status(_, patch) => {
+                    Some(condition_reasons(&patch["status"]["parents"][0]))
+                }
+                _ => None,
+            })
+        };
+        assert_eq!(reasons(cluster).unwrap(), "HostConflict ResolvedRefs");
+        let owner = cluster.objects.value(&key(kind, "a/r"));
+        assert!(cluster.apply_event(kind, Change::Delete(owner)).contains(&key(kind, "b/r")));
+        assert_eq!(reasons(cluster).unwrap(), "Accepted ResolvedRefs");
+    }
+}
+
+#[test]
+fn the_check_before_an_upgrade_lists_the_objects_that_lose_clients() {
+    let cluster = &mut cluster_with_listeners("");
+    make_accounts(cluster, "b");
+    publish(cluster, "a/first", 1, "ingress a.test /");
+    publish(cluster, "b/second", 2, "ingress a.test /api");
+    publish(cluster, "a/typo", 3, "ingress t.test / whitelist-source-ranges=10.0.0.0/8");
+    publish(cluster, "a/login", 4, "ingress l.test / auth-type=basic auth-secret=unread");
+    let gateway = format!(
+        "{{metadata: {{annotations: {{skiff.dev/service-type: ClusterIP}}}}, \
+         spec: {{gatewayClassName: skiff, listeners: [{HTTP_LISTENER}]}}}}"
+    );
+    cluster.put(Kind::Gateway, "a/gw", &gateway);
+    let labels = "kubernetes.io/service-name: gw-skiff, endpointslice.kubernetes.io/managed-by: skiff-gateway";
+    let upgraded = format!("unavailable.skiff.dev/tcp-80: \"{}\"", super::RESTRICTED);
+    for (annotations, expected) in [("", "gw typo second"), (&upgraded, "typo second")] {
+        let slice = format!(
+            "{{metadata: {{labels: {{{labels}}}, annotations: {{{annotations}}}}}, ports: [{{name: tcp-80}}]}}"
+        );
+        cluster.put(Kind::EndpointSlice, "a/s", &slice);
+        let all = Kind::ALL.iter().flat_map(|kind| cluster.objects.keys(*kind)).collect();
+        cluster.objects.changes.edited = all;
+        let problems = find_problems(&cluster.objects);
+        assert_eq!(Vec::from_iter(problems.iter().map(|(key, _)| &*key.name)).join(" "), expected);
     }
 }

@@ -24,9 +24,9 @@ use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
 use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{SERVICE_LABEL, WatchedObjects};
-use crate::ports::{BALANCED, HOLDS, port_name, transport_protocol};
+use crate::ports::{BALANCED, HOLDS, RESTRICTED, port_name, transport_protocol};
 use crate::problem::Problem;
-use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
+use crate::translation::{Audience, FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
 /// hash changes, so the gateway notices that it must apply the object again.
@@ -139,6 +139,7 @@ impl Reachability {
         reach.nodes.sort();
         reach.nodes.dedup();
         reach.nodes.truncate(MAX_NODE_ADDRESSES);
+        reach.warnings.extend(explain_lost_clients(objects, frontend));
         if !frontend.wants_host_ports(objects) {
             return reach;
         }
@@ -169,6 +170,40 @@ impl Reachability {
         }
         reach
     }
+}
+
+/// Returns a warning if only some clients may connect to `frontend`, but an EndpointSlice shows
+/// that a gateway pod has served all clients until now. That pod runs an older release, or the user
+/// has just limited the clients.
+pub(crate) fn explain_lost_clients(
+    objects: &WatchedObjects,
+    frontend: &FrontendPortGroup,
+) -> Option<Problem> {
+    let Audience::ClusterAnd(ranges) = frontend.audience(objects) else { return None };
+    let service = key_of_exposing_service(&frontend.key);
+    let serves_everyone = |slice: &Value| {
+        let is_open = |port: &Value| {
+            let name = port.get("name").map_or("", Value::text);
+            meta::annotation(slice, &format!("{UNAVAILABLE}{name}")) != Some(RESTRICTED)
+        };
+        meta::label(slice, SLICE_MANAGED_BY) == Some(NAME)
+            && slice.get("ports").is_some_and(|ports| ports.list().iter().any(is_open))
+    };
+    objects.endpoint_slices_of(&service).iter().any(serves_everyone).then(|| {
+        let message = if ranges.is_empty() {
+            format!(
+                "only pods and nodes may connect, through {service}; to admit other machines, \
+                 annotate {} with skiff.dev/service-type=NodePort",
+                frontend.key
+            )
+        } else {
+            format!(
+                "the source ranges of {service} apply at every port, including the node ports; to \
+                 admit other machines, add their addresses to these ranges"
+            )
+        };
+        Problem::new("ClientsRestricted", message)
+    })
 }
 
 /// Says who uses a port that the gateway cannot open at the node's `addresses`. The function looks

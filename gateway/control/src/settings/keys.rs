@@ -80,7 +80,13 @@ const FIXED: [(&str, &str); 7] = [
 /// addresses than the user wants.
 const GUARDS: &str = "whitelist-source-range allowlist-source-range denylist-source-range \
     block-cidrs block-user-agents block-referers enable-modsecurity enable-owasp-modsecurity-crs \
-    proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address";
+    proxy-real-ip-cidr use-forwarded-headers enable-real-ip allow-snippet-annotations bind-address \
+    exclusive-hosts";
+
+/// An unknown key with one of these prefixes is probably a misspelled or newer access rule, so it
+/// is treated like the keys in [`GUARDS`].
+const GUARD_PREFIXES: &str = "allowlist allow-list whitelist white-list denylist deny-list \
+    blacklist block auth- global-auth-ur bind-address exclusive-host";
 
 /// The prefixes of the nginx directives that can reject a request.
 const REJECTING_DIRECTIVES: &str =
@@ -123,7 +129,8 @@ pub(super) fn affects_access_control(name: &str, value: &str) -> bool {
             starts_with_any(directive.trim_start_matches(['"', '\'']), REJECTING_DIRECTIVES)
         });
     }
-    GUARDS.split(' ').any(|key| key == name)
+    let spelling = name.to_ascii_lowercase().replace('_', "-");
+    (GUARDS.split(' ').any(|key| key == name) || starts_with_any(&spelling, GUARD_PREFIXES))
         && !value.is_empty()
         && parse_flag(value) != Some(false)
 }

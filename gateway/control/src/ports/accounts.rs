@@ -1,0 +1,248 @@
+//! Keeps the host names of accounts apart. An *account* is a namespace that `skiff user add` has
+//! created. This module does no I/O.
+//!
+//! Namespaces normally may add paths to each other's hosts, and so receive each other's cookies.
+//! But an account shares a host with no other namespace. The namespace that requested the host
+//! first keeps it, and the Ingresses and routes of the other namespace do not get that host.
+//!
+//! The decision covers all Ingresses and Gateways together, because a browser sends a host's
+//! cookies to every port. It is made before the routes are combined. So a refused namespace has no
+//! influence on the host through an alias, a canary, a default backend or a certificate.
+//!
+//! Two kinds of request have no host name: rules for all hosts, and routes of TCP and UDP ports.
+//! They compete only within one Gateway, or within the Ingresses.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use skiff_api::meta;
+use skiff_gateway::table::host_patterns;
+
+use super::PortAndHostAssignments;
+use crate::kind::{Kind, ObjectKey};
+use crate::objects::{ObjectChanges, WatchedObjects};
+use crate::problem::Problem;
+use crate::settings::Settings;
+use crate::translation::{Warnings, describe_host};
+
+const USER_LABEL: &str = "skiff.dev/user";
+
+/// The namespaces that must not share a host name with any other namespace. The set is empty if the
+/// setting `exclusive-hosts` is `false`.
+#[derive(Default)]
+pub(crate) struct Accounts(BTreeSet<Arc<str>>);
+
+/// The request of an Ingress or a route to serve a host.
+pub(crate) struct HostRequest<'a> {
+    /// The Gateway of the route, or the key that stands for all Ingresses.
+    pub(crate) frontend: &'a ObjectKey,
+    pub(crate) object: &'a ObjectKey,
+    /// An exact name, a wildcard such as `*.shop.test`, or empty for all other hosts. For a TCP or
+    /// UDP route, it is the protocol and the port, such as `:tcp/5432`.
+    pub(crate) host: String,
+    pub(crate) subdomains: Subdomains,
+    /// A canary serves nothing by itself, so all other requests take precedence.
+    pub(crate) is_canary: bool,
+}
+
+/// The more specific names that a request for a wildcard reserves.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Subdomains {
+    /// The route does not name the wildcard, but only inherits it from its listener. Like a rule
+    /// without a host, such a route gets the hosts that nobody else serves.
+    None,
+    OneLabel,
+    All,
+}
+
+/// The refused requests. For each object, the map has the refused hosts with their frontend, and
+/// the explanation for the user.
+#[derive(Default)]
+pub(crate) struct RefusedHosts(BTreeMap<ObjectKey, BTreeMap<(ObjectKey, String), Problem>>);
+
+/// Identifies what several requests compete for: a host name without its `*`, and the frontend if
+/// the name applies only there. The length comes first, so that a wildcard is sorted before the
+/// names that it covers.
+type Contest<'a> = (usize, &'a str, Option<&'a ObjectKey>);
+
+impl Accounts {
+    /// Reads the accounts again if necessary, and returns whether they have changed.
+    pub(crate) fn update(&mut self, objects: &WatchedObjects, changes: &ObjectChanges) -> bool {
+        let is_relevant = |key: &ObjectKey| key.kind == Kind::Namespace;
+        if !changes.edited.iter().any(is_relevant) && !changes.edited.contains(&Settings::key()) {
+            return false;
+        }
+        let is_sharing_allowed = objects.settings.flag("exclusive-hosts") == Some(false);
+        let accounts = objects.list(Kind::Namespace, "").filter(|(_, namespace)| {
+            !is_sharing_allowed && meta::label(&namespace.value(), USER_LABEL).is_some()
+        });
+        let names = accounts.map(|(key, _)| key.name.clone()).collect();
+        std::mem::replace(&mut self.0, names) != self.0
+    }
+
+    /// Returns whether any namespace must be kept apart from the others.
+    pub(crate) fn are_separated(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Returns whether `object` is in an account, and `other` is in a different namespace.
+    pub(crate) fn is_in_other_account(&self, object: &ObjectKey, other: &ObjectKey) -> bool {
+        object.namespace != other.namespace && self.0.contains(&object.namespace)
+    }
+
+    /// Decides which of the `requests` are refused, and remembers the granted ones in `holders`.
+    pub(crate) fn assign_hosts(
+        &self,
+        objects: &WatchedObjects,
+        requests: &[HostRequest<'_>],
+        holders: &mut PortAndHostAssignments,
+    ) -> RefusedHosts {
+        let mut contests = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
+        for request in requests {
+            contests.entry(request.contest()).or_default().push(request);
+        }
+        let mut granted = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
+        let mut contested = HashSet::new();
+        let mut refused = RefusedHosts::default();
+        for (contest, mut candidates) in contests {
+            // A more specific name would take requests away from a wildcard. So an account may not
+            // add such a name below the wildcard of another namespace.
+            candidates.retain(|request| {
+                let wildcards = covering_wildcards(&granted, request);
+                let is_foreign = |wider: &&HostRequest<'_>| {
+                    self.is_in_other_account(request.object, wider.object)
+                };
+                if wildcards.is_empty() || !wildcards.iter().all(is_foreign) {
+                    return true;
+                }
+                let wider = wildcards[0];
+                contested.extend([contest, wider.contest()]);
+                let is_older = request.age(objects) < wider.age(objects);
+                let came_first = request.is_held(holders) || (!wider.is_held(holders) && is_older);
+                if !came_first {
+                    refused.add(request, wider);
+                }
+                came_first
+            });
+
+            // The namespace that already has the host keeps it. Otherwise the oldest object wins.
+            candidates.sort_by_cached_key(|request| {
+                (
+                    request.is_canary,
+                    holders.rank_for_port_or_host(request.frontend, &request.record_item()),
+                    holders.rank_namespace(&request.host, &request.object.namespace),
+                    request.age(objects),
+                )
+            });
+            let Some(&owner) = candidates.first() else { continue };
+            let must_yield = |request: &mut &HostRequest<'_>| {
+                self.is_in_other_account(request.object, owner.object)
+                    || self.is_in_other_account(owner.object, request.object)
+            };
+            for request in candidates.extract_if(.., must_yield) {
+                contested.insert(contest);
+                refused.add(request, owner);
+            }
+            granted.insert(contest, candidates);
+        }
+
+        // The leader records only the contested hosts, because a new pod can work out the others.
+        for (contest, requests) in &granted {
+            for request in requests.iter().filter(|request| !request.is_canary) {
+                let item = request.record_item();
+                holders.assign_port_or_host(request.frontend, &item, contested.contains(contest));
+            }
+        }
+        refused
+    }
+}
+
+impl RefusedHosts {
+    /// Returns why `object` may not serve `host` in `frontend`, or `None` if it may.
+    pub(crate) fn reason(
+        &self,
+        frontend: &ObjectKey,
+        object: &ObjectKey,
+        host: &str,
+    ) -> Option<&Problem> {
+        self.0.get(object)?.get(&(frontend.clone(), host.to_owned()))
+    }
+
+    /// Returns whether any host of `object` is refused.
+    pub(crate) fn affects(&self, object: &ObjectKey) -> bool {
+        self.0.contains_key(object)
+    }
+
+    /// Adds a warning for each refused host to the object that has requested it.
+    pub(crate) fn add_warnings(&self, warnings: &mut Warnings) {
+        for (object, problems) in &self.0 {
+            warnings.entry(object.clone()).or_default().extend(problems.values().cloned());
+        }
+    }
+
+    fn add(&mut self, request: &HostRequest<'_>, owner: &HostRequest<'_>) {
+        let (host, owner_object) = (&request.host, owner.object);
+        let (outcome, advice) = match host.strip_prefix(':') {
+            Some(port) => (format!("the port {port} is not served"), "choose another port"),
+            None if host.is_empty() => (
+                "rules and default backends without a host are not served".to_owned(),
+                "add a host name of your own",
+            ),
+            None => (format!("{host} is not served"), "choose another host name"),
+        };
+        let cause = match owner.host.starts_with(':') {
+            true => "this port".to_owned(),
+            false => describe_host(&owner.host),
+        };
+        let message = format!(
+            "{outcome} for this {}: {owner_object} already serves {cause}, and an account shares \
+             no host with another namespace; {advice}",
+            request.object.kind.name()
+        );
+        let problems = self.0.entry(request.object.clone()).or_default();
+        let problem = Problem::for_ignored_part("HostConflict", message);
+        problems.insert((request.frontend.clone(), host.clone()), problem);
+    }
+}
+
+impl HostRequest<'_> {
+    fn contest(&self) -> Contest<'_> {
+        let name = self.host.trim_start_matches('*');
+        let is_nameless = name.is_empty() || name.starts_with(':');
+        (name.len(), name, is_nameless.then_some(self.frontend))
+    }
+
+    /// Returns the entry that says in the frontend's record that this namespace has the host.
+    fn record_item(&self) -> String {
+        format!("={}/{}", self.object.namespace, self.host)
+    }
+
+    fn is_held(&self, holders: &PortAndHostAssignments) -> bool {
+        holders.already_has_port_or_host(self.frontend, &self.record_item())
+    }
+
+    /// Returns a sort key that puts older objects first.
+    fn age(&self, objects: &WatchedObjects) -> (Option<i64>, &ObjectKey) {
+        (objects.get(self.object).map(|object| object.created), self.object)
+    }
+}
+
+/// Returns the granted requests for the most specific wildcard that reserves the host of `request`.
+fn covering_wildcards<'a>(
+    granted: &BTreeMap<Contest<'a>, Vec<&'a HostRequest<'a>>>,
+    request: &'a HostRequest<'a>,
+) -> Vec<&'a HostRequest<'a>> {
+    let (length, name, _) = request.contest();
+    let domains = host_patterns(name).filter(|domain| (1..length).contains(&domain.len()));
+    let mut requests_by_domain = domains.map(|domain| {
+        let is_one_label = !name[..length - domain.len()].contains('.');
+        let requests = granted.get(&(domain.len(), domain, None)).into_iter().flatten().copied();
+        Vec::from_iter(requests.filter(|wider| match wider.subdomains {
+            _ if wider.is_canary => false,
+            Subdomains::None => false,
+            Subdomains::OneLabel => is_one_label,
+            Subdomains::All => true,
+        }))
+    });
+    requests_by_domain.find(|requests| !requests.is_empty()).unwrap_or_default()
+}
