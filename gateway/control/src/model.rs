@@ -11,15 +11,14 @@ use skiff_gateway::table::{Port, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
+use crate::isolation::audience::Audience;
 use crate::kind::ObjectKey;
 use crate::memo::{ConfigUpdate, MissingReferences};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
-use crate::ports::{
-    Accounts, HostPortAssignments, PortUnavailable, RefusedHosts, transport_protocol,
-};
+use crate::ports::{Accounts, HostPortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
-use crate::translation::{Audience, FrontendPortGroup, Warnings, key_of_exposing_service};
+use crate::translation::{FrontendPortGroup, RefusedHosts, Warnings, key_of_exposing_service};
 
 /// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;

@@ -21,9 +21,10 @@ use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
 use crate::objects::WatchedObjects;
 use crate::policies::Policies;
-use crate::ports::{Accounts, PortAndHostAssignments, RefusedHosts};
+use crate::ports::{Accounts, PortAndHostAssignments};
 use crate::services::Services;
 use crate::settings::Settings;
+use crate::translation::RefusedHosts;
 
 pub(super) const DUPLICATE_MESSAGE: &str = "the input has several definitions of this object, and only the last is checked; check them \
      separately";

@@ -15,9 +15,8 @@ use super::gateway::Gateway;
 use super::listener::{Listener, ProtocolFamily};
 use super::route::{ParentAttachment, RouteRules, pattern_covers_host};
 use crate::kind::{Kind, ObjectKey};
-use crate::ports::{HostRequest, RefusedHosts, Subdomains};
 use crate::problem::Problem;
-use crate::translation::{Warnings, describe_host};
+use crate::translation::{HostRequest, RefusedHosts, Subdomains, Warnings, describe_host};
 
 /// A route that is attached to a listener.
 pub(super) struct AttachedRoute<'a> {

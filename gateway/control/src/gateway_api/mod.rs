@@ -20,9 +20,8 @@ use self::route::ParentAttachment;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
-use crate::ports::RefusedHosts;
 use crate::services::Services;
-use crate::translation::{FrontendPortGroup, TranslationContext, Warnings};
+use crate::translation::{FrontendPortGroup, RefusedHosts, TranslationContext, Warnings};
 
 /// The translated Gateways whose GatewayClass belongs to Skiff, and their routes.
 #[derive(Default)]

@@ -39,10 +39,12 @@ pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
-use crate::ports::{Accounts, HostRequest, PortAndHostAssignments, RefusedHosts, Subdomains};
+use crate::ports::{Accounts, PortAndHostAssignments};
 use crate::problem::Problem;
 use crate::services::Services;
-use crate::translation::{FrontendPortGroup, TranslationContext};
+use crate::translation::{
+    FrontendPortGroup, HostRequest, RefusedHosts, Subdomains, TranslationContext,
+};
 
 /// All Ingresses that Skiff serves.
 #[derive(Default)]

@@ -17,9 +17,9 @@ use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::translate::{HostPlan, IngressPlan};
 use crate::kind::ObjectKey;
-use crate::ports::{PortAndHostAssignments, RefusedHosts};
+use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
-use crate::translation::FrontendPortGroup;
+use crate::translation::{FrontendPortGroup, RefusedHosts};
 
 /// For each Ingress, the warnings about its conflicts with other Ingresses.
 pub(super) type Conflicts = BTreeMap<ObjectKey, Vec<Problem>>;

@@ -16,10 +16,10 @@ use skiff_api::meta;
 use skiff_gateway::table::{ConfigResult, invalid};
 
 use super::BackendPermissions;
+use super::audience::allowed_source_ranges;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
-use crate::translation::allowed_source_ranges;
 
 #[derive(Default)]
 pub(super) struct AddressDirectory {

@@ -9,6 +9,7 @@
 //! the namespace that the address belongs to. If that is another namespace, the route needs a
 //! ReferenceGrant. Addresses outside the cluster are always allowed.
 
+pub(crate) mod audience;
 mod directory;
 #[cfg(test)]
 mod tests;
@@ -22,13 +23,13 @@ use skiff_api::gateway::references::permits;
 use skiff_api::meta;
 use skiff_gateway::table::{Address, AllowedClients, ConfigResult, Fence, Upstream, invalid};
 
+use self::audience::Audience;
 use self::directory::{AddressDirectory, is_public_gateway};
 pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::{ObjectChanges, WatchedObjects};
-use crate::translation::Audience;
 
 /// Creates the checks that keep a route from connecting to the pods of another namespace. It owns a
 /// table that says which namespace each cluster address belongs to. The checks run in the proxy's

@@ -14,9 +14,9 @@ use skiff_mesh_identity::directory::{Directory, Workload};
 
 use super::port_router::PortRouter;
 use super::service::{AddressKind, MeshService};
+use crate::isolation::audience::allowed_source_ranges;
 use crate::json::Json as _;
 use crate::objects::CachedObject;
-use crate::translation::allowed_source_ranges;
 
 #[derive(Default)]
 pub(super) struct ServiceAddressIndex {

@@ -28,13 +28,14 @@ use std::sync::Arc;
 
 use skiff_gateway::table::{Port, Protocol, Share};
 
-pub(crate) use self::accounts::{Accounts, HostRequest, RefusedHosts, Subdomains};
+pub(crate) use self::accounts::Accounts;
 pub(crate) use self::holders::{HOLDS, PortAndHostAssignments};
 use self::hosts::HostClaims;
 use crate::gateway_api::GatewayApi;
+use crate::isolation::audience::Audience;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
-use crate::translation::{Audience, FrontendPortGroup, Warnings};
+use crate::translation::{FrontendPortGroup, Warnings};
 
 /// A LoadBalancer Service for the Ingresses can occupy a port of the nodes, so that a Gateway
 /// cannot listen there itself. This text is reported as the reason, and it causes no warning.

@@ -21,12 +21,13 @@ use skiff_api::{messages, reasons};
 use skiff_gateway::table::Port;
 
 use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
+use crate::isolation::audience::Audience;
 use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{SERVICE_LABEL, WatchedObjects};
 use crate::ports::{BALANCED, HOLDS, RESTRICTED, port_name, transport_protocol};
 use crate::problem::Problem;
-use crate::translation::{Audience, FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
+use crate::translation::{FrontendPortGroup, UNAVAILABLE, key_of_exposing_service};
 
 /// The annotation that contains a hash of the applied object. If a field is no longer desired, the
 /// hash changes, so the gateway notices that it must apply the object again.

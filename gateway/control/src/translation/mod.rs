@@ -1,16 +1,18 @@
 //! Inputs and results that the translations of Ingresses and of the Gateway API share.
 
+mod hosts;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
-use serde_json::Value;
 use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, service_type};
-use skiff_api::meta;
 use skiff_gateway::table::Port;
 
-use crate::json::Json as _;
+pub(crate) use self::hosts::{HostRequest, RefusedHosts, Subdomains};
+use crate::isolation::audience::{
+    Audience, SOURCE_RANGES_ANNOTATION, allowed_source_ranges, parse_source_ranges,
+};
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::WatchedObjects;
@@ -44,17 +46,6 @@ impl<'a> TranslationContext<'a> {
 /// the prefix. The annotation's value says why the gateway does not listen on that port of the
 /// node.
 pub(crate) const UNAVAILABLE: &str = "unavailable.skiff.dev/";
-
-/// The annotation that is the older form of a Service's field `loadBalancerSourceRanges`.
-const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-
-/// The clients that may connect to a Gateway or to the Ingresses.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Audience {
-    Everyone,
-    /// The cluster's pods and nodes, and the clients in these ranges.
-    ClusterAnd(Vec<IpNet>),
-}
 
 /// For each object, the problems that result from conflicts with other objects. Each problem
 /// becomes an Event.
@@ -113,19 +104,6 @@ impl FrontendPortGroup {
             None => Audience::Everyone,
         }
     }
-}
-
-/// Returns the ranges of client addresses that a Service's load balancer accepts, or `None` if it
-/// accepts all clients. An invalid range matches no client.
-pub(crate) fn allowed_source_ranges(service: &Value) -> Option<Vec<IpNet>> {
-    let listed = service["spec"]["loadBalancerSourceRanges"].texts().join(",");
-    let annotated = || meta::annotation(service, SOURCE_RANGES_ANNOTATION);
-    parse_source_ranges(&listed).or_else(|| parse_source_ranges(annotated()?))
-}
-
-fn parse_source_ranges(text: &str) -> Option<Vec<IpNet>> {
-    let ranges = text.split(',').filter_map(|range| range.trim().parse().ok());
-    (!text.trim().is_empty()).then(|| ranges.collect())
 }
 
 /// Clients reach a Gateway or the Ingresses through a Service. Returns the key of this Service.
