@@ -15,8 +15,10 @@ use tracing::info;
 
 use crate::Config;
 use crate::additions::gateway::{GatewayController, IngressCaController};
+use crate::additions::istio::TranslatedKinds;
 use crate::additions::load_balancer::LoadBalancerController;
 use crate::additions::mesh::MeshController;
+use crate::additions::mesh_policies::MeshPolicyController;
 use crate::endpoints::{
     EndpointSliceController, EndpointSliceMirroringController, KubeletDnsController,
     LegacyEndpointsController, MasterDns,
@@ -270,10 +272,15 @@ fn all_controllers(
         builder.controller_task(ExpiryController::new(context, &caches.events)),
         builder.controller_task(ExpiryController::new(context, &caches.bootstrap_tokens)),
         builder.controller_task(ExpiryController::new(context, &caches.signing_requests)),
-        builder.controller_task(MeshController::new(context)),
     ];
     controllers
         .extend(issue.map(|issue| builder.controller_task(TokenSecrets::new(context, issue))));
+    let istio = TranslatedKinds::new();
+    controllers.push(builder.controller_task(MeshController::new(context, istio.clone())));
+    let policies = MeshPolicyController::new(context, istio);
+    let watches = Arc::clone(&policies.0).run_watches(cancel.clone());
+    controllers.push(builder.controller_task(policies));
+    controllers.push(named_task("watches of mesh policies", watches));
     let gateways = GatewayController::new(context);
     let watches = Arc::clone(&gateways.0).run_watches(cancel.clone());
     controllers.push(builder.controller_task(IngressCaController::new(&gateways.0)));

@@ -54,7 +54,7 @@ const OTHER_CONTROLLERS: &[NameAndAliases] = &[
     ("gateway", &[]),
     ("ingress-ca", &[]),
     ("kubelet-dns", &[]),
-    ("mesh", &[]),
+    ("mesh", &["mesh-policies"]),
     ("node-ipam", &["node-addresses"]),
     ("service-lb", &["load-balancers"]),
     ("serviceaccount-token", &[]),

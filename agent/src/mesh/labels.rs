@@ -1,39 +1,52 @@
-//! Caches the mesh label of each Namespace. This label enables the service mesh for the Namespace's
-//! pods.
+//! Caches the labels with which each Namespace selects members of the service mesh. It also caches
+//! whether Istio's labels count, which an annotation of the mesh's own Namespace says.
 //!
-//! The agent learns this label both from a watch of all Namespaces and from reads of a single
-//! Namespace. If the two disagree, the value with the higher revision is kept.
+//! The agent learns about a Namespace both from a watch of all Namespaces and from reads of a
+//! single Namespace. If the two disagree, the value with the higher revision is kept.
 
 use std::collections::HashMap;
 
-use k8s_openapi::api::core::v1::Namespace;
-use skiff_api::mesh::{ENABLED, LABEL};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use skiff_api::mesh::{self, MemberSelector};
 use skiff_client::Change;
 
 use crate::revision::{Revision, revision_of};
 
 #[derive(Default)]
 pub(super) struct NamespaceLabelCache {
-    known: HashMap<String, (Option<Revision>, bool)>,
+    known: HashMap<String, KnownNamespace>,
     is_watched: bool,
 }
 
+#[derive(Default)]
+struct KnownNamespace {
+    revision: Option<Revision>,
+    members: MemberSelector,
+    translates_istio: bool,
+}
+
 impl NamespaceLabelCache {
-    pub(super) fn is_enabled(&self, namespace: &str) -> Option<bool> {
-        self.known.get(namespace).map(|(_, is_enabled)| *is_enabled)
+    /// Returns whether the labels select the pod for the mesh, or `None` if a Namespace that
+    /// decides this is not cached.
+    pub(super) fn is_wanted(&self, pod: &Pod) -> Option<bool> {
+        let members = self.known.get(super::namespace(pod))?.members;
+        if members.depends_on_istio(pod) {
+            return Some(self.known.get(mesh::NAMESPACE)?.translates_istio);
+        }
+        Some(members.is_wanted(pod))
     }
 
-    pub(super) fn record_namespace(&mut self, namespace: &Namespace) {
-        let meta = &namespace.metadata;
-        let label = meta.labels.as_ref().and_then(|labels| labels.get(LABEL));
-        let is_enabled = label.is_some_and(|label| label == ENABLED);
-        let new = (revision_of(meta), is_enabled);
+    /// Records the Namespaces that the agent has read in order to start a pod. `is_wanted` says
+    /// whether they make this pod a member.
+    pub(super) fn record_read(&mut self, namespaces: &[Namespace], is_wanted: bool) {
         // Until the watch of Namespaces runs, nothing would remove an outdated entry from the
-        // cache. So before that, cache a Namespace only if the mesh is enabled for it. In that
-        // case, the pod that joins the mesh will start the watch.
-        if self.is_watched || is_enabled {
-            let known = self.known.entry(meta.name.clone().unwrap_or_default()).or_default();
-            *known = new.max(*known);
+        // cache. So before that, add entries only for a member, which will start the watch.
+        for namespace in namespaces {
+            let is_known =
+                namespace.metadata.name.as_ref().is_some_and(|name| self.known.contains_key(name));
+            if self.is_watched || is_wanted || is_known {
+                self.record(namespace);
+            }
         }
     }
 
@@ -44,42 +57,75 @@ impl NamespaceLabelCache {
         match change {
             // A new list begins. Forget the cached revisions, because a store that was restored
             // from a backup has lower revisions.
-            Change::Listing => self.known.values_mut().for_each(|known| known.0 = None),
-            Change::Listed(_) => self.known.retain(|_, known| known.0.is_some()),
+            Change::Listing => self.known.values_mut().for_each(|known| known.revision = None),
+            Change::Listed(_) => self.known.retain(|_, known| known.revision.is_some()),
             Change::Delete(gone) => _ = self.known.remove(&gone.metadata.name.unwrap_or_default()),
             // Return `true`, so that all pods are checked again, even if the cached label is
             // unchanged. The agent may have read and cached the new label while it started one pod,
             // without checking the other pods.
             Change::Put(namespace) => {
-                self.record_namespace(&namespace);
+                self.record(&namespace);
                 return true;
             }
         }
         false
     }
+
+    fn record(&mut self, namespace: &Namespace) {
+        let meta = &namespace.metadata;
+        let revision = revision_of(meta);
+        let known = self.known.entry(meta.name.clone().unwrap_or_default()).or_default();
+        if revision >= known.revision {
+            let members = MemberSelector::of(meta);
+            *known = KnownNamespace {
+                revision,
+                members,
+                translates_istio: mesh::translates_istio(meta),
+            };
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::pod::testing::from_json;
 
+    fn shop(revision: &str, labels: &Value) -> Namespace {
+        from_json(
+            json!({"metadata": {"name": "shop", "resourceVersion": revision, "labels": labels}}),
+        )
+    }
+
+    fn pod() -> Pod {
+        let spec = json!({"containers": [], "serviceAccountName": "default"});
+        from_json(json!({"metadata": {"namespace": "shop"}, "spec": spec}))
+    }
+
     #[test]
     fn only_a_new_list_takes_back_a_newer_read() {
-        let shop = |revision: &str, label: &str| -> Namespace {
-            let labels = json!({LABEL: label});
-            from_json(
-                json!({"metadata": {"name": "shop", "resourceVersion": revision, "labels": labels}}),
-            )
-        };
         let mut labels = NamespaceLabelCache::default();
-        labels.record_namespace(&shop("9", ENABLED));
-        labels.apply::<()>(Change::Put(shop("8", "")));
-        assert_eq!(labels.is_enabled("shop"), Some(true));
+        labels.record_read(&[shop("9", &json!({mesh::LABEL: mesh::ENABLED}))], true);
+        labels.apply::<()>(Change::Put(shop("8", &json!({}))));
+        assert_eq!(labels.is_wanted(&pod()), Some(true));
         labels.apply::<()>(Change::Listing);
-        labels.apply::<()>(Change::Put(shop("8", "")));
-        assert_eq!(labels.is_enabled("shop"), Some(false));
+        labels.apply::<()>(Change::Put(shop("8", &json!({}))));
+        assert_eq!(labels.is_wanted(&pod()), Some(false));
+    }
+
+    #[test]
+    fn istios_labels_count_only_while_the_mesh_says_so() {
+        let mut labels = NamespaceLabelCache::default();
+        labels.apply::<()>(Change::Put(shop("1", &json!({"istio-injection": "enabled"}))));
+        assert_eq!(labels.is_wanted(&pod()), None);
+        for (annotations, expected) in
+            [(json!({mesh::TRANSLATES_ISTIO: "true"}), true), (json!({}), false)]
+        {
+            let metadata = json!({"name": mesh::NAMESPACE, "annotations": annotations});
+            labels.apply::<()>(Change::Put(from_json(json!({"metadata": metadata}))));
+            assert_eq!(labels.is_wanted(&pod()), Some(expected));
+        }
     }
 }

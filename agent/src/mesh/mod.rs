@@ -1,7 +1,7 @@
 //! The agent's part of the service mesh. It decides which pods are mesh members, and communicates
 //! with the node's mesh proxy through a Unix socket.
 //!
-//! - `labels` reads the label that enables the mesh for a Namespace.
+//! - `labels` reads the labels that enable the mesh for a Namespace.
 //! - `companion` runs in each pod worker, and keeps the pod's `membership` up to date.
 //! - `membership` runs [`skiff_mesh_capture`] for one sandbox.
 //! - `condition` computes the pod's mesh condition.
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod};
-use skiff_api::mesh::{self, CONDITION, ENABLED, LEAVING};
+use skiff_api::mesh::{self, CONDITION, LEAVING, MemberSelector};
 use skiff_api::pod::{condition, is_static, spec, uid};
 use skiff_client::{Api, Delays, Reflector, watch_with};
 use skiff_mesh_capture::{DIRECTORY, Hub, Scope};
@@ -115,19 +115,14 @@ impl Mesh {
     /// deliver the label later than the pod, and the pod's first connections would then be
     /// unencrypted.
     async fn read_namespace_label(&self, pod: &Pod) -> Result<(), AgentStepError> {
-        if is_static(pod) || mesh::is_wanted(pod, None) == mesh::is_wanted(pod, Some(ENABLED)) {
+        if is_static(pod)
+            || MemberSelector::DISABLED.is_wanted(pod) == MemberSelector::ENABLED.is_wanted(pod)
+        {
             return Ok(());
         }
         let name = namespace(pod);
-        let namespaces = Api::<Namespace>::all(self.client.clone());
-        let cause = match timeout(RESPONSE_TIMEOUT, namespaces.get(name)).await {
-            Ok(Ok(namespace_object)) => {
-                self.labels_tx.send_modify(|labels| labels.record_namespace(&namespace_object));
-                return Ok(());
-            }
-            // If the API server does not let nodes read Namespaces, it is too old to support the
-            // mesh. Let the pod start without reading the label.
-            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => return Ok(()),
+        let cause = match timeout(RESPONSE_TIMEOUT, self.read_deciding_namespaces(pod)).await {
+            Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => AgentStepError::from(error),
             Err(_) => "no answer from the API server".into(),
         };
@@ -136,7 +131,7 @@ impl Mesh {
         // even while the masters are down.
         let has_run =
             pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
-        if has_run || self.labels_tx.borrow().is_enabled(name).is_some() {
+        if has_run || self.labels_tx.borrow().is_wanted(pod).is_some() {
             return Ok(());
         }
         Err(AgentStepError::with_context(
@@ -145,14 +140,33 @@ impl Mesh {
         ))
     }
 
-    /// Returns whether the pod should be a mesh member. While the label of its namespace is
-    /// unknown, the pod's current mesh condition is used instead of the label.
+    /// Reads and caches the Namespaces that decide whether `pod` is a member.
+    async fn read_deciding_namespaces(&self, pod: &Pod) -> kube::Result<()> {
+        let api = Api::<Namespace>::all(self.client.clone());
+        let Some(own) = api.get_opt(namespace(pod)).await? else { return Ok(()) };
+        let mut members = MemberSelector::of(&own.metadata);
+        let mut namespaces = vec![own];
+        if members.depends_on_istio(pod) {
+            let mesh_namespace = api.get(mesh::NAMESPACE).await?;
+            members = members.obeying_istio(mesh::translates_istio(&mesh_namespace.metadata));
+            namespaces.push(mesh_namespace);
+        }
+        self.labels_tx
+            .send_modify(|labels| labels.record_read(&namespaces, members.is_wanted(pod)));
+        Ok(())
+    }
+
+    /// Returns whether the pod should be a mesh member. While the labels of its namespace are
+    /// unknown, the pod's current mesh condition is used instead of the labels.
     fn should_be_mesh_member(&self, pod: &Pod) -> bool {
-        let was_enabled =
-            || condition(pod, CONDITION).is_some_and(|c| c.reason.as_deref() != Some(LEAVING));
-        let is_enabled =
-            self.labels_tx.borrow().is_enabled(namespace(pod)).unwrap_or_else(was_enabled);
-        !is_static(pod) && mesh::is_wanted(pod, is_enabled.then_some(ENABLED))
+        let by_condition = || {
+            let was_enabled = condition(pod, CONDITION)
+                .is_some_and(|mesh| mesh.reason.as_deref() != Some(LEAVING));
+            let members =
+                if was_enabled { MemberSelector::ENABLED } else { MemberSelector::DISABLED };
+            members.is_wanted(pod)
+        };
+        !is_static(pod) && self.labels_tx.borrow().is_wanted(pod).unwrap_or_else(by_condition)
     }
 
     /// Returns the mount that gives the mesh proxy the directory with the agent's socket. Waits

@@ -79,6 +79,8 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::storage::PersistentVolumeClaimResize,
     &plugins::pem_fields::PemFields,
     &plugins::dns_settings::DnsSettings,
+    &plugins::mesh_policies::MeshPolicies,
+    &plugins::gateway::route_policies::RoutePolicies,
     // The plug-ins that only warn run last, so that a rejected request gets no warnings about its
     // object.
     &plugins::warnings::ObjectWarnings,

@@ -14,9 +14,10 @@ const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses
 const GATEWAY_API: &str = "/apis/gateway.networking.k8s.io/v1";
 
 /// The API group, kind, plural name and scope of each CRD that these tests create.
-const GATEWAY_KINDS: [(&str, &str, &str, &str); 4] = [
+const GATEWAY_KINDS: [(&str, &str, &str, &str); 5] = [
     (GROUP, "GatewayClass", "gatewayclasses", "Cluster"),
     (GROUP, "Gateway", "gateways", "Namespaced"),
+    (GROUP, "HTTPRoute", "httproutes", "Namespaced"),
     (GROUP, "ReferenceGrant", "referencegrants", "Namespaced"),
     (POLICY_GROUP, "TrafficPolicy", "trafficpolicies", "Namespaced"),
 ];
@@ -301,5 +302,43 @@ async fn a_missing_target_gets_a_warning() {
             warnings.contains(expected) && warnings.is_empty() == expected.is_empty(),
             "{name}: {warnings}"
         );
+    }
+}
+
+#[tokio::test]
+async fn an_access_rule_needs_a_target_that_the_gateway_serves() {
+    let server = start_with_gateway_crds().await;
+    let in_default = |plural| format!("{GATEWAY_API}/namespaces/default/{plural}");
+    let classes = format!("{GATEWAY_API}/gatewayclasses");
+    create_from_yaml(&server, &classes, "other", "spec: {controllerName: example.com/other}").await;
+    for name in ["skiff", "other"] {
+        let gateway = format!("spec: {{gatewayClassName: {name}}}");
+        create_from_yaml(&server, &in_default("gateways"), name, &gateway).await;
+        let route = format!("spec: {{parentRefs: [{{name: skiff}}, {{name: {name}}}]}}");
+        create_from_yaml(&server, &in_default("httproutes"), name, &route).await;
+        let ingress = format!("spec: {{ingressClassName: {name}, rules: [{{host: a.test}}]}}");
+        create_from_yaml(&server, INGRESSES, name, &ingress).await;
+    }
+    let mesh_route = "spec: {parentRefs: [{kind: Service, name: web}]}";
+    create_from_yaml(&server, &in_default("httproutes"), "mesh", mesh_route).await;
+
+    let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies?dryRun=All");
+    for (kind, name, field, expected) in [
+        ("Gateway", "skiff", "jwt", 201),
+        ("Gateway", "other", "jwt", 403),
+        ("Gateway", "other", "cache", 201),
+        ("Gateway", "later", "jwt", 201),
+        ("HTTPRoute", "skiff", "allow", 201),
+        ("HTTPRoute", "other", "allow", 403),
+        ("HTTPRoute", "mesh", "allow", 403),
+        ("HTTPRoute", "mesh", "retry", 201),
+        ("Ingress", "skiff", "basicAuth", 201),
+        ("Ingress", "other", "basicAuth", 403),
+    ] {
+        let policy = json!({
+            "apiVersion": format!("{POLICY_GROUP}/v1"), "kind": "TrafficPolicy", "metadata": {"name": "p"},
+            "spec": {"targetRefs": [{"kind": kind, "name": name}], field: {}},
+        });
+        server.post(&policies, policy).await.expect(expected);
     }
 }

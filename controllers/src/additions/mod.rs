@@ -2,5 +2,7 @@
 
 pub(crate) mod daemon;
 pub(crate) mod gateway;
+pub(crate) mod istio;
 pub(crate) mod load_balancer;
 pub(crate) mod mesh;
+pub(crate) mod mesh_policies;

@@ -10,6 +10,7 @@ pub(crate) mod external_ips;
 pub(crate) mod gateway;
 pub(crate) mod lab_host_paths;
 pub(crate) mod limit_ranger;
+pub(crate) mod mesh_policies;
 pub(crate) mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 pub(crate) mod pem_fields;

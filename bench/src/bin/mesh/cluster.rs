@@ -45,6 +45,7 @@ pub(crate) fn start_client_and_server(
 
 /// Makes the mesh members refuse unencrypted connections, so that only mutual TLS is measured.
 pub(crate) fn require_mutual_tls(lab: &Lab) {
+    lab.kubectl_line("label namespace default skiff.dev/mesh=enabled").ok();
     let target = json!({"group": "", "kind": "Namespace", "name": "default"});
     lab.apply(&[json!({
         "apiVersion": "gateway.skiff.dev/v1alpha1", "kind": "TrafficPolicy",

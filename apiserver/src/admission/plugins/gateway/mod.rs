@@ -2,4 +2,5 @@
 
 pub(crate) mod ingress_class;
 pub(crate) mod restriction;
+pub(crate) mod route_policies;
 pub(crate) mod route_warnings;

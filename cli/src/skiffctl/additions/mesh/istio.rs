@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use http::Method;
 use serde_json::{Value, json};
+use skiff_api::mesh::ISTIO_LABEL;
 use skiff_api::untyped::{Place as _, text};
 use skiff_api::{conditions, meta};
-use skiff_gateway_control::mesh::istio::{LABEL, companions, definitions, is_own};
+use skiff_gateway_control::mesh::istio::{companions, definitions, is_own};
 use tokio::time::timeout;
 
 use crate::skiffctl::advanced::wait;
@@ -31,8 +32,8 @@ pub(super) async fn install_istio_crds(session: &Session) -> anyhow::Result<()> 
                 "the CRD {name} belongs to an Istio installation, so nothing is changed. \
                  Skiff's mesh can take over such a CRD: if Istio is not running, add the label \
                  {}={} to a CRD to make the mesh use the objects of that CRD",
-                LABEL.0,
-                LABEL.1
+                ISTIO_LABEL.0,
+                ISTIO_LABEL.1
             ),
             Err(error) if errors::is_not_found(&error) => None,
             Err(error) => return Err(error),

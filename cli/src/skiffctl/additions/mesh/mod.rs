@@ -37,9 +37,11 @@ enum Action {
 pub(crate) async fn run(session: &Session, args: MeshArgs) -> anyhow::Result<()> {
     match args.action {
         Action::Enable(args) => {
-            switch::set_mesh_label_and_wait(session, args, Some(skiff_api::mesh::ENABLED)).await
+            switch::set_mesh_label_and_wait(session, args, switch::Switch::On).await
         }
-        Action::Disable(args) => switch::set_mesh_label_and_wait(session, args, None).await,
+        Action::Disable(args) => {
+            switch::set_mesh_label_and_wait(session, args, switch::Switch::Off).await
+        }
         Action::Istio => istio::install_istio_crds(session).await,
         Action::Stat(args) => stat::print_traffic_stats(session, args).await,
         Action::Edges(args) => stat::print_traffic_between_workloads(session, args).await,

@@ -7,7 +7,7 @@ use http::Method;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use serde_json::{Value, json};
-use skiff_api::mesh::{self, CONDITION, LABEL};
+use skiff_api::mesh::{self, CONDITION, LABEL, MemberSelector};
 use tokio::time::{Instant, timeout_at};
 
 use crate::skiffctl::advanced::wait;
@@ -29,19 +29,29 @@ pub(super) struct MeshEnableOrDisableArgs {
     timeout: String,
 }
 
-/// Sets the namespace's mesh label to `label`, or removes the label if `label` is `None`. Then
-/// waits until the namespace's pods have joined or left the mesh.
+/// The desired state of the mesh in a namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Switch {
+    On,
+    /// The namespace gets a label that disables the mesh. Removing the label would not be enough,
+    /// because Istio's labels could still select the namespace's pods.
+    Off,
+}
+
+/// Sets the namespace's mesh label. Then waits until the namespace's pods have joined or left the
+/// mesh.
 pub(super) async fn set_mesh_label_and_wait(
     session: &Session,
     MeshEnableOrDisableArgs { name, timeout }: MeshEnableOrDisableArgs,
-    label: Option<&str>,
+    switch: Switch,
 ) -> anyhow::Result<()> {
     check_name(&name)?;
     let limit = duration::parse_timeout(&timeout)?;
+    let label = if switch == Switch::On { mesh::ENABLED } else { mesh::DISABLED };
     let patch = json!({"metadata": {"labels": {LABEL: label}}});
     let path = format!("/api/v1/namespaces/{}", percent_encode(&name));
     session.request_json(Method::PATCH, &path, Some(&patch)).await?;
-    let done = format!("namespace/{name}: mesh {}", label.unwrap_or(mesh::DISABLED));
+    let done = format!("namespace/{name}: mesh {label}");
     if limit.is_zero() {
         println!("{done}");
         return Ok(());
@@ -49,11 +59,11 @@ pub(super) async fn set_mesh_label_and_wait(
     let pods = wait_until_pods_follow_label(
         session,
         &name,
-        label,
+        switch,
         skiff_clock::after(Instant::now(), limit),
     )
     .await?;
-    for pod in pods.iter().filter(|pod| mesh::is_member(pod) != label.is_some()) {
+    for pod in pods.iter().filter(|pod| mesh::is_member(pod) != (switch == Switch::On)) {
         warn(&format!("pod {} {}", pod.name_any(), explain_why_pod_ignores_mesh_label(pod)));
     }
     let members = pods.iter().filter(|pod| mesh::is_member(pod)).count();
@@ -66,21 +76,22 @@ pub(super) async fn set_mesh_label_and_wait(
 async fn wait_until_pods_follow_label(
     session: &Session,
     namespace: &str,
-    label: Option<&str>,
+    switch: Switch,
     deadline: Instant,
 ) -> anyhow::Result<Vec<Pod>> {
     let kind = session.kind_of(&json!({"apiVersion": "v1", "kind": "Pod"}), true).await?;
     let is_settled = |found: Option<&Value>| {
         found
             .and_then(decode_if_running)
-            .is_none_or(|pod| reason_to_keep_waiting(&pod, label).is_none())
+            .is_none_or(|pod| reason_to_keep_waiting(&pod, switch).is_none())
             .then_some(())
     };
     loop {
         let listed = target::into_list_items(session.get(&kind.path(Some(namespace))).await?);
         let pods: Vec<Pod> = listed.iter().filter_map(decode_if_running).collect();
-        let unsettled =
-            pods.iter().find_map(|pod| Some((pod.name_any(), reason_to_keep_waiting(pod, label)?)));
+        let unsettled = pods
+            .iter()
+            .find_map(|pod| Some((pod.name_any(), reason_to_keep_waiting(pod, switch)?)));
         let Some((pod, cause)) = unsettled else { return Ok(pods) };
         if Instant::now() >= deadline {
             bail!(
@@ -107,10 +118,12 @@ fn decode_if_running(pod: &Value) -> Option<Pod> {
 
 /// Returns the reason why a pod has not joined or left the mesh yet, or `None` if the pod is in its
 /// desired state.
-fn reason_to_keep_waiting(pod: &Pod, label: Option<&str>) -> Option<String> {
+fn reason_to_keep_waiting(pod: &Pod, switch: Switch) -> Option<String> {
     let condition = skiff_api::pod::condition(pod, CONDITION);
+    let members =
+        if switch == Switch::On { MemberSelector::ENABLED } else { MemberSelector::DISABLED };
     let is_settled =
-        if mesh::is_wanted(pod, label) { mesh::is_member(pod) } else { condition.is_none() };
+        if members.is_wanted(pod) { mesh::is_member(pod) } else { condition.is_none() };
     let unmet_condition = condition.filter(|condition| condition.status != "True");
     let message = unmet_condition.and_then(|condition| condition.message.clone());
     (!is_settled)
@@ -137,21 +150,21 @@ mod tests {
 
     #[test]
     fn a_pod_has_left_only_when_its_condition_is_gone() {
-        for (status, label, waits) in [
-            (None, Some(mesh::ENABLED), true),
-            (Some("False"), Some(mesh::ENABLED), true),
-            (Some("True"), Some(mesh::ENABLED), false),
-            (Some("True"), None, true),
-            (Some("False"), None, true),
-            (None, None, false),
+        for (status, switch, waits) in [
+            (None, Switch::On, true),
+            (Some("False"), Switch::On, true),
+            (Some("True"), Switch::On, false),
+            (Some("True"), Switch::Off, true),
+            (Some("False"), Switch::Off, true),
+            (None, Switch::Off, false),
         ] {
             let conditions = status.map(|status| json!([{"type": CONDITION, "status": status}]));
             let pod = json!({
                 "spec": {"containers": [], "serviceAccountName": "default"},
                 "status": {"podIP": "10.244.0.2", "conditions": conditions},
             });
-            let reason = reason_to_keep_waiting(&decode_if_running(&pod).unwrap(), label);
-            assert_eq!(reason.is_some(), waits, "{status:?} {label:?}");
+            let reason = reason_to_keep_waiting(&decode_if_running(&pod).unwrap(), switch);
+            assert_eq!(reason.is_some(), waits, "{status:?} {switch:?}");
         }
     }
 }

@@ -1,6 +1,14 @@
 //! Names and rules that the mesh shares with its controller, the agent and the API server.
 
+mod membership;
+
+pub mod coverage;
+pub mod policy;
+
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+pub use self::membership::{MemberSelector, Membership};
 
 /// Name of the mesh's DaemonSet and its ServiceAccount.
 pub const NAME: &str = "skiff-mesh";
@@ -26,10 +34,24 @@ pub const JOINING: &str = "Joining";
 /// The reason why a pod's mesh [`CONDITION`] is false: the pod is leaving the mesh, but still
 /// accepts mutual TLS for a short time.
 pub const LEAVING: &str = "Leaving";
-/// The type of a TrafficPolicy condition whose message records, as JSON, the last known selector of
+/// The type of a condition of a policy. Its message records, as JSON, the last known selector of
 /// each Service that the policy targets. The policy uses the recorded selector if the Service is
 /// deleted or no longer has a selector.
 pub const LAST_SELECTORS: &str = "skiff.dev/LastSelectors";
+/// The type of a condition of an access policy for the mesh. The condition is false if the policy
+/// selects pods at which no mesh proxy enforces it.
+pub const ENFORCED: &str = "skiff.dev/Enforced";
+/// The reason why the condition [`ENFORCED`] is false: the policy's pods are not members.
+pub const NOT_IN_MESH: &str = "NotInMesh";
+/// Annotation that `kube-system` has while Skiff translates Istio's kinds. It tells the agents that
+/// Istio's labels select members of the mesh.
+pub const TRANSLATES_ISTIO: &str = "skiff.dev/translates-istio";
+/// The key and value of the label that marks an Istio CRD as handled by Skiff's mesh. The mesh
+/// reads the objects of a CRD only if the CRD has this label. The GatewayClass `istio` that Skiff
+/// creates has this label too.
+pub const ISTIO_LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
+/// Istio's root namespace. The objects in this namespace apply to the whole mesh.
+pub const ISTIO_ROOT_NAMESPACE: &str = "istio-system";
 /// Annotation that `kube-system` has while any pod may be part of the service mesh. It tells the
 /// gateway to look for such pods.
 pub const RUNNING: &str = "skiff.dev/mesh-running";
@@ -44,22 +66,10 @@ pub const METRICS_PORT: u16 = 10265;
 /// mutual TLS.
 pub const ADMIN_PORT: u16 = 10264;
 
-/// Whether a pod's labels select it for the mesh. The arguments are the values of [`LABEL`] on the
-/// pod and on the pod's namespace.
-pub fn is_selected(of_pod: Option<&str>, of_namespace: Option<&str>) -> bool {
-    of_pod != Some(DISABLED) && [of_pod, of_namespace].contains(&Some(ENABLED))
-}
-
-/// Whether the pod should be a mesh member. The labels must select the pod, the pod must not use
-/// the host's network, and it must have a ServiceAccount. `of_namespace` is the value of [`LABEL`]
-/// on the pod's namespace.
-pub fn is_wanted(pod: &Pod, of_namespace: Option<&str>) -> bool {
-    let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(LABEL));
-    let can_join = pod.spec.as_ref().is_some_and(|spec| {
-        spec.host_network != Some(true)
-            && spec.service_account_name.as_ref().is_some_and(|name| !name.is_empty())
-    });
-    can_join && is_selected(label.map(String::as_str), of_namespace)
+/// Whether Skiff translates Istio's kinds, given the metadata of the mesh's [`NAMESPACE`].
+pub fn translates_istio(mesh_namespace: &ObjectMeta) -> bool {
+    let annotations = mesh_namespace.annotations.as_ref();
+    annotations.is_some_and(|annotations| annotations.contains_key(TRANSLATES_ISTIO))
 }
 
 /// Whether the agent reports in the pod's status that the pod is a mesh member.
@@ -71,22 +81,4 @@ pub fn is_member(pod: &Pod) -> bool {
 /// The SPIFFE id of a ServiceAccount.
 pub fn spiffe_id(namespace: &str, account: &str) -> String {
     format!("spiffe://{TRUST_DOMAIN}/ns/{namespace}/sa/{account}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_exact_word_takes_a_pod_out_of_its_namespaces_mesh() {
-        for (of_pod, of_namespace, expected) in [
-            (None, None, false),
-            (None, Some(ENABLED), true),
-            (Some(ENABLED), Some(DISABLED), true),
-            (Some(DISABLED), Some(ENABLED), false),
-            (Some("off"), Some(ENABLED), true),
-        ] {
-            assert_eq!(is_selected(of_pod, of_namespace), expected, "{of_pod:?} {of_namespace:?}");
-        }
-    }
 }

@@ -1,0 +1,253 @@
+//! MeshPolicies: refuses a write after which the mesh would ignore an access policy.
+//!
+//! A mesh proxy protects only the members of the mesh. So this plug-in refuses a policy for pods
+//! that are not members. It also refuses the writes that would later take a policy's pods out of
+//! the mesh unnoticed: a pod without the label, a new selector of a Service, or the removal of a
+//! namespace's label.
+//!
+//! Two exceptions keep a cluster operable. A label that disables the mesh for a whole namespace is
+//! a deliberate choice, so it causes only a warning. And a policy that is already reported as not
+//! enforced blocks no pod or Service, so that its workloads can still be repaired.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use skiff_api::conditions::Condition as _;
+use skiff_api::mesh::coverage::{Gap, NamespaceContents};
+use skiff_api::mesh::policy::{AccessPolicy, PolicyKind, status_condition};
+use skiff_api::mesh::{self, MemberSelector, Membership};
+use skiff_api::meta;
+
+use crate::admission::{Attributes, Plugin};
+use crate::error::ApiError;
+
+pub(crate) struct MeshPolicies;
+
+impl Plugin for MeshPolicies {
+    fn needs_controllers(&self) -> bool {
+        true
+    }
+
+    fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+        if !request.is_write() {
+            return Ok(());
+        }
+        let changes =
+            |field| request.old.is_none_or(|old| old.pointer(field) != object.pointer(field));
+        let is_kind = |kind: &PolicyKind| request.is_for(kind.group(), kind.plural());
+        if request.is_for("", "pods") && changes("/metadata/labels") {
+            check_pod(request, object)
+        } else if request.is_for("", "services") && changes("/spec/selector") {
+            check_service(request, object)
+        } else if request.is_for("", "namespaces") && request.old.is_some() {
+            check_namespace(request, object)
+        } else if let Some(kind) = PolicyKind::ALL.into_iter().find(is_kind) {
+            check_policy(request, kind, object)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn check_policy(
+    request: &Attributes<'_>,
+    kind: PolicyKind,
+    object: &Value,
+) -> Result<(), ApiError> {
+    let Some(policy) = AccessPolicy::of(kind, object) else { return Ok(()) };
+    // A stored policy may always get new metadata, for example to lose a finalizer.
+    let is_unchanged = request.old.is_some_and(|old| {
+        old.get("spec") == object.get("spec") && AccessPolicy::of(kind, old).is_some()
+    });
+    if is_unchanged || !is_obeyed(request, kind) {
+        return Ok(());
+    }
+    match policy.check(&read_namespace(request)?) {
+        Ok(exempt_pods) => {
+            if let Some(pod) = exempt_pods.first() {
+                request.recorder.warn(format!(
+                    "the policy does not protect the pods that stay outside the mesh, such as {pod}"
+                ));
+            }
+            Ok(())
+        }
+        // A manifest may list the policy before its Service.
+        Err(Gap::MissingService(_)) => Ok(()),
+        Err(gap) => {
+            Err(request.forbidden(format!("the policy would not be enforced, because {gap}")))
+        }
+    }
+}
+
+fn check_pod(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    let policies = enforced_policies(request);
+    if policies.is_empty() {
+        return Ok(());
+    }
+    let pod: Pod = request.decode(object)?;
+    let members = stored_member_selector(request)?;
+    // A mirror pod only shows a static pod, which runs whether or not its mirror is refused.
+    let is_mirror = skiff_api::pod::mirrored_uid(&pod).is_some();
+    if members.is_wanted(&pod) || members.default_membership() == Membership::OptedOut || is_mirror
+    {
+        return Ok(());
+    }
+    let services = decode_all(request, "services")?;
+    let namespace = NamespaceContents { members, services, ..NamespaceContents::default() };
+    for policy in policies {
+        policy.check_pod(&namespace, &pod).map_err(|gap| refusal(request, &policy, &gap))?;
+    }
+    Ok(())
+}
+
+fn check_service(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    let name = &request.info.name;
+    let mut policies = enforced_policies(request);
+    policies.retain(|policy| policy.targets_service(name));
+    if policies.is_empty() {
+        return Ok(());
+    }
+    let mut namespace = read_namespace(request)?;
+    namespace.services.retain(|service| service.metadata.name.as_ref() != Some(name));
+    namespace.services.push(Arc::new(request.decode::<Service>(object)?));
+    for policy in policies {
+        if let Err(gap @ Gap::PodOutside { .. }) = policy.check(&namespace) {
+            return Err(refusal(request, &policy, &gap));
+        }
+    }
+    Ok(())
+}
+
+fn check_namespace(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    let before = member_selector(request, request.old_object_or_null())?;
+    let after = member_selector(request, object)?;
+    let leaves = before.default_membership() == Membership::Wanted
+        && after.default_membership() != Membership::Wanted;
+    if !leaves {
+        return Ok(());
+    }
+    let namespace = NamespaceContents { members: after, ..read_namespace(request)? };
+    for (policy, _) in stored_policies(request) {
+        if !matches!(
+            policy.check(&namespace),
+            Err(Gap::PodOutside { .. } | Gap::NamespaceOutside(_))
+        ) {
+            continue;
+        }
+        if after.default_membership() != Membership::OptedOut {
+            return Err(request.forbidden(format!(
+                "the namespace would leave the mesh, and {policy} would no longer be enforced; \
+                 keep the namespace's label for the mesh, delete the policy, or run \
+                 `skiffctl mesh disable {}` to give up the protection",
+                request.namespace()
+            )));
+        }
+        request.recorder.warn(format!("{policy} does not protect the pods that leave the mesh"));
+    }
+    Ok(())
+}
+
+fn refusal(request: &Attributes<'_>, policy: &AccessPolicy, gap: &Gap) -> ApiError {
+    request.forbidden(format!("{policy} would not be enforced, because {gap}"))
+}
+
+/// Returns the access policies of the request's namespace, except those whose status says that they
+/// are not enforced.
+fn enforced_policies(request: &Attributes<'_>) -> Vec<AccessPolicy> {
+    let enforced = stored_policies(request).filter(|(_, object)| {
+        status_condition(object, mesh::ENFORCED).is_none_or(|enforced| enforced.status() != "False")
+    });
+    enforced.map(|(policy, _)| policy).collect()
+}
+
+/// Returns the access policies of the request's namespace, each with its stored object.
+fn stored_policies(request: &Attributes<'_>) -> impl Iterator<Item = (AccessPolicy, Arc<Value>)> {
+    PolicyKind::ALL.into_iter().flat_map(|kind| {
+        let mut objects =
+            request.objects.list_shared(kind.group(), kind.plural(), request.namespace());
+        if !objects.is_empty() && !is_obeyed(request, kind) {
+            objects.clear();
+        }
+        objects
+            .into_iter()
+            .filter_map(move |object| Some((AccessPolicy::of(kind, &object)?, object)))
+    })
+}
+
+/// Whether the objects of this kind are meant for Skiff's mesh, and not for a real Istio.
+fn is_obeyed(request: &Attributes<'_>, kind: PolicyKind) -> bool {
+    let Some(name) = kind.istio_definition() else { return true };
+    let (key, value) = mesh::ISTIO_LABEL;
+    let definition =
+        request.objects.get_shared("apiextensions.k8s.io", "customresourcedefinitions", "", &name);
+    definition.is_some_and(|definition| meta::label(&definition, key) == Some(value))
+}
+
+fn read_namespace(request: &Attributes<'_>) -> Result<NamespaceContents, ApiError> {
+    #[derive(Default, Deserialize)]
+    struct WorkloadSpec {
+        template: PodTemplateSpec,
+    }
+
+    let mut templates = Vec::new();
+    for resource in ["deployments", "statefulsets", "daemonsets"] {
+        for workload in request.objects.list("apps", resource, request.namespace()) {
+            templates.push(request.decode_spec::<WorkloadSpec>(&workload)?.template);
+        }
+    }
+    Ok(NamespaceContents {
+        members: stored_member_selector(request)?,
+        services: decode_all(request, "services")?,
+        pods: decode_all(request, "pods")?,
+        templates,
+        is_mesh_used: request.namespace() == mesh::ISTIO_ROOT_NAMESPACE && is_mesh_used(request)?,
+    })
+}
+
+fn is_mesh_used(request: &Attributes<'_>) -> Result<bool, ApiError> {
+    for namespace in request.objects.list("", "namespaces", "") {
+        if member_selector(request, &namespace)?.default_membership() == Membership::Wanted {
+            return Ok(true);
+        }
+    }
+    let annotations = namespace_metadata(request, mesh::NAMESPACE)?.annotations;
+    Ok(annotations.is_some_and(|annotations| annotations.contains_key(mesh::RUNNING)))
+}
+
+/// Decodes all objects of one core resource in the request's namespace.
+fn decode_all<T: DeserializeOwned + Default>(
+    request: &Attributes<'_>,
+    resource: &str,
+) -> Result<Vec<Arc<T>>, ApiError> {
+    let mut decoded = Vec::new();
+    for mut object in request.objects.list("", resource, request.namespace()) {
+        // The timestamps in `managedFields` are stored as a client sent them, and may not decode.
+        if let Some(fields) = object.as_object_mut() {
+            meta::metadata_mut(fields).remove("managedFields");
+        }
+        decoded.push(Arc::new(request.decode(&object)?));
+    }
+    Ok(decoded)
+}
+
+fn stored_member_selector(request: &Attributes<'_>) -> Result<MemberSelector, ApiError> {
+    let namespace = request.objects.get_shared("", "namespaces", "", request.namespace());
+    member_selector(request, &namespace.unwrap_or_default())
+}
+
+fn member_selector(
+    request: &Attributes<'_>,
+    namespace: &Value,
+) -> Result<MemberSelector, ApiError> {
+    let translates_istio = mesh::translates_istio(&namespace_metadata(request, mesh::NAMESPACE)?);
+    Ok(MemberSelector::of(&request.decode_metadata(namespace)?).obeying_istio(translates_istio))
+}
+
+fn namespace_metadata(request: &Attributes<'_>, name: &str) -> Result<ObjectMeta, ApiError> {
+    let namespace = request.objects.get_shared("", "namespaces", "", name);
+    request.decode_metadata(&namespace.unwrap_or_default())
+}
