@@ -165,14 +165,26 @@ pub fn permits(grant: &Value, from: &Object, to: &Object) -> bool {
     let is_kind = |entry: &Value, object: &Object| {
         text(&entry["group"]) == object.group && entry["kind"] == object.kind
     };
-    let matches_source =
-        |entry: &Value| is_kind(entry, from) && entry["namespace"] == from.namespace;
+    let matches_source = |entry: &Value| {
+        is_kind(entry, from)
+            && entry["namespace"] == from.namespace
+            && has_only(entry, &["group", "kind", "namespace"])
+    };
     // An entry without a name permits references to all objects of its kind.
     let matches_target = |entry: &Value| {
-        is_kind(entry, to) && entry["name"].as_str().is_none_or(|name| name == to.name)
+        is_kind(entry, to)
+            && entry["name"].as_str().is_none_or(|name| name == to.name)
+            && has_only(entry, &["group", "kind", "name"])
     };
-    items(&grant["from"]).iter().any(matches_source)
+    has_only(grant, &["from", "to"])
+        && items(&grant["from"]).iter().any(matches_source)
         && items(&grant["to"]).iter().any(matches_target)
+}
+
+/// Whether a part of a ReferenceGrant has no other fields than `known`. A field from a newer CRD
+/// may narrow the grant, so a part that has such a field permits nothing.
+fn has_only(part: &Value, known: &[&str]) -> bool {
+    part.as_object().is_some_and(|fields| fields.keys().all(|name| known.contains(&&**name)))
 }
 
 impl Summary {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use skiff_api::gateway::{CLASS, CONTROLLER, GROUP};
 
 const GATEWAY_API_CRDS: &[u8] = include_bytes!("../definitions/gateway-api.jsonl.gz");
-const TRAFFIC_POLICY_CRD: &str = include_str!("../definitions/policy.yaml");
+pub(crate) const TRAFFIC_POLICY_CRD: &str = include_str!("../definitions/policy.yaml");
 
 /// Returns the gateway's objects that every new cluster starts with, as two lists of JSON texts.
 /// The first list contains the CRDs, and the second list contains the APIServices, the IngressClass

@@ -19,6 +19,7 @@ mod kind;
 mod objects;
 mod problem;
 mod settings;
+mod shapes;
 mod watch;
 
 mod memo;
@@ -41,6 +42,7 @@ mod writer;
 
 pub mod check;
 pub mod mesh;
+mod upgrade;
 
 mod bundled;
 mod json;
@@ -53,3 +55,4 @@ mod tests;
 pub use bundled::bundled;
 pub use run::{Config, run, run_until_moved};
 pub use startup_probe::run_startup_probe_if_asked;
+pub use upgrade::closed_objects;

@@ -116,8 +116,15 @@ impl IstioTasks<'_> {
             "",
         );
         self.wait_for_skiffctl_output("why connect outsider server:8080", "requires mutual TLS");
-        self.apply_istio_object("AuthorizationPolicy", "");
+        self.apply_istio_object(
+            "AuthorizationPolicy",
+            "targetRefs: [{kind: Service, name: server}]",
+        );
         self.wait_for_response("/", "RBAC: access denied");
+        self.wait_for_skiffctl_output(
+            "get authorizationpolicies -o yaml",
+            "skiff.dev/LastSelectors",
+        );
         let from = "from: [{source: {principals: [cluster.local/ns/default/sa/client]}}]";
         self.apply_istio_object(
             "AuthorizationPolicy",

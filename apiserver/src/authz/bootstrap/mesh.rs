@@ -24,6 +24,8 @@ pub(super) fn cluster_role() -> RoleSpec {
         rule(READ, &format!("{GROUP} {POLICY_GROUP}"), "*"),
         rule("patch", GROUP, "grpcroutes/status httproutes/status tcproutes/status"),
         rule("patch", POLICY_GROUP, "trafficpolicies/status"),
+        rule("patch", "security.istio.io", "authorizationpolicies/status"),
+        rule("patch", "security.istio.io", "requestauthentications/status"),
         // The mesh reads CRDs, because a label on them distinguishes Skiff's Istio CRDs from those
         // of a real Istio installation.
         rule(READ, "apiextensions.k8s.io", "customresourcedefinitions"),

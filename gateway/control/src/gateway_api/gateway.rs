@@ -12,6 +12,7 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
 use crate::references::referenced_certificate;
+use crate::shapes::UnknownFields;
 use crate::translation::TranslationContext;
 
 /// The checked configuration of one Gateway object: its listeners, addresses and client
@@ -40,7 +41,7 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
         return None;
     }
     let mut listeners = Vec::new();
-    listener::add_listeners(scope, spec, key, &spec["listeners"], &mut listeners);
+    listener::add_listeners(scope, spec, key, spec, &mut listeners);
     let allowed = AllowedNamespaces::from_spec(&spec["allowedListeners"]["namespaces"], "None");
     if !matches!(allowed, AllowedNamespaces::None) {
         for listener_set in reader.list(Kind::ListenerSet, "") {
@@ -48,13 +49,7 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
             if parent_gateway_of(&owner, &listener_set).as_ref() == Some(key)
                 && allowed.allows_attachment(reader, key, &owner)
             {
-                listener::add_listeners(
-                    scope,
-                    spec,
-                    &owner,
-                    &listener_set["spec"]["listeners"],
-                    &mut listeners,
-                );
+                listener::add_listeners(scope, spec, &owner, &listener_set["spec"], &mut listeners);
             }
         }
     }
@@ -64,7 +59,15 @@ pub(super) fn plan_gateway(scope: TranslationContext<'_>, object: &Value) -> Opt
     let has_unsupported_type = |address: &Value| {
         address["type"].as_str().is_some_and(|address_type| address_type != "IPAddress")
     };
-    let refused = if has_parameters {
+    let in_class = UnknownFields::of(Kind::GatewayClass, &class["spec"]).anywhere();
+    let in_class = in_class.map(|problem| Problem {
+        message: format!("in the GatewayClass, {}", problem.message),
+        ..problem
+    });
+    let unknown_field = UnknownFields::of(Kind::Gateway, spec).outside("listeners").or(in_class);
+    let refused = if unknown_field.is_some() {
+        unknown_field
+    } else if has_parameters {
         Some(Problem::new(
             "InvalidParameters",
             "Skiff takes no parameters for Gateways; remove parametersRef from the Gateway and \

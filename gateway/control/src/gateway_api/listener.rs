@@ -11,8 +11,10 @@ use skiff_gateway::table::{ClientValidation, ConfigResult, Policy, ServerTls, in
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
+use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
 use crate::references::{load_ca_bundle, referenced_certificate};
+use crate::shapes::UnknownFields;
 use crate::translation::TranslationContext;
 
 pub(crate) struct Listener {
@@ -59,7 +61,7 @@ pub(super) enum AllowedNamespaces {
 }
 
 /// Translates the listeners of `owner`, which is a Gateway or a ListenerSet, and appends them to
-/// `listeners`. `gateway` is the spec of the Gateway.
+/// `listeners`. `gateway` is the spec of the Gateway, and `owner_spec` is the spec of `owner`.
 ///
 /// If listeners of two owners conflict, the listener that was added first wins. If two listeners of
 /// the same owner conflict, neither wins.
@@ -67,13 +69,15 @@ pub(super) fn add_listeners(
     scope: TranslationContext<'_>,
     gateway: &Value,
     owner: &ObjectKey,
-    specs: &Value,
+    owner_spec: &Value,
     listeners: &mut Vec<Listener>,
 ) {
     let earlier_count = listeners.len();
     let mut conflict_free_indexes = Vec::new();
-    for spec in specs.list() {
+    let unknown_fields = UnknownFields::of(owner.kind, owner_spec);
+    for (index, spec) in owner_spec["listeners"].list().iter().enumerate() {
         let mut new = Listener::new(scope, gateway, owner, spec);
+        new.refused = unknown_fields.affecting("listeners", index).or(new.refused);
         // Check for conflicts with the listeners that the Gateway and other ListenerSets have added
         // earlier. Such a listener keeps its host name reserved, even if it has a conflict itself.
         let mut earlier = listeners[..earlier_count]
@@ -123,6 +127,8 @@ impl Listener {
         };
         let section = if owner == scope.key { name } else { "" };
         let mut policies = scope.policies.traffic_plans_for(scope.reader, scope.key, section);
+        let unenforceable = unenforceable_policy(scope.key, gateway, name, &policies)
+            .filter(|_| is_stream_protocol(protocol));
         // An invalid TrafficPolicy makes a listener reject all traffic. So a TCP or UDP listener
         // keeps only the policies that allow or deny IP addresses. Otherwise, a mistake in a policy
         // for HTTP would also block unrelated ports, such as the port of a database.
@@ -131,7 +137,7 @@ impl Listener {
             owner: owner.clone(),
             name: name.to_owned(),
             kinds: kinds.to_vec(),
-            refused: family.is_none().then(unsupported_protocol),
+            refused: family.is_none().then(unsupported_protocol).or(unenforceable),
             conflict: None,
             unresolved: None,
             is_insecure: false,
@@ -199,7 +205,7 @@ impl Listener {
         if ca_pem.is_empty() {
             let message = "there is no valid CA certificate to verify client certificates; the condition \
                  ResolvedRefs shows why";
-            self.refused = Some(Problem::new("NoValidCACertificate", message));
+            self.refused.get_or_insert_with(|| Problem::new("NoValidCACertificate", message));
         }
         Some(ClientValidation { ca_pem, optional: self.is_insecure })
     }
@@ -254,6 +260,36 @@ impl Listener {
             ),
         ))
     }
+}
+
+fn is_stream_protocol(protocol: &str) -> bool {
+    matches!(protocol, "TCP" | "TLS" | "UDP")
+}
+
+/// Returns a problem if a TrafficPolicy asks for a login on the listener `name`, which does not
+/// read HTTP and so cannot check a login.
+///
+/// A policy for a whole Gateway is meant only for the Gateway's HTTP listeners, if it can have any.
+fn unenforceable_policy(
+    key: &ObjectKey,
+    gateway: &Value,
+    name: &str,
+    policies: &[&TrafficPolicyPlan],
+) -> Option<Problem> {
+    let is_stream = |listener: &Value| is_stream_protocol(listener["protocol"].text());
+    let has_only_streams = gateway.get("allowedListeners").is_none()
+        && gateway["listeners"].list().iter().all(is_stream);
+    let plan = policies.iter().find(|plan| {
+        let names_listener =
+            plan.targets.iter().any(|(target, section)| target == key && section == name);
+        plan.has_http_access_rule && (names_listener || has_only_streams)
+    })?;
+    let message = format!(
+        "listener {name} cannot enforce the access rules of {} without HTTP, so it rejects all \
+         clients; use only allow and deny for this listener",
+        plan.policy.name
+    );
+    Some(Problem::causing_rejected_requests("UnsupportedValue", message))
 }
 
 /// Builds TLS settings that use certificates from the ingress CA.

@@ -7,6 +7,7 @@ pub(super) mod listener;
 pub(super) mod route;
 
 pub(super) mod backends;
+mod closed;
 mod filters;
 mod join;
 pub(super) mod rules;
@@ -64,6 +65,7 @@ impl GatewayApi {
         refused: &RefusedHosts,
         warnings: &mut Warnings,
     ) -> Vec<FrontendPortGroup> {
+        self.warn_of_unenforceable_restrictions(warnings);
         self.attached_route_counts.clear();
         self.backend_tls_ancestors.clear();
         self.closed_frontends.clear();

@@ -38,6 +38,9 @@ pub(crate) struct RouteRules {
     /// The error for the first invalid entry in the route's `spec.rules`. An invalid rule is left
     /// out of the routing table, or rejects its requests.
     pub(crate) invalid: Option<Problem>,
+    /// The error for the first field that Skiff does not know. The rules that such a field affects
+    /// reject their requests.
+    pub(super) unknown_field: Option<Problem>,
     pub(crate) http: Vec<Arc<Route>>,
     /// Replacements for the invalid rules that only forward requests. Each replacement rejects the
     /// requests of its rule. It is used only on hosts where these requests could otherwise reach

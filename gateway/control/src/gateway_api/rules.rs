@@ -16,6 +16,7 @@ use super::filters::parse_json_string;
 use super::route::RouteRules;
 use crate::json::Json as _;
 use crate::kind::Kind;
+use crate::shapes::UnknownFields;
 use crate::translation::TranslationContext;
 
 const REGEX_MATCH_TYPE: &str = "RegularExpression";
@@ -31,11 +32,16 @@ pub(crate) fn plan_rules(
     builder.rules.has_foreign_backend = references.any(|reference| {
         reference["namespace"].as_str().is_some_and(|namespace| *namespace != *scope.key.namespace)
     });
+    let unknown_fields = UnknownFields::of(scope.key.kind, spec);
+    builder.rules.unknown_field = unknown_fields.anywhere();
     if matches!(scope.key.kind, Kind::HttpRoute | Kind::GrpcRoute) {
         for (index, rule) in rules.enumerate() {
             let mut errors = Vec::new();
             let route = translate_http_rule(&mut builder, index, rule, &mut errors);
-            if let Some(error) = errors.first() {
+            if let Some(problem) = unknown_fields.affecting("rules", index) {
+                builder.record_invalid_rule(&problem.message);
+                builder.rules.http.push(Arc::new(rejecting(route, problem.message)));
+            } else if let Some(error) = errors.first() {
                 replace_invalid_rule(&mut builder, route, format!("rules[{index}]: {error}"));
             } else {
                 builder.rules.has_valid_rule = true;
@@ -43,7 +49,12 @@ pub(crate) fn plan_rules(
             }
         }
     } else {
-        let backends = rules.flat_map(|rule| builder.resolve_backends(rule)).collect();
+        let mut backends = Vec::from_iter(rules.flat_map(|rule| builder.resolve_backends(rule)));
+        // A route without backends closes every connection.
+        if let Some(problem) = unknown_fields.anywhere() {
+            builder.record_invalid_rule(&problem.message);
+            backends.clear();
+        }
         builder.rules.stream =
             Some(Arc::new(StreamRoute { source: scope.key.to_route_source(), backends }));
     }
@@ -55,7 +66,7 @@ pub(crate) fn plan_rules(
 /// A rule with filters or policies may restrict access, so its requests must not fall through to
 /// other rules. But if the rule only forwards requests, other rules may safely serve them. In that
 /// case, the replacement rejects only the requests that no other rule matches.
-fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error: String) {
+fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, route: Route, error: String) {
     builder.record_invalid_rule(&error);
     let has_only_plain_backends = !route.backends.is_empty()
         && route
@@ -64,15 +75,19 @@ fn replace_invalid_rule(builder: &mut RulesBuilder<'_>, mut route: Route, error:
             .all(|backend| backend.upstream.is_ok() && backend.filters.is_empty());
     let only_forwards =
         has_only_plain_backends && route.policies.is_empty() && route.filters.is_empty();
-    route.filters = vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error.clone())];
-    route.backends.clear();
-    route.policies.clear();
+    let mut route = rejecting(route, error.clone());
     if only_forwards {
         builder.rules.dropped.push(Arc::new(route.clone()));
         route.matches = vec![Match::default()];
         route.filters = vec![Filter::Refuse(StatusCode::NOT_FOUND, error)];
     }
     builder.rules.http.push(Arc::new(route));
+}
+
+/// Returns a route that matches the same requests as `route`, and answers them with 500.
+fn rejecting(route: Route, error: String) -> Route {
+    let filters = vec![Filter::Refuse(StatusCode::INTERNAL_SERVER_ERROR, error)];
+    Route { filters, backends: Vec::new(), policies: Vec::new(), ..route }
 }
 
 /// Translates a rule of an HTTPRoute or GRPCRoute into a `Route`, and appends the rule's errors to

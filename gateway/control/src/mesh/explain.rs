@@ -8,12 +8,12 @@ use std::sync::Arc;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use serde_json::Value;
+use skiff_api::mesh::ISTIO_LABEL;
 use skiff_client::Change;
 use skiff_gateway::table::traffic::{Caller, Guards};
 use skiff_gateway::table::{Address, AppProtocol, Backend, Filter, Route};
 use skiff_mesh_identity::directory::Directory;
 
-use super::istio::LABEL;
 use super::model::MeshModel;
 use super::run::ALWAYS_WATCHED_KINDS;
 use super::table::Table;
@@ -229,7 +229,9 @@ fn api_path_for_list(objects: &WatchedObjects, kind: Kind) -> Option<String> {
     let path = format!("/{root}/{}/{plural}", kind.api_version());
     match kind {
         Kind::Namespace | Kind::Node | Kind::ConfigMap => None,
-        Kind::Definition => Some(format!("{path}?labelSelector={}%3D{}", LABEL.0, LABEL.1)),
+        Kind::Definition => {
+            Some(format!("{path}?labelSelector={}%3D{}", ISTIO_LABEL.0, ISTIO_LABEL.1))
+        }
         _ if Kind::ISTIO.contains(&kind) => objects
             .get(&ObjectKey::new(Kind::Definition, "", &format!("{plural}.{group}")))
             .and(Some(path)),

@@ -14,7 +14,8 @@ use crate::policies::TrafficPolicyPlan;
 use crate::problem::Problem;
 use crate::publish::conditions::ObjectForStatusUpdate;
 use crate::publish::route::{
-    merge_status_entries, mesh_writes_status, route_conditions, traffic_policy_status,
+    istio_policy_status, merge_status_entries, mesh_writes_status, route_conditions,
+    traffic_policy_status,
 };
 use crate::publish::{PlannedWrite, plan_status_write, plan_warning_events};
 
@@ -61,6 +62,9 @@ pub(super) fn plan_status_and_event_writes(
             writes_status.then(|| traffic_policy_status(objects, plan, subject, last_selectors));
         warnings.extend(plan.mesh.iter().filter_map(|attachment| attachment.problem.clone()));
         warnings.extend(route_policy_warning(model, plan));
+    } else if Kind::ISTIO.contains(&key.kind) {
+        let last_selectors = model.policies.last_selections.condition_message(key, &observed);
+        desired = istio_policy_status(subject, last_selectors);
     }
     let status = plan_status_write(key, stored, desired);
     status.into_iter().chain(plan_warning_events(NAME, key, &object, &warnings, now)).collect()

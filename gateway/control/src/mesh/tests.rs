@@ -103,7 +103,7 @@ impl TestMesh {
         )
     }
 
-    fn planned_status(&self, kind: Kind, path: &str) -> Value {
+    pub(crate) fn planned_status(&self, kind: Kind, path: &str) -> Value {
         match self.planned_writes(kind, path).first() {
             Some(PlannedWrite::Status(_, patch)) => patch["status"].clone(),
             _ => Value::Null,

@@ -336,11 +336,7 @@ fn find_pods_of_policy_target(
     if let Some(pods) = &mut found.pods {
         pods.is_remembered = true;
     }
-    let mut problem = format!(
-        "{cause}; the policy still protects the pods with the labels {}, which the Service selected \
-         last, until you delete the policy or change its targetRefs",
-        last.format_selector()
-    );
+    let mut problem = format!("{cause}; {}", last.describe_as_remembered());
     if let Some(about_port) = &found.problem {
         problem = format!("{problem}; {about_port}");
     }

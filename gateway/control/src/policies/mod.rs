@@ -8,19 +8,21 @@ mod tests;
 use std::sync::Arc;
 
 use serde_json::Value;
+use skiff_api::mesh::policy;
 use skiff_gateway::table::traffic::translate_with_error;
 use skiff_gateway::table::{
     AltName, Certificate, ClientTls, ConfigError, ConfigResult, Policy, Trust, invalid,
 };
 
 pub(crate) use self::mesh::InboundPoliciesByNamespace;
-use self::selections::LastKnownServiceSelectors;
+pub(crate) use self::selections::{LastKnownServiceSelectors, target_references};
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
 use crate::problem::Problem;
 use crate::references::load_ca_bundle;
+use crate::shapes::UnknownFields;
 
 /// The target of a policy: an object, and the name of one of its sections, such as a listener, rule
 /// or port. An empty name selects the whole object.
@@ -30,9 +32,9 @@ pub(crate) type PolicyTarget = (ObjectKey, String);
 pub(crate) struct Policies {
     pub(crate) traffic: PerObjectConfigCache<TrafficPolicyPlan>,
     pub(crate) backend_tls: PerObjectConfigCache<BackendTlsPlan>,
-    /// The last known pod selector of each Service that a TrafficPolicy targets. With it, a policy
-    /// still finds its pods after the Service is deleted. Only the mesh fills this field, because
-    /// the gateway does not enforce policies at pods.
+    /// The last known pod selector of each Service that a policy targets, also one of Istio's. With
+    /// it, a policy still finds its pods after the Service is deleted. Only the mesh fills this
+    /// field, because the gateway does not enforce policies at pods.
     pub(crate) last_selections: LastKnownServiceSelectors,
 }
 
@@ -201,11 +203,12 @@ fn plan_traffic_policy(
     object: &Value,
 ) -> TrafficPolicyPlan {
     let has = |field: &str| !object["spec"][field].is_null();
-    let lists_addresses = has("allow") || has("deny");
-    let has_http_access_rule = ["basicAuth", "apiKey", "jwt", "externalAuth"].into_iter().any(has)
-        || matches!(object["spec"]["fixedResponse"]["status"].as_u64(), Some(401 | 403));
-    let targets = traffic_targets(key, object);
     let spec = &object["spec"];
+    // An unknown field may be a restriction of any kind, so it must close TCP and UDP ports too.
+    let has_unknown_field = UnknownFields::of(key.kind, spec).anywhere().is_some();
+    let lists_addresses = policy::lists_addresses(spec) || has_unknown_field;
+    let has_http_access_rule = policy::has_http_access_rule(spec);
+    let targets = traffic_targets(key, object);
     let (mut policy, mut error) = translate_traffic_spec(reader, isolation, spec);
     if mesh::MESH_ONLY_FIELDS.into_iter().any(has) {
         policy.invalid = Some(
@@ -243,6 +246,9 @@ fn translate_traffic_spec(
             mistake = Some(error);
         }
     }
+    if let Some(problem) = UnknownFields::of(key.kind, spec).anywhere() {
+        policy.invalid.get_or_insert(problem.message);
+    }
     (policy, mistake)
 }
 
@@ -258,9 +264,11 @@ fn plan_backend_tls(reader: &Reader<'_>, key: &ObjectKey, object: &Value) -> Bac
             })
             .collect()
     };
-    let validation = object["spec"]["validation"].clone();
+    let spec = &object["spec"];
+    let validation = spec["validation"].clone();
     let (ca_pem, unresolved) =
         load_ca_bundle(reader, key, &validation["caCertificateRefs"], "InvalidKind");
+    let unresolved = UnknownFields::of(key.kind, spec).anywhere().or(unresolved);
     let mut plan = BackendTlsPlan {
         targets: targets_of(object),
         validation,

@@ -1,5 +1,5 @@
-//! Remembers the last pod selector of each Service that a TrafficPolicy targets. This module does
-//! no I/O.
+//! Remembers the last pod selector of each Service that a policy targets. The policy is a
+//! TrafficPolicy, an AuthorizationPolicy or a RequestAuthentication. This module does no I/O.
 //!
 //! A policy finds the pods that it protects through the selector of a Service. If that Service is
 //! deleted or loses its selector, the pods still run. The policy then uses the last selector, so
@@ -18,15 +18,18 @@ use serde_json::{Map, Value, json};
 use skiff_api::mesh::LAST_SELECTORS;
 use skiff_api::{conditions, meta};
 
-use super::traffic_targets;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{CachedObject, ObjectChanges, WatchedObjects};
 
+/// The kinds of policy that can find their pods through a Service.
+const POLICY_KINDS: [Kind; 3] =
+    [Kind::TrafficPolicy, Kind::AuthorizationPolicy, Kind::RequestAuthentication];
+
 /// The pod selector of a Service, and the Service's target ports on the pods.
 #[derive(Clone, Debug)]
-pub(super) struct ServiceSelectorAndPorts {
-    pub(super) selector: Map<String, Value>,
+pub(crate) struct ServiceSelectorAndPorts {
+    pub(crate) selector: Map<String, Value>,
     /// The `targetPort` of each port that has a name.
     pub(super) ports: Map<String, Value>,
     /// The Service's `resourceVersion` at the time when the selector and ports were read. If two
@@ -34,29 +37,31 @@ pub(super) struct ServiceSelectorAndPorts {
     revision: u64,
 }
 
-/// The pod selector and the ports of each Service that one TrafficPolicy targets, by Service name.
+/// The pod selector and the ports of each Service that one policy targets, by Service name.
 type SelectionsByService = BTreeMap<String, ServiceSelectorAndPorts>;
 
-/// For each TrafficPolicy, the last known selectors and ports of the Services that it targets.
+/// For each policy, the last known selectors and ports of the Services that it targets.
 #[derive(Default)]
 pub(crate) struct LastKnownServiceSelectors(HashMap<ObjectKey, ServiceSelectorsOfPolicy>);
 
 struct ServiceSelectorsOfPolicy {
-    /// The TrafficPolicy's UID. If the policy is deleted and created again with the same name, the
+    /// The policy's UID. If the policy is deleted and created again with the same name, the
     /// UID differs, so the new policy does not inherit the remembered Service selectors.
     uid: String,
     selections: SelectionsByService,
 }
 
 impl LastKnownServiceSelectors {
-    /// Updates the remembered selectors and ports of Services after TrafficPolicies or Services
+    /// Updates the remembered selectors and ports of Services after policies or Services
     /// have changed. If a policy's selectors or ports have changed, the policy is added to
     /// `changes.edited`. It is then translated again.
     pub(crate) fn update(&mut self, objects: &WatchedObjects, changes: &mut ObjectChanges) {
-        let touched_policies = changes.touched.iter().filter(|key| key.kind == Kind::TrafficPolicy);
+        let touched_policies =
+            changes.touched.iter().filter(|key| POLICY_KINDS.contains(&key.kind));
         let mut policies: BTreeSet<ObjectKey> = touched_policies.cloned().collect();
         for service in changes.edited.iter().filter(|key| key.kind == Kind::Service) {
-            let policies_in_namespace = objects.list(Kind::TrafficPolicy, &service.namespace);
+            let policies_in_namespace =
+                POLICY_KINDS.iter().flat_map(|kind| objects.list(*kind, &service.namespace));
             policies.extend(policies_in_namespace.map(|(key, _)| key.clone()));
         }
         for key in policies {
@@ -73,7 +78,7 @@ impl LastKnownServiceSelectors {
     }
 
     /// Returns the last known pod selector and ports of a Service that `policy` targets.
-    pub(super) fn get(
+    pub(crate) fn get(
         &self,
         policy: &ObjectKey,
         service: &str,
@@ -111,11 +116,12 @@ impl ServiceSelectorsOfPolicy {
         let stored = read_service_selectors_from_status(&policy.status());
 
         let mut selections = SelectionsByService::new();
-        for (target, _) in traffic_targets(key, &object) {
-            if target.kind != Kind::Service {
+        for reference in target_references(&object["spec"]) {
+            if reference["kind"] != Kind::Service.name() {
                 continue;
             }
-            let name = &*target.name;
+            let name = reference["name"].text();
+            let target = ObjectKey::new(Kind::Service, &key.namespace, name);
             let current = objects.get(&target).and_then(ServiceSelectorAndPorts::from_service);
             // An earlier selector of the Service may be both in memory and in the policy's status.
             // Take the newer copy, because either copy may have missed the Service's last change.
@@ -148,10 +154,14 @@ impl ServiceSelectorAndPorts {
         Self { selector, ports, revision: 0 }
     }
 
-    /// Formats the selector as kubectl does, such as `app=db,tier=data`.
-    pub(super) fn format_selector(&self) -> String {
+    /// Explains that a policy still uses this selector, although its Service no longer has it.
+    pub(crate) fn describe_as_remembered(&self) -> String {
         let pairs = self.selector.iter().map(|(key, value)| format!("{key}={}", value.text()));
-        Vec::from_iter(pairs).join(",")
+        format!(
+            "the policy still protects the pods with the labels {}, which the Service selected \
+             last, until you delete the policy or change its targetRefs",
+            Vec::from_iter(pairs).join(",")
+        )
     }
 
     /// Reads the pod selector, the named ports and the `resourceVersion` of a Service. Returns
@@ -178,7 +188,13 @@ impl ServiceSelectorAndPorts {
     }
 }
 
-/// Reads the last known selectors and ports of Services from a TrafficPolicy's status.
+/// Returns the entries of a policy's `targetRefs`, and the single `targetRef` of Istio's older
+/// manifests.
+pub(crate) fn target_references(spec: &Value) -> impl Iterator<Item = &Value> {
+    spec["targetRefs"].list().iter().chain(spec.get("targetRef"))
+}
+
+/// Reads the last known selectors and ports of Services from a policy's status.
 fn read_service_selectors_from_status(status: &Value) -> SelectionsByService {
     let condition = conditions::find(conditions::of(status), LAST_SELECTORS);
     let Some(message) = condition.and_then(|condition| condition.get("message")) else {

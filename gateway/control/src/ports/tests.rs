@@ -218,7 +218,6 @@ fn tcp_and_udp_listeners_obey_address_lists() {
             ("l", "deny: [10.0.0.1]", [false, true], "Accepted"),
             ("lost", "deny: [10.0.0.1]", [false, true], "TargetNotFound"),
             ("", "allow: [typo]", [false, false], "Invalid"),
-            ("", "apiKey: {secretRef: {name: missing}}", [true, true], "Invalid"),
         ] {
             let target = format!("{{kind: Gateway, name: gw, sectionName: '{section}'}}");
             let spec = format!("targetRefs: [{target}], {fields}");

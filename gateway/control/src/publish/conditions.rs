@@ -63,18 +63,21 @@ impl ObjectForStatusUpdate<'_> {
     /// conditions of other controllers, which have a domain in their type, are kept.
     pub(super) fn merged_conditions(self, observed: &Value, desired: Vec<Condition>) -> Value {
         let observed = conditions::of(observed);
-        let updated = desired.into_iter().map(|new| {
-            let new = json!({
-                "type": new.name, "status": conditions::status(new.is_true), "reason": new.reason,
-                "message": new.message, "observedGeneration": self.object["metadata"]["generation"],
-                "lastTransitionTime": self.now,
-            });
-            conditions::keeping_time(observed, new)
-        });
+        let updated =
+            desired.into_iter().map(|new| conditions::keeping_time(observed, self.to_json(new)));
         let foreign = observed.iter().filter(|old| {
             let name = old["type"].text();
             name.contains('/') && name != LAST_SELECTORS
         });
         updated.chain(foreign.cloned()).collect()
+    }
+
+    /// Returns a condition of this object as JSON, with the current time.
+    pub(super) fn to_json(self, condition: Condition) -> Value {
+        json!({
+            "type": condition.name, "status": conditions::status(condition.is_true),
+            "reason": condition.reason, "message": condition.message,
+            "observedGeneration": self.object["metadata"]["generation"], "lastTransitionTime": self.now,
+        })
     }
 }

@@ -1,8 +1,9 @@
 //! Plans the statuses of routes and policies.
 
 use serde_json::{Value, json};
+use skiff_api::conditions;
 use skiff_api::gateway::{CONTROLLER, GROUP};
-use skiff_api::mesh::LAST_SELECTORS;
+use skiff_api::mesh::{ENFORCED, LAST_SELECTORS, NOT_IN_MESH};
 use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::WritePlanner;
@@ -89,12 +90,40 @@ pub(crate) fn traffic_policy_status(
     last_selectors: Option<String>,
 ) -> Value {
     let problem = match &plan.mesh {
-        Some(attachment) => attachment.problem.clone(),
+        Some(attachment) => attachment.problem.clone().or_else(|| gap_in_mesh(subject.observed)),
         None => traffic_policy_problem(objects, plan),
     };
     let mut desired = vec![Condition::true_unless_problem("Accepted", problem.as_ref())];
     desired.extend(last_selectors.map(|data| Condition::with_data(LAST_SELECTORS, data)));
     json!({"conditions": subject.merged_conditions(subject.observed, desired)})
+}
+
+/// Returns the desired status of one of Istio's objects, or `None` if it needs no status. The mesh
+/// writes only the condition [`LAST_SELECTORS`] there, and keeps all other conditions.
+pub(crate) fn istio_policy_status(
+    subject: ObjectForStatusUpdate<'_>,
+    last_selectors: Option<String>,
+) -> Option<Value> {
+    let mut all = conditions::of(subject.observed).to_vec();
+    let stored = conditions::find(&all, LAST_SELECTORS).and_then(|stored| stored.get("message"));
+    if stored.map(Value::text) == last_selectors.as_deref() {
+        return None;
+    }
+    match last_selectors {
+        Some(data) => {
+            conditions::set(&mut all, subject.to_json(Condition::with_data(LAST_SELECTORS, data)))
+        }
+        None => conditions::remove(&mut all, LAST_SELECTORS),
+    }
+    Some(json!({"conditions": all}))
+}
+
+/// Returns the problem of a TrafficPolicy that selects pods outside the mesh. A controller reports
+/// this problem in the condition [`ENFORCED`].
+fn gap_in_mesh(status: &Value) -> Option<Problem> {
+    let enforced = conditions::find(conditions::of(status), ENFORCED)?;
+    let is_outside = enforced.get("reason")? == NOT_IN_MESH;
+    is_outside.then_some(Problem::new(NOT_IN_MESH, enforced.get("message")?.text()))
 }
 
 fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> Option<Problem> {

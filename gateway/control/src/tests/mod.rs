@@ -3,6 +3,7 @@
 
 pub(crate) mod closed;
 mod nginx;
+mod restrictions;
 
 use std::collections::BTreeSet;
 

@@ -11,6 +11,7 @@ use super::fields::WarningCollector;
 use super::targets::AccessPolicyForSelectedPods;
 use crate::json::Json as _;
 use crate::memo::Reader;
+use crate::policies::LastKnownServiceSelectors;
 
 /// The three ways to write one condition in an Istio AuthorizationPolicy: as a field
 /// (`principals`), as the opposite field (`notPrincipals`), and as a `key` in a rule's `when` list
@@ -33,6 +34,7 @@ const OPERATION_CONDITIONS: &[ConditionNames] = &[
 
 pub(super) fn plan_authorization_policy(
     reader: &Reader<'_>,
+    last_selectors: &LastKnownServiceSelectors,
     object: &Value,
     report: &mut WarningCollector,
 ) -> Option<AccessPolicyForSelectedPods> {
@@ -63,7 +65,7 @@ pub(super) fn plan_authorization_policy(
         true => Authorization { deny: Vec::new(), allow: Some(rules) },
         false => Authorization { deny: rules, allow: None },
     });
-    Some(AccessPolicyForSelectedPods::new(reader, spec, Some(policy), report))
+    Some(AccessPolicyForSelectedPods::new(reader, last_selectors, spec, Some(policy), report))
 }
 
 struct RuleTranslator<'a> {

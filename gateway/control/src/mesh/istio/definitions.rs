@@ -9,15 +9,12 @@
 use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
+use skiff_api::mesh::ISTIO_LABEL;
 
 use super::fields::ROOT_NAMESPACE;
 use crate::json::Json as _;
 use crate::kind::Kind;
-
-/// The key and value of the label that marks an Istio CRD as handled by Skiff's mesh. The mesh
-/// reads the objects of a CRD only if the CRD has this label. The GatewayClass `istio` that Skiff
-/// creates has this label too.
-pub const LABEL: (&str, &str) = ("skiff.dev/istio", "translated");
+use crate::shapes;
 
 /// The text at the end of each CRD's description. Skiff recognises its own CRDs by this text. The
 /// label is not enough, because a real Istio that replaces a CRD keeps the CRD's labels.
@@ -42,7 +39,7 @@ pub fn companions() -> [Value; 2] {
     let class = json!({
         "apiVersion": Kind::GatewayClass.api_version(),
         "kind": "GatewayClass",
-        "metadata": {"name": "istio", "labels": {LABEL.0: LABEL.1}},
+        "metadata": {"name": "istio", "labels": {ISTIO_LABEL.0: ISTIO_LABEL.1}},
         "spec": {"controllerName": skiff_api::gateway::CONTROLLER},
     });
     [json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": ROOT_NAMESPACE}}), class]
@@ -56,22 +53,7 @@ pub fn is_own(definition: &Value) -> bool {
 
 /// Lists the paths of the fields that the mesh does not support, such as `spec.http[0].delegate`.
 pub(super) fn unknown_fields(kind: Kind, object: &Value) -> Vec<String> {
-    let mut found = Vec::new();
-    collect_unknown_fields(&SHAPES[kind.name()]["spec"], &object["spec"], "spec", &mut found);
-    found
-}
-
-fn collect_unknown_fields(shape: &Value, value: &Value, path: &str, found: &mut Vec<String>) {
-    for (index, item) in value.list().iter().enumerate() {
-        collect_unknown_fields(&shape[0], item, &format!("{path}[{index}]"), found);
-    }
-    for (name, field) in value.entries() {
-        let path = format!("{path}.{name}");
-        match shape.get(name).or(shape.get("*")) {
-            Some(shape) => collect_unknown_fields(shape, field, &path, found),
-            None => found.push(path),
-        }
-    }
+    shapes::unknown_fields(&SHAPES[kind.name()]["spec"], &object["spec"])
 }
 
 fn build_crd(kind: Kind) -> Value {
@@ -108,7 +90,7 @@ fn build_crd(kind: Kind) -> Value {
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
-        "metadata": {"name": format!("{plural}.{group}"), "labels": {LABEL.0: LABEL.1}},
+        "metadata": {"name": format!("{plural}.{group}"), "labels": {ISTIO_LABEL.0: ISTIO_LABEL.1}},
         "spec": {"group": group, "scope": "Namespaced", "names": names, "versions": versions},
     })
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+pub(super) use skiff_api::mesh::ISTIO_ROOT_NAMESPACE as ROOT_NAMESPACE;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::translate;
 
@@ -12,9 +13,6 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::problem::Problem;
-
-/// Istio's root namespace. The objects in this namespace apply to the whole mesh.
-pub(super) const ROOT_NAMESPACE: &str = "istio-system";
 
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 

@@ -26,7 +26,7 @@ use serde_json::Value;
 use skiff_gateway::table::Policy;
 use skiff_mesh_identity::directory::Workload;
 
-pub use self::definitions::{LABEL, companions, definitions, is_own};
+pub use self::definitions::{companions, definitions, is_own};
 use self::destination_rule::{DestinationRule, ServiceDestinationRules};
 use self::fields::WarningCollector;
 use self::targets::AccessPolicyForSelectedPods;
@@ -111,7 +111,14 @@ impl TranslatedIstioObjects {
         self.guards.update_config_for_istio_kind(
             pass,
             Kind::AuthorizationPolicy,
-            &authorization::plan_authorization_policy,
+            &|reader, object, report| {
+                authorization::plan_authorization_policy(
+                    reader,
+                    &policies.last_selections,
+                    object,
+                    report,
+                )
+            },
         );
         self.tokens.update_config_for_istio_kind(
             pass,
@@ -119,6 +126,7 @@ impl TranslatedIstioObjects {
             &|reader, object, report| {
                 Some(tokens::plan_request_authentication(
                     reader,
+                    &policies.last_selections,
                     isolation,
                     &object["spec"],
                     report,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skiff_api::gateway;
+use skiff_api::mesh::policy::selects_istio_gateway;
 use skiff_api::messages::DOES_NOT_EXIST;
 use skiff_gateway::table::Policy;
 use skiff_gateway::table::traffic::{Attribute, Authorization, Rule};
@@ -17,6 +18,7 @@ use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::mesh::attachment::{Selector, parse_selector, selects_pod};
+use crate::policies::{LastKnownServiceSelectors, target_references};
 
 pub(super) const PODS_REFUSE_EVERYTHING: &str =
     "the selected pods refuse all connections and requests";
@@ -44,17 +46,19 @@ impl AccessPolicyForSelectedPods {
     /// caller has not handled with a warning.
     pub(super) fn new(
         reader: &Reader<'_>,
+        last_selectors: &LastKnownServiceSelectors,
         spec: &Value,
         policy: Option<Policy>,
         report: &mut WarningCollector,
     ) -> Self {
         let key = reader.subject;
         let named = |policy| Arc::new(Policy { name: key.to_string(), ..policy });
-        let targets = Vec::from_iter(spec["targetRefs"].list().iter().chain(spec.get("targetRef")));
-        let selectors = target_pod_selectors(reader, spec, &targets, report);
+        let targets = Vec::from_iter(target_references(spec));
+        let selectors = target_pod_selectors(reader, last_selectors, spec, &targets, report);
         let is_enforceable =
             !report.report_unknown_fields("spec", PODS_REFUSE_EVERYTHING) && selectors.is_some();
-        let behind_gateway = selects_istio_gateway(&spec["selector"]["matchLabels"]).then(|| {
+        let selector = parse_selector(&spec["selector"]["matchLabels"]);
+        let behind_gateway = selects_istio_gateway(&selector).then(|| {
             report.add_unsupported_field(
                 "spec.selector for an ingress gateway",
                 "all mesh members in the policy's scope refuse the gateway; replace the policy \
@@ -91,19 +95,14 @@ fn deny_policy(clients: Option<Rule>) -> Policy {
     policy
 }
 
-/// Returns whether `labels` contains a label that Istio gives to the pods of its gateways.
-fn selects_istio_gateway(labels: &Value) -> bool {
-    let names = ["gateway.networking.k8s.io/gateway-name", "istio.io/gateway-name"];
-    labels["istio"].text().starts_with("ingress")
-        || labels["app"].text().starts_with("istio-ingress")
-        || names.iter().any(|name| labels[name].is_string())
-}
-
 /// Returns the label selectors for the target pods of an Istio policy. They come from
 /// `spec.selector`, and from the Services in `spec.targetRefs`. Returns `None` if the pods for an
 /// entry of `targetRefs` cannot be determined.
+///
+/// If a Service was deleted or has lost its selector, its last known selector is used.
 fn target_pod_selectors(
     reader: &Reader<'_>,
+    last_selectors: &LastKnownServiceSelectors,
     spec: &Value,
     targets: &[&Value],
     report: &mut WarningCollector,
@@ -114,9 +113,11 @@ fn target_pod_selectors(
     let namespace = &*reader.subject.namespace;
     for target in targets {
         let key = ObjectKey::new(Kind::Service, namespace, target["name"].text());
-        let selector = reader.get(&key).map(|service| parse_selector(&service["spec"]["selector"]));
+        let current = reader.get(&key).map(|service| parse_selector(&service["spec"]["selector"]));
+        let last = last_selectors.get(reader.subject, &key.name);
         let is_local = ["", namespace].contains(&target["namespace"].text());
-        if target["kind"] != "Service" || !is_local || selector == Some(Selector::new()) {
+        let lacks_selector = current.as_ref().is_some_and(Selector::is_empty);
+        if target["kind"] != "Service" || !is_local || (lacks_selector && last.is_none()) {
             report.add_unsupported_field(
                 &format!("spec.targetRefs to {} {}", target["kind"].text(), key.name),
                 "all pods in the policy's scope refuse all connections and requests; use \
@@ -124,11 +125,17 @@ fn target_pod_selectors(
             );
             return None;
         }
-        if selector.is_none() {
-            report
-                .add_warning("TargetNotFound", format!("spec.targetRefs: {key} {DOES_NOT_EXIST}"));
+        if let Some(selector) = current.filter(|_| !lacks_selector) {
+            selectors.push(selector);
+            continue;
         }
-        selectors.extend(selector);
+        let cause = if lacks_selector { "has no selector" } else { DOES_NOT_EXIST };
+        let effect = match last {
+            Some(last) => last.describe_as_remembered(),
+            None => "this target protects no pod".to_owned(),
+        };
+        report.add_warning("TargetNotFound", format!("spec.targetRefs: {key} {cause}; {effect}"));
+        selectors.extend(last.map(|last| parse_selector(&last.selector.clone().into())));
     }
     Some(selectors)
 }

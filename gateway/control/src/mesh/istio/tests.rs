@@ -15,6 +15,7 @@ use crate::kind::Kind::{
     VirtualService,
 };
 use crate::mesh::tests::TestMesh;
+use crate::publish::PlannedWrite;
 
 /// The addresses of three clients: mesh members in the namespaces `a` and `b`, and a client outside
 /// the mesh.
@@ -56,6 +57,7 @@ impl IstioFixture {
         self.0
             .planned_writes(kind, path)
             .iter()
+            .filter(|write| matches!(write, PlannedWrite::Event(_)))
             .map(|write| format!("{write:?}"))
             .collect::<Vec<_>>()
             .concat()

@@ -17,9 +17,11 @@ use super::targets::{AccessPolicyForSelectedPods, PODS_REFUSE_EVERYTHING};
 use crate::isolation::NamespaceIsolation;
 use crate::json::Json as _;
 use crate::memo::Reader;
+use crate::policies::LastKnownServiceSelectors;
 
 pub(super) fn plan_request_authentication(
     reader: &Reader<'_>,
+    last_selectors: &LastKnownServiceSelectors,
     isolation: &NamespaceIsolation,
     spec: &Value,
     report: &mut WarningCollector,
@@ -43,7 +45,13 @@ pub(super) fn plan_request_authentication(
     }
     let mut policy = Policy::default();
     policy.traffic_mut().access.issuers = issuers;
-    AccessPolicyForSelectedPods::new(reader, spec, is_valid.then_some(policy), report)
+    AccessPolicyForSelectedPods::new(
+        reader,
+        last_selectors,
+        spec,
+        is_valid.then_some(policy),
+        report,
+    )
 }
 
 /// A pod may have several policies with token issuers. This function merges them into one policy,
