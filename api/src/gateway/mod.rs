@@ -129,7 +129,10 @@ pub fn service_name(gateway: &str) -> String {
 /// Returns the Service type that a Gateway, or the IngressClass `skiff`, requests in its
 /// annotation. The default is `NodePort`.
 pub fn service_type(frontend: &Value) -> &str {
-    crate::meta::annotation(frontend, "skiff.dev/service-type").unwrap_or("NodePort")
+    let own = crate::meta::annotation(frontend, "skiff.dev/service-type");
+    // Istio's manifests keep a Gateway inside the cluster with this annotation.
+    let of_istio = crate::meta::annotation(frontend, "networking.istio.io/service-type");
+    own.or(of_istio.filter(|name| *name == "ClusterIP")).unwrap_or("NodePort")
 }
 
 /// Hashes `text` into ten hex digits, for use in object names. The result is the same in every
@@ -155,6 +158,15 @@ mod tests {
             (Some("traefik"), vec![public], false),
         ] {
             assert_eq!(serves_ingress(class, &classes), expected, "{class:?} {classes:?}");
+        }
+    }
+
+    #[test]
+    fn istios_annotation_can_only_make_a_gateway_internal() {
+        for (of_istio, expected) in [("ClusterIP", "ClusterIP"), ("LoadBalancer", "NodePort")] {
+            let annotations = serde_json::json!({"networking.istio.io/service-type": of_istio});
+            let gateway = serde_json::json!({"metadata": {"annotations": annotations}});
+            assert_eq!(service_type(&gateway), expected);
         }
     }
 }
