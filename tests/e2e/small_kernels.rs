@@ -203,6 +203,7 @@ fn the_mesh_needs_no_socket_expression() {
         "metadata": {"name": "strict"},
         "spec": {"targetRefs": [{"kind": "Namespace", "name": "default"}], "mutualTLS": "Strict"}});
     let pods = [("server", "enabled"), ("member", "enabled"), ("outsider", "disabled")];
+    lab.kubectl_line("label namespace default skiff.dev/mesh=enabled").ok();
     lab.apply(&[strict]);
     lab.apply(&pods.map(|(name, mesh)| pod(name, mesh)));
     lab.kubectl_line("wait --for=condition=Ready --timeout=120s pods --all").ok();
