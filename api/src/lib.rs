@@ -5,6 +5,7 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+pub mod account;
 pub mod catalogue;
 pub mod cluster_settings;
 pub mod conditions;
@@ -24,6 +25,8 @@ pub mod managed;
 pub mod mesh;
 pub mod messages;
 pub mod meta;
+pub mod mount_options;
+pub mod namespace;
 pub mod node;
 pub mod openapi;
 pub mod patch;

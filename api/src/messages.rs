@@ -189,6 +189,8 @@ pub const DRIVER: &str = "driver";
 pub const RPC_ERROR: &str = "rpc error";
 /// Part of the message about a pod that was evicted because an `emptyDir` volume grew too large.
 pub const EMPTY_DIR: &str = "EmptyDir";
+/// Part of the message about a pod that was evicted because it kept writing to a full claim.
+pub const CLAIM_IS_FULL: &str = "is larger than its capacity";
 /// Part of the message about a volume or a pod that uses more disk space than its limit allows.
 pub const EXCEEDS_THE: &str = "exceeds the";
 /// Part of the message about a container that uses more disk space than its limit allows.

@@ -323,7 +323,7 @@ fn requested_storage(claim_spec: &PersistentVolumeClaimSpec) -> Quantity {
     storage_quantity(requests)
 }
 
-fn storage_capacity(volume_spec: &PersistentVolumeSpec) -> Quantity {
+pub(crate) fn storage_capacity(volume_spec: &PersistentVolumeSpec) -> Quantity {
     storage_quantity(volume_spec.capacity.as_ref())
 }
 

@@ -4,6 +4,9 @@
 //! These functions are pure, and take the typed `Pod`. [`crate::quota`] and [`crate::table`] read
 //! pods as JSON instead, because that is faster.
 
+pub mod confinement;
+pub mod mountable_secrets;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -11,8 +11,7 @@
 //! Admission uses these rules to add single objects to a quota's status. The quota controller uses
 //! the same rules to count all objects again.
 //!
-//! The rules follow `pkg/quota/v1/evaluator/core` of Kubernetes v1.35. The `VolumeAttributesClass`
-//! scope is not implemented, so it selects no objects.
+//! The rules follow `pkg/quota/v1/evaluator/core` of Kubernetes v1.35.
 
 mod pod;
 mod scope;

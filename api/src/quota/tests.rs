@@ -235,3 +235,33 @@ fn a_pending_resize_counts_with_the_larger_size() {
     let usage = usage("", "pods", &pod, now());
     assert_eq!([usage["cpu"], usage["limits.memory"]], ["2", "8Gi"].map(parse_quantity));
 }
+
+#[test]
+fn a_scope_selects_claims_by_their_attributes_class() {
+    let claims = [
+        json!({"spec": {}}),
+        json!({"spec": {"volumeAttributesClassName": "gold"}}),
+        json!({"spec": {"volumeAttributesClassName": "tin"}}),
+        json!({
+            "spec": {"volumeAttributesClassName": "tin"},
+            "status": {"currentVolumeAttributesClassName": "gold"},
+        }),
+    ];
+    let selector = |operator: &str| {
+        let expression =
+            json!({"scopeName": "VolumeAttributesClass", "operator": operator, "values": ["gold"]});
+        json!({"scopeSelector": {"matchExpressions": [expression]}})
+    };
+    let cases = [
+        (json!({"scopes": ["VolumeAttributesClass"]}), [false, true, true, true]),
+        (selector("In"), [false, true, false, true]),
+        (selector("NotIn"), [true, false, true, true]),
+        (selector("DoesNotExist"), [true, false, false, false]),
+        (json!({"scopes": ["NotTerminating"]}), [false; 4]),
+    ];
+    for (spec, expected) in cases {
+        let counted =
+            claims.each_ref().map(|claim| matches(&spec, "", "persistentvolumeclaims", claim));
+        assert_eq!(counted, expected, "{spec}");
+    }
+}

@@ -41,7 +41,7 @@ pub(super) fn check_volume_plugin(warnings: &mut Warnings, path: &str, volume: &
 /// PersistentVolume.
 pub fn persistent_volume(volume: &Value, warnings: &mut Warnings) {
     let mount_options = (
-        "volume.beta.kubernetes.io/mount-options",
+        crate::mount_options::ANNOTATION,
         r#"deprecated since v1.31; use "mountOptions" attribute instead"#,
     );
     warnings.check_deprecated_annotations("", volume, &[STORAGE_CLASS_ANNOTATION, mount_options]);

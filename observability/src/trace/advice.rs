@@ -146,6 +146,12 @@ pub(super) fn volume_failure_remedy(event: &Object, lookup: ReferenceLookup<'_>)
 pub(super) fn terminated_by_node_remedy(pod: &Object) -> String {
     match pod.status.reason.as_str() {
         reasons::DEADLINE_EXCEEDED => "Raise or remove activeDeadlineSeconds.".into(),
+        reasons::EVICTED
+            if contains_any_phrase(&pod.status.message, &[messages::CLAIM_IS_FULL]) =>
+        {
+            "Delete files from the claim with another pod, or request more storage in the claim."
+                .into()
+        }
         reasons::EVICTED if contains_any_phrase(&pod.status.message, &[messages::EMPTY_DIR]) => {
             "Raise the emptyDir volume's sizeLimit, or write less data to the volume.".into()
         }

@@ -1,7 +1,8 @@
 //! The list of fields that Skiff stores, but that have no effect in Skiff. `docs/reference/api.md`
 //! shows the same rows.
 //!
-//! If you implement one of these fields, remove it from this list.
+//! If you implement one of these fields, remove it from this list. A field that limits access must
+//! never be ignored, so each new row also needs a decision in `restrictions.rs`.
 
 use crate::gateway::authority;
 
@@ -74,11 +75,6 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
         ],
         "the pod's bandwidth is not limited",
     ),
-    (
-        &["Pod"],
-        &["metadata.annotations[container.apparmor.security.beta.kubernetes.io/*]"],
-        "the profile is not applied; use securityContext.appArmorProfile",
-    ),
     (&["container"], &["securityContext.windowsOptions"], "the container runs without the setting"),
     (&["container"], &["resources.claims"], "the container gets no device"),
     (
@@ -90,24 +86,6 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
         &["PersistentVolume spec"],
         &["persistentVolumeReclaimPolicy: Recycle"],
         "a released volume gets the phase Failed and keeps its files; use Retain",
-    ),
-    (
-        &["StorageClass of local volumes"],
-        &["mountOptions"],
-        "the volume's directory is mounted without these options",
-    ),
-    (
-        &["ResourceQuota"],
-        &[
-            "spec.scopes[]: VolumeAttributesClass",
-            "spec.scopeSelector.matchExpressions[].scopeName: VolumeAttributesClass",
-        ],
-        "a quota with this scope applies to no objects",
-    ),
-    (
-        &["ServiceAccount"],
-        &["metadata.annotations[kubernetes.io/enforce-mountable-secrets]: true"],
-        "pods can mount every Secret of the namespace",
     ),
     (
         &["Deployment"],
@@ -139,7 +117,7 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
     (
         &["Gateway", "ListenerSet"],
         &["spec.listeners[].tls.options[*]"],
-        "Skiff's gateway supports only the TLS options for the ingress CA",
+        "the listener rejects all requests; Skiff has only the TLS options for the ingress CA",
     ),
     (&["BackendTLSPolicy"], &["spec.options[*]"], "Skiff's gateway has no TLS options"),
 ];
@@ -165,14 +143,12 @@ pub(super) const SHARED_PARTS: &[(&str, &[&str], &str)] = &[
     ("PersistentVolume spec", &["PersistentVolume"], "spec"),
 ];
 
-/// Some warnings apply only to certain objects of a kind, such as StorageClasses with Skiff's local
-/// provisioner. Each row defines such a group of objects, and has four columns:
+/// Some warnings apply only to certain objects of a kind, such as the IngressClasses of Skiff's
+/// gateway. Each row defines such a group of objects, and has four columns:
 ///
 /// 1. The group's name, which [`FIELDS_WITHOUT_EFFECT`] uses.
 /// 2. The kind of the objects.
 /// 3. The JSON pointer to a field.
 /// 4. The value that this field has in the objects of the group.
-pub(super) const KIND_VARIANTS: &[(&str, &str, &str, &str)] = &[
-    ("StorageClass of local volumes", "StorageClass", "/provisioner", "skiff.dev/local"),
-    ("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER),
-];
+pub(super) const KIND_VARIANTS: &[(&str, &str, &str, &str)] =
+    &[("IngressClass of Skiff", "IngressClass", "/spec/controller", crate::gateway::CONTROLLER)];

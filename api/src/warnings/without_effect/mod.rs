@@ -9,6 +9,8 @@
 
 mod list;
 #[cfg(test)]
+mod restrictions;
+#[cfg(test)]
 mod tests;
 
 use serde_json::Value;

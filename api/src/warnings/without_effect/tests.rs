@@ -70,11 +70,6 @@ fn the_manual_shows_the_list() {
 fn used_fields_cause_warnings_but_defaults_do_not() {
     let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [{"name": "a", "nfs": {}}, {"name": "b", "fc": {}}]}});
     let cases = [
-        (
-            "Pod",
-            json!({"metadata": {"annotations": {"container.apparmor.security.beta.kubernetes.io/c": "unconfined"}}}),
-            "metadata.annotations[container.apparmor.security.beta.kubernetes.io/c]",
-        ),
         ("Pod", pod.clone(), "spec.volumes[1].fc"),
         (
             "CronJob",
@@ -91,11 +86,15 @@ fn used_fields_cause_warnings_but_defaults_do_not() {
         ("PersistentVolume", json!({"spec": {"local": {"path": "/a"}}}), ""),
         ("PersistentVolume", json!({"spec": {"csi": {}}}), ""),
         (
-            "StorageClass",
-            json!({"provisioner": "skiff.dev/local", "mountOptions": ["a"]}),
-            "mountOptions",
+            "IngressClass",
+            json!({"spec": {"controller": crate::gateway::CONTROLLER, "parameters": {"name": "a"}}}),
+            "spec.parameters",
         ),
-        ("StorageClass", json!({"provisioner": "example.com/x", "mountOptions": ["a"]}), ""),
+        (
+            "IngressClass",
+            json!({"spec": {"controller": "example.com/x", "parameters": {"name": "a"}}}),
+            "",
+        ),
     ];
     for (name, mut object, expected) in cases {
         kind_named(name).behaviour.default(&mut object);

@@ -17,10 +17,12 @@ pub(super) const ANNOTATIONS_PATH: Path<'static> = Path::root("metadata.annotati
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
-const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
-// The next two constants are prefixes. The full annotation key ends with a container's name.
-const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
-const CONTAINER_APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+/// The annotation that is the older form of the pod's field `seccompProfile`.
+pub const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
+/// The annotation for a container's seccomp profile. The full key ends with the container's name.
+pub const CONTAINER_SECCOMP_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
+/// The annotation for a container's AppArmor profile. The full key ends with the container's name.
+pub const CONTAINER_APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 pub(super) fn is_mirror_pod(meta: &ObjectMeta) -> bool {
     annotation_value(meta, MIRROR).is_some()

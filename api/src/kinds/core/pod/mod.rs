@@ -1,7 +1,7 @@
 //! Defaults, validation and table columns of the Pod kind. A pod is a group of containers that run
 //! together on one node.
 
-mod annotations;
+pub(crate) mod annotations;
 mod columns;
 mod container;
 pub(crate) mod defaults;
