@@ -220,7 +220,10 @@ impl<'a> Agent<'a> {
         let runtime = runtime.clone();
         let images = images.clone();
         let evictor = Evictor::new(config, runtime, images, workers.clone(), recorder.clone());
-        tasks.spawn("evictor", evictor.run(self.node.pressures(), tasks.token()));
+        tasks.spawn(
+            "evictor",
+            evictor.run(self.client.clone(), self.node.pressures(), tasks.token()),
+        );
     }
 
     /// Starts three parts: the shared volume service, the machine shutdown handler, and the server

@@ -20,14 +20,14 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::Runtime;
 
 /// The shortest pause between two measurements of the pods' disk usage.
-const MIN_PAUSE: Duration = Duration::from_secs(15);
+pub(super) const MIN_PAUSE: Duration = Duration::from_secs(15);
 /// The pause after a measurement is this many times as long as the measurement took. This prevents
 /// directories with a million files from keeping the disk busy.
 const PAUSE_FACTOR: u32 = 20;
 /// The longest pause between two measurements of the pods' disk usage. The pause grows with the
 /// time that a measurement takes. But a measurement is also slow while Docker is busy. Without this
 /// limit, one such measurement would cause a very long pause.
-const MAX_PAUSE: Duration = Duration::from_secs(120);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Measures the pods in an endless loop. Sends each pod that exceeds a disk limit to `offenders`,
 /// with the message for its eviction.
@@ -50,8 +50,13 @@ pub(super) async fn run(
                 offenders.send((pod, message)).await.ok();
             }
         }
-        pause = begun.elapsed().saturating_mul(PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        pause = pause_after(begun.elapsed(), MIN_PAUSE);
     }
+}
+
+/// Returns the pause before the next measurement, given how long the previous one took.
+pub(super) fn pause_after(measurement: Duration, shortest: Duration) -> Duration {
+    measurement.saturating_mul(PAUSE_FACTOR).clamp(shortest, MAX_PAUSE)
 }
 
 async fn exceeded_limit_message(

@@ -1,4 +1,5 @@
-//! Evicts pods when the node is short of a resource, or when a pod exceeds its disk limits.
+//! Evicts pods when the node is short of a resource, or when a pod exceeds its disk limits. In the
+//! namespace of an account, the capacity of a claim is such a limit too (module `claim_monitor`).
 //!
 //! [`crate::config::thresholds`] defines what a shortage is. [`rank`] selects the pod to evict, and
 //! [`limits`] detects pods that exceed a limit. None of these modules does I/O.
@@ -12,6 +13,7 @@
 //! pulled. Images that the user loaded are never removed, so the messages tell the user how to
 //! remove them.
 
+mod claim_monitor;
 mod dead_containers;
 mod limit_monitor;
 pub mod limits;
@@ -45,6 +47,7 @@ use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Result, Runtime, labels};
 use crate::usage::Meter;
 use crate::volume;
+use claim_monitor::ClaimMonitor;
 use measure::DiskUsageScope;
 use skiff_api::pod::{is_evictable, is_terminal, uid};
 use skiff_clock::after;
@@ -116,6 +119,7 @@ impl Evictor {
     /// a new value after every measurement.
     pub async fn run(
         mut self,
+        client: kube::Client,
         mut pressures: watch::Receiver<Pressures>,
         cancel: CancellationToken,
     ) {
@@ -125,6 +129,13 @@ impl Evictor {
         let (offenders_tx, mut offenders_rx) = mpsc::channel(1);
         let runtime = self.runtime.clone();
         let workers = self.workers.clone();
+        let claims = ClaimMonitor {
+            client,
+            workers: workers.clone(),
+            recorder: self.recorder.clone(),
+            offenders: offenders_tx.clone(),
+        };
+        let mut claim_monitor = Box::pin(claims.run());
         let mut monitor =
             Box::pin(limit_monitor::run(self.config.clone(), runtime, workers, offenders_tx));
         loop {
@@ -147,6 +158,7 @@ impl Evictor {
                     }
                 }
                 never = &mut monitor => match never {},
+                never = &mut claim_monitor => match never {},
             }
         }
     }

@@ -2,12 +2,12 @@
 //! before the container starts, and adds raw block devices and supplementary groups to the
 //! container.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Container;
 
 use super::record::{Ready, Record};
-use super::{hanging, normalize_mount_path};
+use super::{hanging, mounts, normalize_mount_path, run_blocking, subpath};
 use crate::error::AgentStepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
 
@@ -61,6 +61,39 @@ impl VolumesSetUpByDrivers {
             }
         }
         Ok(all)
+    }
+
+    /// Makes flags such as `noexec` hold for the container's read-only mounts too.
+    ///
+    /// A container's mount inherits the flags of its source. But Docker clears them when it makes
+    /// the mount read-only. So Docker gets a source that is already read-only, and leaves it alone.
+    pub(crate) async fn keep_mount_flags(
+        &self,
+        container: &Container,
+        pod_dir: &Path,
+        spec: &mut ContainerSpec,
+    ) -> std::io::Result<()> {
+        for (index, wanted) in container.volume_mounts.iter().flatten().enumerate() {
+            if !self.0.iter().any(|(name, ready)| *name == wanted.name && ready.has_mount_flags) {
+                continue;
+            }
+            let target = normalize_mount_path(&wanted.mount_path);
+            let mut read_only_mounts = spec.mounts.iter_mut().filter(|mount| mount.read_only);
+            let Some(mount) = read_only_mounts.find(|mount| mount.target == target) else {
+                continue;
+            };
+            let source = PathBuf::from(&mount.source);
+            let bind_dir = pod_dir.join("subpaths").join(&wanted.name).join(&container.name);
+            let read_only_source = bind_dir.join(format!("{index}-read-only"));
+            mount.source = read_only_source.to_string_lossy().into_owned();
+            mount.read_only = false;
+            run_blocking(move || {
+                subpath::bind_whole_volume(&source, &read_only_source)?;
+                mounts::make_mounts_read_only(&read_only_source)
+            })
+            .await?;
+        }
+        Ok(())
     }
 
     /// Adds to `spec` what the container needs to use its volumes: its `volumeDevices`, and

@@ -4,6 +4,7 @@
 //! the work that all drivers have in common: it resolves claims, retries, writes records to disk
 //! and applies `fsGroup`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
@@ -76,9 +77,12 @@ impl<'a> VolumeSource<'a> {
         self.spec().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"))
     }
 
-    /// Returns the `mountOptions` of the PersistentVolume. An inline volume has none.
-    pub(crate) fn mount_options(self) -> &'a [String] {
-        self.spec().and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default()
+    /// Returns the mount options of the PersistentVolume. An inline volume has none.
+    pub(crate) fn mount_options(self) -> Vec<String> {
+        match self {
+            Self::Inline(_) => Vec::new(),
+            Self::Persistent(volume) => skiff_api::mount_options::of_volume(volume),
+        }
     }
 }
 
@@ -98,8 +102,8 @@ pub(crate) struct SetUpRequest<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) source: VolumeSource<'a>,
     pub(crate) place: &'a VolumeLocation,
-    /// Whether the pod mounts the claim read-only. The volume's source may have a separate
-    /// `readOnly` field.
+    /// Whether the pod mounts the claim read-only, or the volume has the mount option `ro`. The
+    /// volume's source may have a separate `readOnly` field.
     pub(crate) read_only: bool,
     pub(crate) data_dir: &'a Path,
     /// Provides the pod's Secrets and service account tokens.
@@ -123,6 +127,20 @@ pub(crate) struct MountedVolume {
     /// The time at which `set_up` must be called again, if the driver needs that.
     pub(crate) renew_at: Option<Timestamp>,
 }
+
+/// A claim that a pod can write to, and whose capacity no file system enforces.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct UnlimitedClaim {
+    pub(crate) name: String,
+    /// The name of the claim's PersistentVolume.
+    pub(crate) volume: String,
+    pub(crate) capacity_bytes: u64,
+    /// The volume's directory, in the host's mount namespace.
+    pub(crate) path: PathBuf,
+}
+
+/// The unlimited claims of a node's pods, by the pod's UID and the volume's name in the pod.
+pub(crate) type UnlimitedClaims = BTreeMap<(String, String), UnlimitedClaim>;
 
 /// The total, free and used space and inodes of a volume.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

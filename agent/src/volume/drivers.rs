@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +20,13 @@ use parking_lot::Mutex;
 use skiff_api::messages::DRIVER;
 use skiff_api::pod::{spec, uid};
 use skiff_api::volume::claim_name;
+use skiff_api::{account, mount_options};
+use tokio::sync::watch;
 
-use super::driver::{Driver, MountedVolume, SetUpRequest, StorageUsage, VolumeSource};
+use super::driver::{
+    Driver, MountedVolume, SetUpRequest, StorageUsage, UnlimitedClaim, UnlimitedClaims,
+    VolumeSource,
+};
 use super::nfs::NfsDriver;
 use super::on_node::{NodeLocalDriver, is_block_device};
 use super::ownership::{FsGroupChangePolicy, apply_fs_group_by_policy};
@@ -44,12 +49,17 @@ type NextSetUpTimes = HashMap<(String, String), Timestamp>;
 pub(crate) struct Drivers {
     registered: Mutex<Vec<Arc<dyn Driver>>>,
     next_set_ups: Mutex<NextSetUpTimes>,
+    unlimited_claims: watch::Sender<UnlimitedClaims>,
 }
 
 impl Default for Drivers {
     fn default() -> Self {
         let registered: Vec<Arc<dyn Driver>> = vec![Arc::new(NfsDriver), Arc::new(NodeLocalDriver)];
-        Self { registered: Mutex::new(registered), next_set_ups: Mutex::default() }
+        Self {
+            registered: Mutex::new(registered),
+            next_set_ups: Mutex::default(),
+            unlimited_claims: watch::Sender::default(),
+        }
     }
 }
 
@@ -169,16 +179,28 @@ impl Drivers {
 
         let place = record.volume_location(pod_dir);
         let data_dir = data_dir_of(pod_dir);
-        let read_only = are_all_uses_of_claim_read_only(pod, volume);
+        let options = source.mount_options();
+        let has_read_only_option = mount_options::is_read_only(&options);
+        let read_only = has_read_only_option || are_all_uses_of_claim_read_only(pod, volume);
         let request = SetUpRequest { pod, source, place: &place, read_only, data_dir, lookup };
-        let mounted =
+        let mut mounted =
             record_storage_call("volume_mount", driver.plugin_name(), driver.set_up(&request))
                 .await?;
+
+        // Enforce the mount options here, so that they hold for every driver. For example, a shared
+        // volume is an NFS mount on other nodes, but a plain directory on its own node.
+        mounted.read_only |= has_read_only_option;
+        let flags = if source.is_block() { Vec::new() } else { mount_options::flags(&options) };
+        let has_mount_flags = !flags.is_empty();
+        if has_mount_flags {
+            mounted.path = apply_mount_flags(&mounted.path, &place.dir, flags).await?;
+        }
         let ready = Ready {
             path: mounted.path.clone(),
             read_only: mounted.read_only || super::is_read_only_claim(volume),
             is_block: source.is_block(),
             is_mount: mounts::is_mounted(&mounted.path).await?,
+            has_mount_flags,
             group: claimed.as_ref().and_then(supplementary_group_of),
             boot_id: boot_id(),
         };
@@ -192,15 +214,43 @@ impl Drivers {
             apply_fs_group_and_labels(wanted, &mounted, is_read_only, record.persistent.clone())
                 .await?;
         }
+        let is_writable = !ready.read_only;
         let prepared = record.ready.insert(ready).to_prepared_volume();
         record.write(pod_dir).await?;
+        if let Some(claimed) = claimed.filter(|_| is_writable) {
+            self.announce_unlimited_claim(wanted, &claimed, &prepared.path);
+        }
         Ok((prepared, mounted.renew_at.unwrap_or(Timestamp::MAX)))
+    }
+
+    /// Returns the claims that this node's pods can fill beyond their capacity.
+    pub(crate) fn unlimited_claims(&self) -> watch::Receiver<UnlimitedClaims> {
+        self.unlimited_claims.subscribe()
+    }
+
+    fn announce_unlimited_claim(
+        &self,
+        wanted: WantedVolume<'_>,
+        volume: &PersistentVolume,
+        path: &Path,
+    ) {
+        let Some(capacity_bytes) = account::unenforced_capacity(volume) else { return };
+        let claim = UnlimitedClaim {
+            name: claim_name_of(wanted.pod, wanted.volume).unwrap_or_default(),
+            volume: volume.metadata.name.clone().unwrap_or_default(),
+            capacity_bytes,
+            path: path.to_owned(),
+        };
+        let key = (uid(wanted.pod).to_owned(), wanted.volume.name.clone());
+        self.unlimited_claims.send_modify(|claims| drop(claims.insert(key, claim)));
     }
 
     /// Tears down the volumes of a pod whose containers have exited. If one volume fails, the other
     /// volumes are still torn down, and the error lists all failures.
     pub(crate) async fn tear_down(&self, pod_dir: &Path) -> Result<(), AgentStepError> {
-        self.mark_volumes_outdated(record::pod_uid_of(pod_dir));
+        let pod_uid = record::pod_uid_of(pod_dir);
+        self.mark_volumes_outdated(pod_uid);
+        self.unlimited_claims.send_modify(|claims| claims.retain(|(pod, _), _| pod != pod_uid));
         if !super::has_volumes_to_tear_down(pod_dir) {
             return Ok(());
         }
@@ -319,6 +369,28 @@ fn plan_volume_set_up_record(
                 .into())
         }
     }
+}
+
+/// Gives the pod's mount of the volume at `path` flags such as `noexec`. Returns the path of that
+/// mount.
+///
+/// A driver can return a directory that the host and other pods use too. Such a directory is first
+/// bind-mounted at `pod_mount_point`, so that the flags affect nobody else.
+async fn apply_mount_flags(
+    path: &Path,
+    pod_mount_point: &Path,
+    flags: Vec<&'static str>,
+) -> Result<PathBuf, AgentStepError> {
+    let step = format!("cannot apply the mount options {}", flags.join(","));
+    let point = if path.starts_with(pod_mount_point) { path } else { pod_mount_point };
+    let source = path.to_owned();
+    let apply = move |point: &Path| {
+        mounts::ensure_bind_mount(&source, point)?;
+        mounts::ensure_mount_flags(point, &flags)
+    };
+    let applied = mounts::run_with_hang_timeout(point, mounts::RESPONSE_TIMEOUT, apply).await;
+    applied.map_err(|error| AgentStepError::with_context(step, error))?;
+    Ok(point.to_owned())
 }
 
 /// Checks that the driver has really provided the mount or the block device. If a container used a

@@ -196,6 +196,35 @@ pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     })
 }
 
+/// Adds flags such as `noexec` to the mount at `point`, unless the mount already has them. The
+/// flags apply only to this mount, and to bind mounts that are later made from it.
+pub(super) fn ensure_mount_flags(point: &Path, flags: &[&str]) -> io::Result<()> {
+    let current_options = || {
+        let mut mounts = mounts_below(point)?;
+        // The mounts below `point` have longer paths. If mounts are stacked, the last one counts.
+        mounts.reverse();
+        let topmost = mounts.into_iter().min_by_key(|(path, _)| path.as_os_str().len());
+        topmost.map(|(_, options)| options).ok_or_else(|| io::Error::other("nothing is mounted"))
+    };
+    let missing_flag = |options: &str| {
+        flags.iter().find(|flag| !options.split(',').any(|option| option == **flag))
+    };
+    in_host_namespace(|| {
+        let options = current_options()?;
+        if missing_flag(&options).is_none() {
+            return Ok(());
+        }
+        let wanted = flags_to_preserve(&options) | flags_to_preserve(&flags.join(","));
+        let remount = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | wanted;
+        mount(None::<&str>, point, None::<&str>, remount, None::<&str>)?;
+        // A kernel ignores the flags that it does not know.
+        match missing_flag(&current_options()?) {
+            Some(flag) => Err(io::Error::other(format!("the kernel does not support {flag}"))),
+            None => Ok(()),
+        }
+    })
+}
+
 /// Converts a mount's existing options into flags. A remount must repeat these flags, because it
 /// would otherwise clear them.
 fn flags_to_preserve(options: &str) -> MsFlags {
@@ -206,6 +235,8 @@ fn flags_to_preserve(options: &str) -> MsFlags {
         "noatime" => MsFlags::MS_NOATIME,
         "nodiratime" => MsFlags::MS_NODIRATIME,
         "relatime" => MsFlags::MS_RELATIME,
+        "nosymfollow" => MsFlags::from_bits_retain(nix::libc::MS_NOSYMFOLLOW),
+        "ro" => MsFlags::MS_RDONLY,
         _ => MsFlags::empty(),
     };
     options.split(',').map(flag).collect()
@@ -289,7 +320,7 @@ mod tests {
     fn remounts_keep_restrictive_flags() {
         let flags = flags_to_preserve("rw,nosuid,nodev,relatime");
         assert_eq!(flags, MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_RELATIME);
-        assert_eq!(flags_to_preserve("ro"), MsFlags::empty());
+        assert_eq!(flags_to_preserve("ro,discard"), MsFlags::MS_RDONLY);
     }
 
     #[test]

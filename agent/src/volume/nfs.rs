@@ -63,7 +63,7 @@ impl Driver for NfsDriver {
         let export = nfs_source_of(request.source).filter(|_| !request.source.is_block());
         let export = export.ok_or("NFS cannot provide block devices; use volumeMode Filesystem")?;
         let read_only = request.read_only || export.read_only == Some(true);
-        let mut options = request.source.mount_options().to_vec();
+        let mut options = request.source.mount_options();
         options.extend(read_only.then(|| "ro".to_owned()));
         mount_export(&export.server, &export.path, &options, &request.place.dir).await?;
         Ok(MountedVolume { path: request.place.dir.clone(), read_only, ..MountedVolume::default() })

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use skiff_api::mount_options;
 
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
@@ -58,6 +59,16 @@ impl Driver for NodeLocalDriver {
                 );
             }
         };
+        if let Some(option) =
+            mount_options::unsupported_for_directory(&request.source.mount_options())
+        {
+            return Err(format!(
+                "the mount option {option:?} cannot be applied, because the volume is a directory; \
+                 remove the option from PersistentVolume {}",
+                request.place.name
+            )
+            .into());
+        }
         let source =
             persistent::locate_on_node(volume, &persistent::volumes_dir(request.data_dir))?;
         // As in the kubelet, the files of a `hostPath` volume get neither `fsGroup` nor SELinux

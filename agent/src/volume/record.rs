@@ -35,6 +35,9 @@ pub(super) struct Ready {
     pub(super) read_only: bool,
     pub(super) is_block: bool,
     pub(super) is_mount: bool,
+    /// Whether the volume's mount options contain a flag such as `noexec`.
+    #[serde(default)]
+    pub(super) has_mount_flags: bool,
     /// A supplementary group for the pod's containers.
     pub(super) group: Option<u32>,
     pub(super) boot_id: String,

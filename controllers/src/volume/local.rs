@@ -320,6 +320,7 @@ fn plan_local_volume(
             "volumeMode": "Filesystem",
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.metadata.name,
+            "mountOptions": class.mount_options,
             "claimRef": meta::reference_to_object(claim),
             "local": {"path": format!("{dir}/{name}")},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
@@ -419,7 +420,8 @@ mod tests {
 
     fn class_with_topologies(topologies: Value) -> StorageClass {
         let class = json!({"metadata": {"name": "local"}, "provisioner": LOCAL_PROVISIONER,
-                           "reclaimPolicy": "Delete", "allowedTopologies": topologies});
+                           "reclaimPolicy": "Delete", "allowedTopologies": topologies,
+                           "mountOptions": ["noexec"]});
         serde_json::from_value(class).unwrap()
     }
 
@@ -468,6 +470,7 @@ mod tests {
                 .unwrap();
         let spec = made.spec.as_ref().unwrap();
         assert_eq!(spec.local.as_ref().unwrap().path, "/data/volumes/pvc-u1");
+        assert_eq!(spec.mount_options, Some(vec!["noexec".to_owned()]));
         assert_eq!(meta::name(&find_node_that_stores_volume(&made, &nodes).unwrap().metadata), "a");
         let second = plan_local_volume(
             &plain(None),

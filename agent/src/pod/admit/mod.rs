@@ -17,7 +17,8 @@ pub use sysctls::{sysctl_name, sysctl_pattern};
 
 use std::borrow::Cow;
 
-use k8s_openapi::api::core::v1::{AppArmorProfile, Pod, Toleration};
+use k8s_openapi::api::core::v1::{Pod, Toleration};
+use skiff_api::pod::confinement::needs_app_armor;
 use skiff_api::pod::{is_critical, spec};
 use skiff_api::reasons;
 
@@ -74,6 +75,10 @@ pub fn without_devices(devices: &Devices, pod: &Pod) -> Option<Refusal> {
     }
 }
 
+/// The message for a container that has an AppArmor profile, on a node without AppArmor.
+pub(crate) const NO_APP_ARMOR: &str =
+    "Cannot enforce AppArmor: AppArmor is not enabled on the host";
+
 /// The label that specifies which operating system a pod needs.
 const OS_LABEL: &str = "kubernetes.io/os";
 
@@ -125,29 +130,11 @@ pub(crate) fn check_machine_can_run_pod(
     if let Some(message) = sysctls::forbidden_sysctl_message(spec, unsafe_sysctls) {
         return Some(Refusal::new(reasons::SYSCTL_FORBIDDEN, message));
     }
-    if needs_app_armor(pod) && !host.app_armor {
-        let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
-        return Some(Refusal::new("AppArmor", message));
+    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    if !host.app_armor && containers.any(|container| needs_app_armor(pod, container)) {
+        return Some(Refusal::new("AppArmor", NO_APP_ARMOR));
     }
     None
-}
-
-/// Whether the pod or one of its containers asks for an AppArmor profile other than `Unconfined`.
-fn needs_app_armor(pod: &Pod) -> bool {
-    let spec = spec(pod);
-    let is_confining = |profile: Option<&AppArmorProfile>| {
-        profile.is_some_and(|profile| profile.type_ != "Unconfined")
-    };
-
-    let pod_context = spec.security_context.as_ref();
-    if is_confining(pod_context.and_then(|context| context.app_armor_profile.as_ref())) {
-        return true;
-    }
-    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    containers.any(|container| {
-        let container_context = container.security_context.as_ref();
-        is_confining(container_context.and_then(|context| context.app_armor_profile.as_ref()))
-    })
 }
 
 /// Whether the pod is admitted although the node has these pressure conditions. This is possible
@@ -237,8 +224,19 @@ mod tests {
                 result.as_ref().map(|refusal| (refusal.reason.as_ref(), refusal.message.as_str()));
             assert_eq!(actual, expected, "{spec}");
         }
-        let armored = pod(json!({"containers": [], "securityContext": armor("RuntimeDefault")}));
+        let armored =
+            pod(json!({"containers": [{"name": "a"}], "securityContext": armor("RuntimeDefault")}));
         assert_eq!(refusal(&armored, &Host { app_armor: true, ..Host::default() }), None);
+    }
+
+    #[test]
+    fn an_app_armor_annotation_needs_app_armor_too() {
+        for (profile, is_refused) in [("localhost/deny-write", true), ("unconfined", false)] {
+            let mut pod = pod(json!({"containers": [{"name": "a"}]}));
+            let key = "container.apparmor.security.beta.kubernetes.io/a";
+            pod.metadata.annotations = Some([(key.to_owned(), profile.to_owned())].into());
+            assert_eq!(refusal(&pod, &Host::default()).is_some(), is_refused, "{profile}");
+        }
     }
 
     #[test]

@@ -14,9 +14,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container as Spec, EnvVarSource, Pod};
+use skiff_api::pod::confinement::{self, Profile};
 use skiff_api::pod::{container_named, is_static, uid};
 use skiff_api::reasons;
 
+use super::super::admit::NO_APP_ARMOR;
 use super::super::container::{self, Inputs};
 use super::super::context::Context;
 use super::super::image_users::ImageUsers;
@@ -114,6 +116,8 @@ async fn build_container_spec(
     let target = start.target.clone().map_err(config_error)?;
     let pod_dir = ctx.config.pod_dir(uid(pod));
 
+    check_node_can_confine(ctx, pod, desired).await.map_err(config_error)?;
+
     // Check that the container's volumes are still usable. If not, notify the pod worker.
     let volume_access =
         volume::VolumesSetUpByDrivers::check_volumes(desired, &pod_dir).await.map_err(|error| {
@@ -189,6 +193,7 @@ async fn build_container_spec(
             .await
             .map_err(|error| container_creation_failure(format!("{error:#}")))?;
     spec.mounts.extend(declared_mounts);
+    volume_access.keep_mount_flags(desired, &pod_dir, &mut spec).await.map_err(config_error)?;
 
     // The container needs no shim of its own, because its sandbox already has one.
     if let Some(group) = shims::group_of(&start.sandbox.container) {
@@ -248,6 +253,32 @@ fn container_start_failure(cause: impl ToString) -> Failed {
     Failed::new("RunContainerError", cause)
 }
 
+/// Fails if the container asks for AppArmor or SELinux, but this node does not use it. Docker would
+/// run the container without the restriction.
+///
+/// The node's admission cannot replace this check. It does not see ephemeral containers, and the
+/// node may have changed since then.
+async fn check_node_can_confine(
+    ctx: &Context,
+    pod: &Pod,
+    desired: &Spec,
+) -> Result<(), AgentStepError> {
+    if !ctx.app_armor && confinement::needs_app_armor(pod, desired) {
+        let fix = "run the pod on a node with AppArmor, or remove the profile";
+        return Err(format!("{NO_APP_ARMOR}; {fix}").into());
+    }
+    if let Some(name) = confinement::confining_selinux_type(pod, desired)
+        && !selinux::confines_containers(ctx.runtime.as_ref()).await?
+    {
+        return Err(format!(
+            "cannot enforce the SELinux type {name:?}, because Docker does not use SELinux on this \
+             node; run the pod on a node with SELinux, or remove seLinuxOptions.type"
+        )
+        .into());
+    }
+    Ok(())
+}
+
 /// Applies the node's seccomp default to the container. If the runtime uses SELinux, this also
 /// gives the container and the pod's files their SELinux labels.
 async fn apply_seccomp_and_selinux(
@@ -259,8 +290,7 @@ async fn apply_seccomp_and_selinux(
 ) -> Result<(), AgentStepError> {
     // Docker applies its seccomp profile by default. Turn that off if neither the node's settings
     // nor the pod request a profile.
-    let context = desired.security_context.clone().unwrap_or_default();
-    if !ctx.runtime.seccomp_default() && container::seccomp_profile(pod, &context).is_none() {
+    if !ctx.runtime.seccomp_default() && confinement::seccomp_profile(pod, desired).is_none() {
         spec.security_opt.push("seccomp=unconfined".to_owned());
     }
 
@@ -290,19 +320,21 @@ async fn apply_seccomp_and_selinux(
 
 /// Reads the container's seccomp profile if its type is `Localhost`, and returns `None` otherwise.
 ///
-/// The profile is a file below `seccomp/` in the data directory. The API server's validation
-/// ensures that the profile's name cannot lead out of that directory.
+/// The profile is a file below `seccomp/` in the data directory.
 async fn read_localhost_seccomp_profile(
     ctx: &Context,
     pod: &Pod,
     container: &Spec,
 ) -> Result<Option<String>, AgentStepError> {
-    let context = container.security_context.clone().unwrap_or_default();
-    let Some(profile) = container::seccomp_profile(pod, &context) else { return Ok(None) };
-    if profile.type_ != "Localhost" {
+    let Some(Profile::Localhost(name)) = confinement::seccomp_profile(pod, container) else {
         return Ok(None);
+    };
+    // The API server does not validate the annotations of all pods, so check the name here.
+    if !confinement::is_inside_profile_dir(name) {
+        return Err(
+            format!("the seccomp profile {name:?} must be a relative path without ..").into()
+        );
     }
-    let Some(name) = &profile.localhost_profile else { return Ok(None) };
 
     let path = ctx.config.data_dir.join("seccomp").join(name);
     match tokio::fs::read_to_string(&path).await {

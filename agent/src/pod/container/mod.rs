@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, SecurityContext};
+use k8s_openapi::api::core::v1::{Container, Pod, SecurityContext};
 use skiff_api::messages::{NO_COMMAND, NON_ROOT, RUN_AS_NON_ROOT};
+use skiff_api::pod::confinement::{Profile, app_armor_profile, seccomp_profile};
 use skiff_api::pod::{spec, uid};
 
 use super::admit::sysctl_name;
@@ -274,7 +275,12 @@ pub fn container(
         privileged,
         cap_add,
         cap_drop,
-        security_opt: docker_security_options(owner.pod, &context, inputs.seccomp.as_deref())?,
+        security_opt: docker_security_options(
+            owner.pod,
+            container,
+            &context,
+            inputs.seccomp.as_deref(),
+        )?,
         sysctls: BTreeMap::new(),
         read_only_rootfs: context.read_only_root_filesystem == Some(true),
         tty: container.tty == Some(true),
@@ -426,21 +432,11 @@ impl RequestedUser {
     }
 }
 
-/// Returns the seccomp profile in the container's security context, or else the pod's seccomp
-/// profile.
-pub fn seccomp_profile<'a>(
-    pod: &'a Pod,
-    context: &'a SecurityContext,
-) -> Option<&'a SeccompProfile> {
-    let pod_context = spec(pod).security_context.as_ref();
-    let pod_profile = pod_context.and_then(|context| context.seccomp_profile.as_ref());
-    context.seccomp_profile.as_ref().or(pod_profile)
-}
-
 /// Returns Docker's security options for privilege escalation, seccomp, AppArmor and SELinux.
 /// `seccomp` is the text of the seccomp profile, if the profile has the type `Localhost`.
 fn docker_security_options(
     pod: &Pod,
+    container: &Container,
     context: &SecurityContext,
     seccomp: Option<&str>,
 ) -> Result<Vec<String>, ConfigError> {
@@ -448,28 +444,25 @@ fn docker_security_options(
     if context.allow_privilege_escalation == Some(false) {
         options.push("no-new-privileges:true".to_owned());
     }
-    let pod_context = spec(pod).security_context.as_ref();
-    let seccomp_type = seccomp_profile(pod, context).map(|profile| profile.type_.as_str());
-    match (seccomp_type, seccomp) {
-        (Some("Unconfined"), _) => options.push("seccomp=unconfined".to_owned()),
-        (Some("Localhost"), Some(profile)) => options.push(format!("seccomp={profile}")),
+    match (seccomp_profile(pod, container), seccomp) {
+        (Some(Profile::Unconfined), _) => options.push("seccomp=unconfined".to_owned()),
+        (Some(Profile::Localhost(_)), Some(profile)) => options.push(format!("seccomp={profile}")),
         _ => {}
     }
 
-    let pod_app_armor = pod_context.and_then(|context| context.app_armor_profile.as_ref());
-    let app_armor = context.app_armor_profile.as_ref().or(pod_app_armor);
-    match app_armor.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
-        Some(("Unconfined", _)) => options.push("apparmor=unconfined".to_owned()),
-        Some(("Localhost", Some(profile))) if !is_safe_app_armor_profile_name(profile) => {
+    match app_armor_profile(pod, container) {
+        Some(Profile::Unconfined) => options.push("apparmor=unconfined".to_owned()),
+        Some(Profile::Localhost(profile)) if !is_safe_app_armor_profile_name(profile) => {
             return Err(ConfigError(format!(
                 "the AppArmor profile name {profile:?} is not allowed; specify a profile that \
                  is loaded on the node, or use the type Unconfined"
             )));
         }
-        Some(("Localhost", Some(profile))) => options.push(format!("apparmor={profile}")),
-        _ => {}
+        Some(Profile::Localhost(profile)) => options.push(format!("apparmor={profile}")),
+        Some(Profile::RuntimeDefault) | None => {}
     }
 
+    let pod_context = spec(pod).security_context.as_ref();
     let pod_selinux = pod_context.and_then(|context| context.se_linux_options.as_ref());
     let selinux = context.se_linux_options.as_ref().or(pod_selinux);
     if let Some(selinux) = selinux {
@@ -494,7 +487,7 @@ fn docker_security_options(
 /// (`&`), or a NUL byte that cuts the name short.
 fn is_safe_app_armor_profile_name(name: &str) -> bool {
     let is_plain = |part: &str| {
-        part != "unconfined"
+        !matches!(part, "" | "unconfined")
             && !part.starts_with([':', '&', '='])
             && !part.contains(char::is_control)
     };

@@ -4,6 +4,7 @@
 mod admission;
 mod cgroups;
 mod changes;
+mod claims;
 mod clock;
 mod devices;
 mod docker_faults;
@@ -207,7 +208,7 @@ impl<R: Runtime> TestNode<R> {
             workers.clone(),
             recorder.clone(),
         );
-        tasks.spawn(evictor.run(self.pressures.subscribe(), cancel.clone()));
+        tasks.spawn(evictor.run(client.clone(), self.pressures.subscribe(), cancel.clone()));
         let (shutdown_tx, shutting_down) = watch::channel(false);
         let shutdown =
             Shutdown::new(&self.config(), workers.clone(), recorder.clone(), shutdown_tx);
@@ -267,9 +268,16 @@ impl<R: Runtime> TestNode<R> {
     }
 
     fn apply_pod(&self, name: &str, spec: Value) {
+        self.apply_annotated_pod(name, Value::Null, spec);
+    }
+
+    fn apply_annotated_pod(&self, name: &str, annotations: Value, spec: Value) {
         let mut pod = json!({"kind": "Pod", "apiVersion": "v1", "spec": spec,
             "metadata": {"name": name, "namespace": "ns", "uid": format!("uid-{name}"), "generation": 1}});
         pod["spec"]["nodeName"] = json!("n1");
+        if !annotations.is_null() {
+            pod["metadata"]["annotations"] = annotations;
+        }
         self.api.put(&format!("/api/v1/namespaces/ns/pods/{name}"), pod);
     }
 

@@ -57,3 +57,39 @@ async fn a_real_sandbox_runs_under_the_short_filter() {
     let shown = String::from_utf8(shown.unwrap().stdout).unwrap();
     assert!(shown.contains("rt_sigtimedwait"), "{shown}");
 }
+
+#[tokio::test]
+async fn a_confinement_is_applied_or_the_container_does_not_start() {
+    let selinux = |name: &str| json!({"seLinuxOptions": {"type": name}});
+    // Each case has the pod's seccomp annotation and security context. The result is Docker's
+    // option, or a part of the error.
+    let cases = [
+        ("localhost/strict.json", json!({}), Ok(Some("seccomp={}"))),
+        ("unconfined", json!({}), Ok(None)),
+        ("localhost/deleted.json", json!({}), Err("cannot load seccomp profile")),
+        ("localhost/../seccomp/strict.json", json!({}), Err("relative path")),
+        ("", selinux("spc_t"), Ok(Some("label=type:spc_t"))),
+        ("", selinux("web.process"), Err("cannot enforce the SELinux type")),
+    ];
+    for (annotation, context, expected) in cases {
+        let mut node = node_with_fake_runtime().await;
+        let profiles = node.config().data_dir.join("seccomp");
+        std::fs::create_dir(&profiles).unwrap();
+        std::fs::write(profiles.join("strict.json"), "{}").unwrap();
+        let mut spec = one_container_spec();
+        spec["securityContext"] = context;
+        let annotations = json!({"seccomp.security.alpha.kubernetes.io/pod": annotation});
+        node.apply_annotated_pod("p", annotations, spec);
+        match expected {
+            Ok(option) => {
+                node.wait_for_phase("Running").await;
+                assert_eq!(security_options(&node, "a").await, Vec::from_iter(option));
+            }
+            Err(cause) => {
+                let shows_cause = |pod: &Value| pod["status"].to_string().contains(cause);
+                node.wait_for_pod(cause, shows_cause).await;
+            }
+        }
+        node.stop_agent().await;
+    }
+}

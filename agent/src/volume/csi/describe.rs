@@ -70,7 +70,7 @@ impl VolumeDescription {
                 .spec()
                 .and_then(|spec| spec.access_modes.clone())
                 .unwrap_or_default(),
-            mount_options: source.mount_options().to_vec(),
+            mount_options: source.mount_options(),
             csi,
         })
     }

@@ -12,6 +12,9 @@
 //!
 //! After mounting, the mount is checked again in the kernel's mount table. A host name may resolve
 //! differently the second time, and a path may be a symbolic link.
+//!
+//! The pods of an account get no inline `nfs` volume at all. The API server rejects such pods, so
+//! this rule concerns only pods that were stored earlier.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,6 +26,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 use serde_json::json;
+use skiff_api::account::{NO_INLINE_NFS, is_account};
 use skiff_api::pod::is_static;
 use skiff_api::pod_security::{Level, Policies};
 use skiff_api::shared_volume::{EXPORTED_DIR, NFS_PORT};
@@ -49,16 +53,17 @@ impl Driver for InlineNfsDriver {
     }
 
     async fn set_up(&self, request: &SetUpRequest<'_>) -> Result<MountedVolume, AgentStepError> {
-        let forbidden =
-            ForbiddenExports::read_for_pod(&self.0, request.pod, request.data_dir).await;
-        let forbidden = forbidden.map_err(|error| {
+        let permission = Permission::read_for_pod(&self.0, request.pod, request.data_dir).await;
+        let permission = permission.map_err(|error| {
             AgentStepError::with_context(
                 "cannot check whether the pod may use this server".into(),
                 error,
             )
         })?;
-        let Some(forbidden) = forbidden else {
-            return NfsDriver.set_up(request).await;
+        let forbidden = match permission {
+            Permission::Everything => return NfsDriver.set_up(request).await,
+            Permission::Except(forbidden) => forbidden,
+            Permission::Nothing => return Err(NO_INLINE_NFS.into()),
         };
         let VolumeSource::Inline(Volume { nfs: Some(requested), .. }) = request.source else {
             return NfsDriver.set_up(request).await;
@@ -109,6 +114,31 @@ impl Driver for InlineNfsDriver {
     }
 }
 
+/// What a pod may mount through an inline `nfs` volume.
+enum Permission {
+    /// Everything that the pod's node may mount.
+    Everything,
+    Except(ForbiddenExports),
+    Nothing,
+}
+
+impl Permission {
+    async fn read_for_pod(client: &Client, pod: &Pod, data_dir: &Path) -> kube::Result<Self> {
+        if is_static(pod) {
+            return Ok(Self::Everything);
+        }
+        let namespace = pod.namespace().unwrap_or_default();
+        let namespace = Api::<Namespace>::all(client.clone()).get(&namespace).await?;
+        if is_account(&namespace.metadata) {
+            return Ok(Self::Nothing);
+        }
+        if Policies::of(&json!(namespace)).0.enforce.level == Level::Privileged {
+            return Ok(Self::Everything);
+        }
+        ForbiddenExports::read(client, data_dir).await.map(Self::Except)
+    }
+}
+
 /// The NFS servers and paths that a pod must not use in an inline `nfs` volume.
 struct ForbiddenExports {
     /// The addresses that lead to the NFS server of a node. Loopback addresses are not listed, but
@@ -119,22 +149,8 @@ struct ForbiddenExports {
 }
 
 impl ForbiddenExports {
-    /// Collects the addresses of the nodes' NFS servers, and the nodes' volume directories. The pod
-    /// must not mount these through an `nfs` volume. Returns `None` if the pod may mount everything
-    /// that its node may mount.
-    async fn read_for_pod(
-        client: &Client,
-        pod: &Pod,
-        data_dir: &Path,
-    ) -> kube::Result<Option<Self>> {
-        if is_static(pod) {
-            return Ok(None);
-        }
-        let namespace = pod.namespace().unwrap_or_default();
-        let namespace = Api::<Namespace>::all(client.clone()).get(&namespace).await?;
-        if Policies::of(&json!(namespace)).0.enforce.level == Level::Privileged {
-            return Ok(None);
-        }
+    /// Collects the addresses of the nodes' NFS servers, and the nodes' volume directories.
+    async fn read(client: &Client, data_dir: &Path) -> kube::Result<Self> {
         let state = super::keeper::load_state(data_dir);
         let mut forbidden = Self { servers: state.retired, dirs: BTreeSet::new() };
         forbidden.servers.extend(state.former.keys().chain(state.servers.values()));
@@ -145,7 +161,7 @@ impl ForbiddenExports {
             forbidden.dirs.extend(dirs.into_iter().flatten().map(PathBuf::from));
         }
         forbidden.add_service_addresses(client).await?;
-        Ok(Some(forbidden))
+        Ok(forbidden)
     }
 
     /// Adds the addresses of Services that have a node's NFS server as an endpoint.
@@ -221,13 +237,16 @@ mod tests {
         }
         let client = api.client();
         let pod: Pod = from_json(json!({"metadata": {"namespace": "a"}}));
-        let read = || ForbiddenExports::read_for_pod(&client, &pod, dir.path());
+        let read = || Permission::read_for_pod(&client, &pod, dir.path());
         assert!(read().await.is_err(), "the level is unknown");
         api.put("/api/v1/namespaces/a", json!({}));
-        assert!(read().await.unwrap().is_none());
+        assert!(matches!(read().await, Ok(Permission::Everything)));
+        let labels = json!({skiff_api::account::LABEL: "a"});
+        api.put("/api/v1/namespaces/a", json!({"metadata": {"labels": labels}}));
+        assert!(matches!(read().await, Ok(Permission::Nothing)));
         let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
         api.put("/api/v1/namespaces/a", json!({"metadata": {"labels": labels}}));
-        let forbidden = read().await.unwrap().unwrap();
+        let Ok(Permission::Except(forbidden)) = read().await else { panic!("no exceptions") };
         for (server, path, expected) in [
             ("192.0.2.1", Some("/"), true),
             ("192.0.2.1", Some("//skiff/./volumes/v/a"), true),

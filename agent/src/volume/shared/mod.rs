@@ -148,7 +148,7 @@ impl Driver for Shared {
                 Ok(MountedVolume { relabel: true, ..mounted })
             }
             Some(Access::Nfs(server, path)) => {
-                let options = with_default_nfs_version(request.source.mount_options());
+                let options = with_default_nfs_version(&request.source.mount_options());
                 let result = nfs::mount_export(&server.to_string(), &path, &options, target).await;
                 result.map_err(|error| {
                     format!("{error} (the server is node {home}, which must allow {NFS_PORT}/tcp)")

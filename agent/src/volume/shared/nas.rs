@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
+use skiff_api::mount_options::{self, READ_ONLY};
 use skiff_api::shared_volume::NasDirectory;
 
 use crate::error::AgentStepError;
@@ -33,8 +34,8 @@ pub(crate) async fn ensure_nas_directory(
         "Skiff did not create this directory: spec.nfs.path must end in the volume's name",
     )?;
     let point = mounts_dir(data_dir).join(name);
-    let options = VolumeSource::Persistent(&desired.volume).mount_options().iter();
-    let options = options.flat_map(|list| list.split(',')).filter(|option| *option != "ro");
+    let options = VolumeSource::Persistent(&desired.volume).mount_options();
+    let options = mount_options::split(&options).filter(|option| *option != READ_ONLY);
     let options: Vec<String> = options.map(str::to_owned).collect();
     nfs::mount_export(server, parent, &options, &point).await?;
     let dir = point.join(name);

@@ -45,7 +45,6 @@ pub(super) fn convert_to_shared_volume(
     spec.local = None;
     spec.node_affinity = None;
     spec.nfs = Some(NFSVolumeSource { server: server.to_owned(), path, read_only: None });
-    spec.mount_options.clone_from(&class.mount_options);
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.insert(PROVISIONED_BY.to_owned(), SHARED_PROVISIONER.to_owned());
     if nas.is_none() {
