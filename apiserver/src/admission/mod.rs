@@ -61,6 +61,7 @@ static PLUGINS: &[&dyn Plugin] = &[
     &plugins::pod_cidrs::UniquePodCidrs,
     &plugins::service_account::ServiceAccount,
     &plugins::pod_security::PodSecurity,
+    &plugins::external_ips::DenyExternalIpsOfAccounts,
     &plugins::priority::Priority,
     &plugins::pod_defaults::DefaultTolerationSeconds,
     &plugins::pod_defaults::TaintNodesByCondition,

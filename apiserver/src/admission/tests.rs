@@ -493,3 +493,133 @@ async fn a_claim_for_several_nodes_is_shared_unless_it_has_a_volume() {
         assert_eq!(claim["spec"]["storageClassName"], expected, "{spec}");
     }
 }
+
+/// Sends `new` as a write of the object `x` in `namespace`. `resource` may end in a subresource.
+/// Returns the message of the refusal, or an empty text.
+async fn refusal_of(
+    chain: &Chain,
+    (namespace, resource): (&str, &str),
+    old: Option<&Value>,
+    new: &Value,
+) -> String {
+    let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+    let collection = match namespace {
+        "" => format!("/api/v1/{resource}"),
+        _ => format!("/api/v1/namespaces/{namespace}/{resource}"),
+    };
+    let info = match old {
+        None => request_info(http::Method::POST, &collection, "x"),
+        Some(_) => {
+            let path = format!("{collection}/x/{subresource}");
+            request_info(http::Method::PUT, path.trim_end_matches('/'), "x")
+        }
+    };
+    let jane = UserInfo::new("jane", []);
+    admit(chain, &jane, &info, old, new.clone()).await.err().unwrap_or_default()
+}
+
+#[track_caller]
+fn assert_refusal(refusal: &str, expected: &str, case: &Value) {
+    let is_right = refusal.contains(expected) && refusal.is_empty() == expected.is_empty();
+    assert!(is_right, "{case}: expected {expected:?}, but got {refusal:?}");
+}
+
+#[tokio::test]
+async fn restrictions_refuse_new_objects_and_leave_stored_ones_updatable() {
+    let mut account = namespace("ann", false);
+    account.2["metadata"]["labels"] = json!({skiff_api::account::LABEL: "ann"});
+    let mut default_of_account = service_account("default");
+    default_of_account.2["metadata"]["namespace"] = json!("ann");
+    let objects = [namespace("a", false), service_account("default"), account, default_of_account];
+    let chain = chain_with_objects(&objects).await;
+
+    let service = json!({"spec": {"externalIPs": ["192.0.2.1"]}});
+    let volume = json!({"name": "v", "nfs": {"server": "nas", "path": "/"}});
+    let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [volume]}});
+    let annotated = |key: &str, value: &str| json!({"metadata": {"annotations": {key: value}}});
+    let node_selector = "scheduler.alpha.kubernetes.io/node-selector";
+    let isolation = r#"{"ingress": {"isolation": "DefaultDeny"}}"#;
+    let cases = [
+        (("ann", "services"), service.clone(), "cannot have externalIPs"),
+        (("a", "services"), service.clone(), ""),
+        (("ann", "pods"), pod.clone(), "volume v: a pod of a user's namespace"),
+        (("a", "pods"), pod.clone(), ""),
+        (("ann", "podtemplates"), json!({"template": pod}), ""),
+        (("", "namespaces"), annotated(node_selector, "a=b"), node_selector),
+        (("", "namespaces"), annotated(node_selector, ""), ""),
+        (
+            ("", "namespaces"),
+            annotated("net.beta.kubernetes.io/network-policy", isolation),
+            "use a NetworkPolicy",
+        ),
+    ];
+    for (place, object, expected) in cases {
+        assert_refusal(&refusal_of(&chain, place, None, &object).await, expected, &object);
+        assert_refusal(&refusal_of(&chain, place, Some(&object), &object).await, "", &object);
+    }
+    let plain = json!({"spec": {}});
+    let adding = refusal_of(&chain, ("ann", "services"), Some(&plain), &service).await;
+    assert_refusal(&adding, "cannot have externalIPs", &service);
+    let removing = refusal_of(&chain, ("ann", "services"), Some(&service), &plain).await;
+    assert_refusal(&removing, "", &plain);
+}
+
+#[tokio::test]
+async fn a_service_account_limits_every_use_of_secrets() {
+    let mut limited = service_account("limited");
+    limited.2["metadata"]["annotations"] =
+        json!({"kubernetes.io/enforce-mountable-secrets": "True"});
+    limited.2["secrets"] = json!([{"name": "listed"}]);
+    limited.2["imagePullSecrets"] = json!([{"name": "listed"}]);
+    let chain =
+        chain_with_objects(&[namespace("a", false), service_account("default"), limited]).await;
+
+    for (account, secret, expected) in [
+        ("limited", "listed", ""),
+        ("limited", "other", r#""other" is not allowed because service account limited"#),
+        ("default", "other", ""),
+    ] {
+        let reference = json!({"name": secret, "key": "k"});
+        let variable = json!({"name": "V", "valueFrom": {"secretKeyRef": reference}});
+        let with_variable = json!([{"name": "d", "env": [variable]}]);
+        let with_env_from = json!([{"name": "d", "envFrom": [{"secretRef": {"name": secret}}]}]);
+        let volume = |kind: &str, source: Value| json!([{"name": "v", kind: source}]);
+        let uses = [
+            ("volumes", volume("secret", json!({"secretName": secret}))),
+            ("volumes", volume("projected", json!({"sources": [{"secret": {"name": secret}}]}))),
+            (
+                "volumes",
+                volume("csi", json!({"driver": "d", "nodePublishSecretRef": {"name": secret}})),
+            ),
+            ("containers", with_variable.clone()),
+            ("initContainers", with_env_from.clone()),
+            ("imagePullSecrets", json!([{"name": secret}])),
+        ];
+        let mut plain = pod();
+        plain["spec"]["serviceAccountName"] = json!(account);
+        for (field, value) in uses {
+            let mut pod = plain.clone();
+            pod["spec"][field] = value;
+            assert_refusal(&refusal_of(&chain, ("a", "pods"), None, &pod).await, expected, &pod);
+            assert_refusal(&refusal_of(&chain, ("a", "pods"), Some(&pod), &pod).await, "", &pod);
+        }
+        for containers in [with_variable, with_env_from] {
+            let mut pod = plain.clone();
+            pod["spec"]["ephemeralContainers"] = containers;
+            let place = ("a", "pods/ephemeralcontainers");
+            assert_refusal(&refusal_of(&chain, place, Some(&plain), &pod).await, expected, &pod);
+        }
+    }
+
+    // After the ServiceAccount was deleted, only a container without Secrets can be added.
+    let mut orphan = pod();
+    orphan["spec"]["serviceAccountName"] = json!("deleted");
+    for (env_from, expected) in
+        [(json!([]), ""), (json!([{"secretRef": {"name": "a"}}]), "not found")]
+    {
+        let mut pod = orphan.clone();
+        pod["spec"]["ephemeralContainers"] = json!([{"name": "d", "envFrom": env_from}]);
+        let place = ("a", "pods/ephemeralcontainers");
+        assert_refusal(&refusal_of(&chain, place, Some(&orphan), &pod).await, expected, &pod);
+    }
+}

@@ -9,6 +9,7 @@ use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde::de::value::MapDeserializer;
 use serde_json::Value;
+use skiff_api::{account, meta};
 
 use super::Attributes;
 use crate::error::ApiError;
@@ -53,9 +54,6 @@ impl<'a> Attributes<'a> {
 
     /// Reads another object from the store and decodes it. Returns `None` if the object does not
     /// exist.
-    ///
-    /// `managedFields` is skipped, because its timestamps are stored exactly as a client sent them
-    /// and may not be decodable.
     pub(super) fn decode_stored_object<T: DeserializeOwned + Default>(
         &self,
         group: &str,
@@ -63,13 +61,26 @@ impl<'a> Attributes<'a> {
         namespace: &str,
         name: &str,
     ) -> Result<Option<T>, ApiError> {
-        let Some(mut object) = self.objects.get(group, resource, namespace, name) else {
-            return Ok(None);
-        };
+        let object = self.objects.get(group, resource, namespace, name);
+        object.map(|object| self.decode_without_managed_fields(object)).transpose()
+    }
+
+    /// Decodes a stored object. `managedFields` is skipped, because its timestamps are stored
+    /// exactly as a client sent them and may not be decodable.
+    pub(super) fn decode_without_managed_fields<T: DeserializeOwned + Default>(
+        &self,
+        mut object: Value,
+    ) -> Result<T, ApiError> {
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.remove("managedFields");
         }
-        self.decode(&object).map(Some)
+        self.decode(&object)
+    }
+
+    /// Whether the request's namespace belongs to an account of `skiff user`.
+    pub(super) fn is_in_account(&self) -> bool {
+        let namespace = self.objects.get_shared("", "namespaces", "", &self.info.namespace);
+        namespace.is_some_and(|namespace| meta::label(&namespace, account::LABEL).is_some())
     }
 
     /// Builds the error for an object that cannot be decoded. The error leaves out the decoder's

@@ -1,27 +1,24 @@
-//! DenyServiceExternalIPs: rejects requests that add `externalIPs` to a Service.
+//! Rejects requests that add `externalIPs` to a Service.
 //!
 //! A Service with an external IP intercepts all connections from the cluster to that address
-//! (CVE-2020-8554). A Service may keep or remove the external IPs that it already has. As in
-//! Kubernetes, this plug-in is off by default.
-
-use std::collections::BTreeSet;
+//! (CVE-2020-8554). So the namespace of an account never gets such an address. As in Kubernetes,
+//! other namespaces do, unless the optional plug-in DenyServiceExternalIPs is turned on.
+//!
+//! A Service may keep or remove the external IPs that it already has.
 
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
+use skiff_api::account::{NO_EXTERNAL_IPS, external_ips};
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
+/// Rejects new external IPs in all namespaces.
 pub(crate) struct DenyServiceExternalIps;
 
 impl Plugin for DenyServiceExternalIps {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.is_for("", "services") {
-            return Ok(());
-        }
-        let old: BTreeSet<_> =
-            external_ips(request, request.old_object_or_null())?.into_iter().collect();
-        match external_ips(request, object)?.into_iter().find(|ip| !old.contains(ip)) {
+        match added_external_ip(request, object)? {
             Some(ip) => Err(request.forbidden(format!(
                 "this cluster denies new external IPs such as {ip}; use a Service of the type \
                  NodePort, or an Ingress"
@@ -31,10 +28,27 @@ impl Plugin for DenyServiceExternalIps {
     }
 }
 
-fn external_ips(request: &Attributes<'_>, service: &Value) -> Result<Vec<String>, ApiError> {
-    Ok(request
-        .decode::<Service>(service)?
-        .spec
-        .and_then(|spec| spec.external_ips)
-        .unwrap_or_default())
+/// Rejects new external IPs in the namespaces of accounts. It does not matter who asks, because the
+/// gateway copies the addresses of a user's Gateway to a Service.
+pub(crate) struct DenyExternalIpsOfAccounts;
+
+impl Plugin for DenyExternalIpsOfAccounts {
+    fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+        if added_external_ip(request, object)?.is_some() && request.is_in_account() {
+            return Err(request.forbidden(NO_EXTERNAL_IPS));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the first external IP that the request adds to a Service.
+fn added_external_ip(request: &Attributes<'_>, object: &Value) -> Result<Option<String>, ApiError> {
+    let writes_service = request.is_write() && request.is_for("", "services");
+    // Most Services have no external IPs, and need not be decoded.
+    if !writes_service || object.pointer("/spec/externalIPs").is_none() {
+        return Ok(None);
+    }
+    let old: Service = request.decode(request.old_object_or_null())?;
+    let new: Service = request.decode(object)?;
+    Ok(external_ips(&new).iter().find(|ip| !external_ips(&old).contains(ip)).cloned())
 }

@@ -3,11 +3,19 @@
 //! A pod that violates the `enforce` level is rejected. If a pod or a workload's pod template
 //! violates the `warn` level, the client gets a warning. If it violates the `audit` level, an
 //! annotation is added to the audit log. The checks are in [`skiff_api::pod_security`].
+//!
+//! Skiff adds two rules about what a namespace allows its pods. The pods of an account get no
+//! inline `nfs` volume, although the level `baseline` allows one. And a Namespace cannot get an
+//! annotation that asks for a restriction which Skiff does not enforce.
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::PodSpec;
 use serde_json::Value;
+use skiff_api::account::{self, NO_INLINE_NFS};
 use skiff_api::messages::POD_SECURITY;
+use skiff_api::meta;
+use skiff_api::namespace::unsupported_restrictions;
 use skiff_api::pod_security::{Level, Policies, Policy, describe, template, violations};
 use skiff_api::untyped::items;
 
@@ -30,6 +38,7 @@ impl Plugin for PodSecurity {
         }
         let info = request.info;
         if request.is_for("", "namespaces") {
+            reject_unsupported_restrictions(request, object)?;
             return check_namespace_labels(request, object);
         }
         let is_pod = request.is_for("", "pods") || request.is_for("", "pods/ephemeralcontainers");
@@ -44,6 +53,9 @@ impl Plugin for PodSecurity {
         else {
             return Ok(());
         };
+        if meta::label(&namespace, account::LABEL).is_some() {
+            check_volumes_of_account(request, pod)?;
+        }
         let (policies, _) = Policies::of(&namespace);
         if is_pod {
             request.recorder.annotate(ENFORCE_POLICY_ANNOTATION, policies.enforce.to_string());
@@ -58,6 +70,36 @@ impl Plugin for PodSecurity {
             request.recorder.warn(format!("would violate {why}"));
         }
         Ok(())
+    }
+}
+
+/// Rejects a new pod with an inline `nfs` volume. Like the Pod Security levels, this rule only
+/// warns about a workload. A stored pod cannot get another volume, and stays updatable.
+fn check_volumes_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
+    let spec: PodSpec = request.decode_spec(pod)?;
+    let Some(volume) = account::inline_nfs_volume(&spec) else { return Ok(()) };
+    let why = format!("volume {volume}: {NO_INLINE_NFS}");
+    if request.creates("", "pods") {
+        return Err(request.forbidden(why));
+    }
+    request.recorder.warn(why);
+    Ok(())
+}
+
+/// Rejects a request that adds or changes a restriction of a Namespace that Skiff cannot enforce.
+fn reject_unsupported_restrictions(
+    request: &Attributes<'_>,
+    namespace: &Value,
+) -> Result<(), ApiError> {
+    let old = request.decode_metadata(request.old_object_or_null())?;
+    let new = request.decode_metadata(namespace)?;
+    let stored = unsupported_restrictions(&old);
+    match unsupported_restrictions(&new).iter().find(|restriction| !stored.contains(restriction)) {
+        Some(added) => Err(request.forbidden(format!(
+            "Skiff cannot enforce the annotation {}; remove it, and use {}",
+            added.key, added.replacement
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -14,8 +14,6 @@ use crate::admission::{Attributes, Operation, Plugin};
 use crate::error::ApiError;
 
 const GROUP: &str = "scheduling.k8s.io";
-/// The label that marks a namespace as created by the command `skiff user`.
-const USER_LABEL: &str = "skiff.dev/user";
 
 pub(crate) struct Priority;
 
@@ -35,7 +33,7 @@ impl Plugin for Priority {
         }
         let class_name = pod["spec"]["priorityClassName"].as_str().filter(|name| !name.is_empty());
         if let Some(name) = class_name
-            .filter(|name| system_priority_class(name).is_some() && is_in_user_namespace(request))
+            .filter(|name| system_priority_class(name).is_some() && request.is_in_account())
         {
             return Err(request.forbidden(format!(
                 "PriorityClass {name} is not allowed in a user's namespace, because it preempts \
@@ -112,11 +110,6 @@ impl Plugin for Priority {
         }
         Ok(())
     }
-}
-
-fn is_in_user_namespace(request: &Attributes<'_>) -> bool {
-    let namespace = request.objects.get_shared("", "namespaces", "", &request.info.namespace);
-    namespace.is_some_and(|namespace| namespace["metadata"]["labels"][USER_LABEL].is_string())
 }
 
 /// Returns the system PriorityClass with this name, or `None` for any other name. Pods can use the

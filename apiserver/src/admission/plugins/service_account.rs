@@ -1,11 +1,18 @@
 //! ServiceAccount: gives every pod a ServiceAccount. Also mounts the ServiceAccount's token, the
 //! cluster's CA certificate and the namespace's name into the pod's containers. The mount is at the
 //! path that clients expect.
+//!
+//! If the ServiceAccount limits its pods to the Secrets that it lists, this plug-in rejects a pod
+//! or an ephemeral container that uses another Secret.
 
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{self as core, PodSpec};
 use rand::RngExt;
 use serde_json::{Value, json};
 use skiff_api::messages::NOT_FOUND;
-use skiff_api::pod::CONFIG_MIRROR;
+use skiff_api::meta;
+use skiff_api::pod::{CONFIG_MIRROR, ephemeral_as_container, mountable_secrets};
 use skiff_api::untyped::{Place as _, items};
 
 use crate::admission::{Attributes, Plugin, containers_mut, get_or_create_list};
@@ -40,16 +47,7 @@ impl Plugin for ServiceAccount {
             return check_mirror_pod(request, pod);
         }
         let name = service_account_name(pod).to_owned();
-        let namespace = &request.info.namespace;
-        let account = request
-            .objects
-            .get_shared("", "serviceaccounts", namespace, &name)
-            .ok_or_else(|| {
-                request.forbidden(format!(
-                    "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
-                     {NOT_FOUND}"
-                ))
-            })?;
+        let account = find_account(request, &name)?;
         pod.put(&["spec", "serviceAccountName"], json!(name));
         pod.put(&["spec", "serviceAccount"], json!(name));
         if should_mount_token(pod, &account) {
@@ -62,6 +60,57 @@ impl Plugin for ServiceAccount {
         }
         Ok(())
     }
+
+    fn validate(&self, request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
+        if request.creates("", "pods") && meta::annotation(pod, CONFIG_MIRROR).is_none() {
+            return check_mountable_secrets(request, pod, || request.decode_spec(pod));
+        }
+        if !request.is_write() || !request.is_for("", "pods/ephemeralcontainers") {
+            return Ok(());
+        }
+        // Check only the new containers, so that you can still debug a pod whose ServiceAccount was
+        // changed or deleted.
+        let old: PodSpec = request.decode_spec(request.old_object_or_null())?;
+        let new: PodSpec = request.decode_spec(pod)?;
+        let known = old.ephemeral_containers.unwrap_or_default();
+        let added = new.ephemeral_containers.iter().flatten();
+        let added = added.filter(|added| known.iter().all(|known| known.name != added.name));
+        let mut containers = Vec::from_iter(added.map(ephemeral_as_container));
+        containers.retain(|added| mountable_secrets::secrets_of_container(added).next().is_some());
+        if containers.is_empty() {
+            return Ok(());
+        }
+        check_mountable_secrets(request, pod, || Ok(PodSpec { containers, ..PodSpec::default() }))
+    }
+}
+
+fn find_account(request: &Attributes<'_>, name: &str) -> Result<Arc<Value>, ApiError> {
+    let namespace = &request.info.namespace;
+    request.objects.get_shared("", "serviceaccounts", namespace, name).ok_or_else(|| {
+        request.forbidden(format!(
+            "error looking up service account {namespace}/{name}: serviceaccount {name:?} \
+             {NOT_FOUND}"
+        ))
+    })
+}
+
+/// Rejects the request if the pod's ServiceAccount does not allow a Secret. `checked_parts` returns
+/// the parts of the pod to check. It is rarely called, because few ServiceAccounts have a limit.
+fn check_mountable_secrets(
+    request: &Attributes<'_>,
+    pod: &Value,
+    checked_parts: impl FnOnce() -> Result<PodSpec, ApiError>,
+) -> Result<(), ApiError> {
+    let name = service_account_name(pod);
+    let account = find_account(request, name)?;
+    let annotation = meta::annotation(&account, mountable_secrets::ANNOTATION);
+    if !annotation.is_some_and(mountable_secrets::is_enforced) {
+        return Ok(());
+    }
+    let account: core::ServiceAccount =
+        request.decode_without_managed_fields((*account).clone())?;
+    mountable_secrets::check(&account, &checked_parts()?)
+        .map_err(|unlisted| request.forbidden(format!("{unlisted}; {}", unlisted.advice())))
 }
 
 /// Rejects a mirror pod that refers to a ServiceAccount. Also rejects a mirror pod that has a
