@@ -1,35 +1,31 @@
-//! Prevents a Service's `externalIPs` from taking over the ports that nodes already use.
+//! Decides which of their `externalIPs` the Services do not get.
 //!
-//! A Service can list a node's address as an external IP. Two limits then apply:
+//! A Service with an external IP receives the cluster's connections to that address. Two limits
+//! apply:
 //!
-//! - The Service never gets a port that is the node port of an older Service.
-//! - If the Service belongs to an account that was created with `skiff user`, the Service gets only
-//!   the connections that nothing else on the node accepts.
-//!
-//! Only the node with that address knows which servers run on it. The other nodes therefore send
-//! connections for an account's Service to that node, without translating their destination.
+//! - The Service of an account from `skiff user` gets no external IP. The API server rejects such
+//!   addresses, so this limit concerns only Services that were stored earlier.
+//! - At the address of a node, a Service never gets a port that is the node port of an older
+//!   Service.
 //!
 //! This module watches Nodes and the namespaces of the accounts, but only while at least one
 //! Service has external IPs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, UdpSocket};
 
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use kube::Client;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Config;
+use skiff_api::account;
 use skiff_api::load_balancer::node_addresses;
 use skiff_client::{Api, Cache, Reflector, warnings};
 use skiff_hostnet::local;
-use socket2::{Domain, Socket, Type};
 
-use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, Service, View};
+use crate::view::{DeniedExternalPorts, ObjectName, Protocol, Service, View};
 
-/// Resolves port conflicts at the external IPs of Services. For each port, it decides whether other
-/// Services or servers have priority. It also decides whether the Service gets nftables rules for
-/// the port.
+/// Decides which ports at their external IPs the Services get no nftables rules for.
 pub(crate) struct ExternalIpConflictResolver {
     client: Client,
     /// The names of the Services that have external IPs.
@@ -84,12 +80,12 @@ impl ExternalIpConflictResolver {
         self.node_ips.objects().is_some() && self.account_namespaces.objects().is_some()
     }
 
-    /// Calculates which priority each Service has for the ports at its external IPs. Stores the
-    /// result in `view`, the cache of Services.
+    /// Calculates which ports at its external IPs each Service does not get. Stores the result in
+    /// `view`, the cache of Services.
     ///
-    /// `dirty` contains the Services that have changed. This method adds the Services whose
-    /// priorities have changed.
-    pub(crate) fn update_external_ip_priorities(
+    /// `dirty` contains the Services that have changed. This method adds the Services whose denied
+    /// ports have changed.
+    pub(crate) fn update_denied_ports(
         &mut self,
         view: &mut View,
         dirty: &mut BTreeSet<ObjectName>,
@@ -107,7 +103,7 @@ impl ExternalIpConflictResolver {
             self.watches = None;
             self.node_ips = Cache::default();
             self.account_namespaces = Cache::default();
-            view.external_ip_priorities.clear();
+            view.denied_external_ports.clear();
             return;
         }
         self.ensure_watches();
@@ -125,14 +121,13 @@ impl ExternalIpConflictResolver {
         let mut desired = BTreeMap::new();
         for name in &self.services {
             let Some(service) = view.service(name) else { continue };
-            let observed = view.external_ip_priorities.get(name);
-            let priorities = self.plan_port_priorities(name, service, &node_port_owners, observed);
-            if observed != Some(&priorities) {
+            let denied = self.plan_denied_ports(name, service, &node_port_owners);
+            if view.denied_external_ports.get(name) != Some(&denied) {
                 dirty.insert(name.clone());
             }
-            desired.insert(name.clone(), priorities);
+            desired.insert(name.clone(), denied);
         }
-        view.external_ip_priorities = desired;
+        view.denied_external_ports = desired;
     }
 
     /// Starts to watch the Nodes, and the namespaces that belong to `skiff user` accounts. Does
@@ -142,74 +137,39 @@ impl ExternalIpConflictResolver {
             return;
         }
         let nodes = Reflector::new(Api::all(self.client.clone()), Config::default());
-        let only_accounts = Config::default().labels("skiff.dev/user");
+        let only_accounts = Config::default().labels(account::LABEL);
         let accounts = Reflector::new(Api::all(self.client.clone()), only_accounts);
         self.watches = Some((nodes.logging(warnings!()), accounts.logging(warnings!())));
     }
 
-    /// At its external IPs, a Service may have to give way to other Services or servers. Returns
-    /// the affected ports of one Service, each with its priority. `observed` is the previous result
-    /// for this Service.
-    fn plan_port_priorities(
+    /// Returns the ports at its external IPs that one Service does not get.
+    fn plan_denied_ports(
         &self,
         name: &ObjectName,
         service: &Service,
         node_port_owners: &HashMap<(Protocol, u16), &Service>,
-        observed: Option<&ExternalIpPriorities>,
-    ) -> ExternalIpPriorities {
+    ) -> DeniedExternalPorts {
         let namespace = skiff_client::Key::new("", &name.namespace);
         let is_account = self
             .account_namespaces
             .objects()
             .is_some_and(|namespaces| namespaces.contains_key(&namespace));
 
-        let mut priorities = ExternalIpPriorities::new();
+        let mut denied = DeniedExternalPorts::new();
         for &ip in service.external_ips.difference(&service.balancer_ips) {
-            let is_on_this_node = is_address_of_this_node(ip);
-            let is_on_any_node =
-                is_on_this_node || self.node_ips.values().any(|addresses| addresses.contains(&ip));
-
-            for service_port in &service.ports {
-                let protocol = service_port.protocol;
-                let port = service_port.port;
-                let key = (ip, protocol, port);
-
-                // Check whether another Service has this port as its node port, and may keep it.
-                // The other Service always wins against a Service of a `skiff user` account.
-                // Otherwise, it wins only if it is at least as old.
-                let yields_to_node_port =
-                    node_port_owners.get(&(protocol, port)).is_some_and(|owner| {
-                        *owner != service && (is_account || owner.created_at <= service.created_at)
-                    });
-                // Once a server on this node was seen on the port, the port continues to count as
-                // used. Otherwise, the Service could take the port while the server restarts.
-                let is_used_by_local_server = || {
-                    let previous_priority = observed.and_then(|previous| previous.get(&key));
-                    previous_priority == Some(&ExternalIpPriority::Served)
-                        || is_port_in_use(ip, protocol, port)
-                };
-
-                let priority = if is_on_any_node && yields_to_node_port {
-                    ExternalIpPriority::Ignored
-                } else if !is_account {
-                    // The Service belongs to an administrator and has lost no conflict with a node
-                    // port, so it keeps its normal priority.
-                    continue;
-                } else if is_on_this_node && is_used_by_local_server() {
-                    ExternalIpPriority::Served
-                } else if is_on_this_node {
-                    ExternalIpPriority::AfterNode
-                } else if is_on_any_node {
-                    // The external IP belongs to another node. Only that node knows whether the
-                    // port is free, so this node creates no rules for it.
-                    ExternalIpPriority::Ignored
-                } else {
-                    ExternalIpPriority::AfterServices
-                };
-                priorities.insert(key, priority);
+            let is_on_any_node = is_address_of_this_node(ip)
+                || self.node_ips.values().any(|addresses| addresses.contains(&ip));
+            for port in &service.ports {
+                let owner = node_port_owners.get(&(port.protocol, port.port));
+                let is_older_node_port = owner.is_some_and(|owner| {
+                    *owner != service && owner.created_at <= service.created_at
+                });
+                if is_account || (is_on_any_node && is_older_node_port) {
+                    denied.insert((ip, port.protocol, port.port));
+                }
             }
         }
-        priorities
+        denied
     }
 }
 
@@ -217,7 +177,7 @@ impl ExternalIpConflictResolver {
 fn is_address_of_this_node(ip: IpAddr) -> bool {
     // Test the address by binding a socket to it. This also detects an address that is on no
     // interface, but that a route makes local. Load balancers on Google Cloud use such routes.
-    if try_bind(ip, Protocol::Tcp, 0).is_err() {
+    if UdpSocket::bind((ip, 0)).is_err() {
         return false;
     }
     // If the kernel lets sockets bind to any address, a successful `bind` does not prove that the
@@ -228,27 +188,10 @@ fn is_address_of_this_node(ip: IpAddr) -> bool {
     true
 }
 
-/// Returns `true` if a socket on this machine is already bound to this address and port.
-fn is_port_in_use(ip: IpAddr, protocol: Protocol, port: u16) -> bool {
-    try_bind(ip, protocol, port).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-}
-
 /// Returns `true` if the kernel lets sockets bind to addresses that this machine does not have.
 /// Only the IP family of `ip` is checked.
 fn allows_nonlocal_bind(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     let setting = std::fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
     setting.is_ok_and(|value| value.trim() != "0")
-}
-
-/// Tests whether a socket can be bound to this address and port. The socket is closed at once, and
-/// never listens.
-fn try_bind(ip: IpAddr, protocol: Protocol, port: u16) -> io::Result<()> {
-    let address = SocketAddr::new(ip, port);
-    let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-    let sctp = (protocol == Protocol::Sctp).then_some(socket2::Protocol::SCTP);
-    let socket = Socket::new(Domain::for_address(address), kind, sctp)?;
-    // With `SO_REUSEADDR`, recently closed connections do not make the port look used.
-    socket.set_reuse_address(kind == Type::STREAM)?;
-    socket.bind(&address.into())
 }

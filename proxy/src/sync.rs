@@ -29,9 +29,6 @@ use crate::rules::base::{
     BaseConfig, allow_packets_to_host_networks, masquerade_vpn_addresses, plan_base,
 };
 use crate::rules::reserved::{api_service, observe_masters};
-use crate::rules::reserved::{
-    needs_external_ip_fallback_chains, plan_rule_preferring_host_servers,
-};
 use crate::rules::service::NodeContext;
 use crate::rules::{Chain, Fragment, TABLE, plan_changes, plan_table_content};
 use crate::view::{ObjectName, View, lock_for_reading};
@@ -240,14 +237,10 @@ impl Rules {
         // loads the whole table.
         let previous = self.applied.take();
 
-        // Update the nftables table. Some external IPs need extra fallback chains. To add or remove
-        // these chains, the whole table must be loaded again.
-        let with_fallback_chains = needs_external_ip_fallback_chains(&lock_for_reading(view));
+        // Update the nftables table.
         let flows_to_check = match previous {
-            Some(applied) if applied.has_fallback_chains == with_fallback_chains => {
-                self.apply_changed_service_rules(applied, view, dirty).await?
-            }
-            _ => self.load_all_service_rules(view, with_fallback_chains).await?,
+            Some(applied) => self.apply_changed_service_rules(applied, view, dirty).await?,
+            None => self.load_all_service_rules(view).await?,
         };
 
         // New rules do not affect existing UDP flows, so delete the flows that are now wrong.
@@ -274,11 +267,7 @@ impl Rules {
 
     /// Plans and loads the rules of all Services. Returns the valid endpoints of each UDP Service
     /// address, so that the caller can delete outdated conntrack entries.
-    async fn load_all_service_rules(
-        &mut self,
-        view: &RwLock<View>,
-        with_fallback_chains: bool,
-    ) -> Result<Judged, NftError> {
+    async fn load_all_service_rules(&mut self, view: &RwLock<View>) -> Result<Judged, NftError> {
         // Plan the ruleset, and adapt it to the networks of this host.
         let CompleteRulesetPlan { mut ruleset, applied } =
             plan_rules_for_all_services(&lock_for_reading(view), &self.base_config, &self.node);
@@ -286,26 +275,10 @@ impl Rules {
         masquerade_vpn_addresses(&mut ruleset, &host::vpn_addresses(self.family()));
 
         self.load_table(&ruleset).await?;
-        if with_fallback_chains {
-            self.add_rule_preferring_host_servers().await;
-        }
 
         let flows_to_check = plan_full_udp_conntrack_cleanup(&ruleset, &self.node);
         self.applied = Some(applied);
         Ok(flows_to_check)
-    }
-
-    /// Adds the nftables rule that gives servers on this host priority over the Services of
-    /// `skiff user` accounts. It applies if both use the same address and port. A failure is only
-    /// logged, because the rule needs an optional feature of the kernel.
-    async fn add_rule_preferring_host_servers(&self) {
-        if let Err(err) = nft::apply(plan_rule_preferring_host_servers(self.family())).await {
-            debug!(
-                error = chain(&err),
-                "cannot add the nftables rule that detects servers on this host, so new servers \
-                 are found only when a Service changes"
-            );
-        }
     }
 
     /// Replaces the content of the proxy's nftables table by `ruleset` and the host's addresses.

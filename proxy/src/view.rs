@@ -194,31 +194,9 @@ pub struct Entry {
     pub slices: BTreeMap<String, Slice>,
 }
 
-/// At its external IPs, a Service may have to give way to other Services or servers. This map lists
-/// the affected ports of one Service. The key is the address, protocol and port. A port without
-/// such a restriction has no entry.
-pub(crate) type ExternalIpPriorities = BTreeMap<(IpAddr, Protocol, u16), ExternalIpPriority>;
-
-/// A Service can request a port at an external IP, although another Service or a server on a node
-/// also uses that port. This type says who has priority over the Service.
-///
-/// The module `external_ips` assigns these values. Most of them apply only to Services in the
-/// namespace of a `skiff user` account.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExternalIpPriority {
-    /// The Service gets this address and port only if no Service of an administrator requests them,
-    /// not even a newer one.
-    AfterServices,
-    /// The external IP belongs to this node. The Service gets a connection only if two conditions
-    /// hold. Nothing else on the node accepts the connection, and no Service of an administrator
-    /// requests the same address and port.
-    AfterNode,
-    /// A server on this node already uses the port, so the Service gets no rules for the port.
-    Served,
-    /// The Service gets no rules for the port. Either the port is another Service's node port, or
-    /// the address belongs to another node.
-    Ignored,
-}
+/// The ports at its external IPs that a Service gets no rules for. Each entry has the address, the
+/// protocol and the port.
+pub(crate) type DeniedExternalPorts = BTreeSet<(IpAddr, Protocol, u16)>;
 
 /// The cache of all Services and their endpoints, with indexes for DNS lookups.
 #[derive(Debug, Default)]
@@ -235,9 +213,8 @@ pub struct View {
     by_endpoint_ip: HashMap<IpAddr, BTreeMap<ObjectName, u32>>,
     /// The number of Services in each namespace that has any.
     services_per_namespace: HashMap<String, u32>,
-    /// For each Service with external IPs, the addresses and ports where other Services or servers
-    /// on a node have priority.
-    pub(crate) external_ip_priorities: BTreeMap<ObjectName, ExternalIpPriorities>,
+    /// For each Service with external IPs, the ports that the module `external_ips` denies to it.
+    pub(crate) denied_external_ports: BTreeMap<ObjectName, DeniedExternalPorts>,
 }
 
 impl View {

@@ -70,8 +70,7 @@ struct ClusterWatches {
     services: Reflector<Service, ObjectName>,
     /// The watch on all EndpointSlices.
     slices: Reflector<EndpointSlice, ObjectName>,
-    /// Resolves port conflicts at external IPs. It decides where a Service must give way to other
-    /// Services or to servers on a node.
+    /// Decides which ports at their external IPs the Services do not get.
     external_ips: ExternalIpConflictResolver,
     /// The highest revisions of Services and EndpointSlices that were received. Traces use them.
     newest_revisions: passes::Revisions,
@@ -109,14 +108,14 @@ impl ClusterWatches {
                 break;
             }
         }
-        self.update_external_ip_priorities();
+        self.update_denied_external_ports();
     }
 
-    /// Decides again which priority each Service has for the ports at its external IPs. If the
-    /// result for a Service changes, marks its rules for an update.
-    fn update_external_ip_priorities(&mut self) {
+    /// Decides again which ports at its external IPs each Service does not get. If the result for a
+    /// Service changes, marks its rules for an update.
+    fn update_denied_external_ports(&mut self) {
         let mut view = lock_for_writing(&self.view);
-        self.external_ips.update_external_ip_priorities(&mut view, &mut self.dirty);
+        self.external_ips.update_denied_ports(&mut view, &mut self.dirty);
     }
 
     /// Waits until any watch delivers one change, and records that change.
@@ -382,7 +381,7 @@ impl ProxyState {
     async fn handle_changed_network(&mut self) {
         self.routed_ips = None;
         self.refresh_host_networks().await;
-        self.watches.update_external_ip_priorities();
+        self.watches.update_denied_external_ports();
     }
 
     /// Prepares to restore the proxy's nftables tables after another process has changed or deleted

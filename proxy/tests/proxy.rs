@@ -196,7 +196,7 @@ fn resolve_by_udp(namespace: &Namespace, name: &str) -> (ResponseCode, Vec<Strin
 }
 
 #[test]
-fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
+fn an_accounts_external_ips_get_no_connections() {
     if skipped(ROOT) {
         return;
     }
@@ -211,20 +211,15 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
     shop.serve("shop", 8080);
     ann.serve("ann", 8080);
     node.serve("host", 22);
+    other.ip("address add 203.0.113.7/32 dev eth0");
     other.serve("other", 22);
-    for hook in ["prerouting", "output"] {
-        node.nft(&format!(
-            "table ip host-ports {{ chain to-{hook} {{ type nat hook {hook} priority -100; \
-             tcp dport 81 dnat to 10.244.1.1:8080; }}; }}"
-        ));
-    }
     let mut balancer = web_service();
     let mut account_service = web_service();
     let mut slice = web_slice(1, "10.244.1.2");
     balancer["spec"]["type"] = "LoadBalancer".into();
     balancer["spec"]["ports"][0]["nodePort"] = 30080.into();
     balancer["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}});
-    let ports = [22, 80, 81, 82, 83, 30080];
+    let ports = [22, 80, 82, 30080];
     account_service["spec"] = json!({
         "clusterIP": "10.96.0.8", "externalIPs": ["192.0.2.10", "192.0.2.20", "203.0.113.7"],
         "ports": ports.map(|port| json!({"name": format!("p{port}"), "port": port})),
@@ -250,7 +245,6 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
     let proxy = thread::spawn(move || proxy_node.block_on(run).unwrap());
     futures::executor::block_on(ready_rx.wait_for(|ready| *ready)).unwrap();
 
-    node.serve("later", 83);
     let assert_served_by = |client: &Namespace, to: &str, expected: &str| {
         let answer = client.call(to);
         assert!(
@@ -259,23 +253,14 @@ fn an_accounts_external_ips_get_only_the_free_ports_of_nodes() {
         );
     };
     for client in [&*node, &other, &ann] {
-        for (port, server_name) in
-            [(22, "host"), (80, "shop"), (81, "shop"), (82, "ann"), (30080, "shop")]
-        {
+        for (port, server_name) in [(22, "host"), (80, "shop"), (30080, "shop")] {
             assert_served_by(client, &format!("192.0.2.10:{port}"), server_name);
         }
+        client.call("192.0.2.10:82").unwrap_err();
         assert_served_by(client, "192.0.2.20:22", "other");
-        assert_served_by(client, "203.0.113.7:22", "ann");
+        assert_served_by(client, "203.0.113.7:22", "other");
     }
-    assert_served_by(&other, "192.0.2.10:83", "later");
-    node.ip("address add 203.0.113.7/32 dev eth0");
-    let added = Instant::now();
-    while !other.call("203.0.113.7:22").is_ok_and(|greeting| greeting.starts_with("host")) {
-        assert!(
-            added.elapsed() < scaled(CHANGE_DEADLINE),
-            "the Service keeps the port of a new address"
-        );
-    }
+    assert_served_by(&shop, "10.96.0.8:82", "ann");
     cancel.cancel();
     proxy.join().unwrap();
 }

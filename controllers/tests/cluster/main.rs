@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod accounts;
 mod attachments;
 mod autoscaling;
 mod collection;

@@ -41,9 +41,6 @@ pub(crate) struct AppliedRules {
     contested: BTreeSet<ObjectName>,
     /// The addresses of the API servers, which no Service may use as an external address.
     masters: BTreeSet<SocketAddr>,
-    /// Whether the table contains the fallback chains. These chains give a connection to a
-    /// Service's external IP only if nothing else on this node accepts the connection.
-    pub(crate) has_fallback_chains: bool,
 }
 
 /// A planned update of the nftables table.
@@ -84,10 +81,6 @@ pub(crate) fn plan_rules_for_all_services(
     // Combine the Services' rules and their shared chains with the rules that exist even without
     // Services.
     let mut ruleset = plan_base(base);
-    applied.has_fallback_chains = reserved::needs_external_ip_fallback_chains(view);
-    if applied.has_fallback_chains {
-        reserved::add_external_ip_fallback_chains(&mut ruleset, node.family());
-    }
     ruleset.merge(shared_chains);
     ruleset.merge(services);
     CompleteRulesetPlan { ruleset, applied }
@@ -117,14 +110,13 @@ impl AppliedRules {
             // Compute the Service's rules, but leave out the addresses and ports that the Service
             // may not use.
             let was_refused = Cell::new(false);
-            let mut fragment = plan_service(name, entry, node, |key, is_external| {
+            let fragment = plan_service(name, entry, node, |key, is_external| {
                 let is_allowed = self.may_use_address_and_port(view, node, name, key, is_external);
                 if !is_allowed {
                     was_refused.set(true);
                 }
                 is_allowed
             });
-            reserved::move_external_ips_to_fallback_chains(view, name, &mut fragment);
 
             // If the Service did not get one of its addresses and ports, remember the Service, so
             // that every later update tries again.
@@ -262,10 +254,6 @@ impl AppliedRules {
 /// the one with the smaller key wins. The fields are compared from top to bottom.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct PortConflictSortKey<'a> {
-    /// Whether the Service belongs to a `skiff user` account and must give way at one of its
-    /// external IPs. Such a Service loses if a Service of an administrator requests the same
-    /// address and port.
-    has_low_priority: bool,
     /// The Service's creation time in seconds. If two Services request the same address and port,
     /// the older Service gets them.
     created_at: i64,
@@ -277,7 +265,6 @@ struct PortConflictSortKey<'a> {
 /// with the smallest key gets them.
 fn port_conflict_sort_key<'a>(view: &View, name: &'a ObjectName) -> PortConflictSortKey<'a> {
     PortConflictSortKey {
-        has_low_priority: reserved::service_yields_to_admin_services(view, name),
         created_at: view.service(name).map_or(0, |service| service.created_at),
         name,
     }

@@ -10,29 +10,15 @@
 //! - The service range. Each address in it belongs to the Service with that cluster IP.
 //! - The pod network and the loopback network. A Service with such an address would intercept
 //!   connections that are meant for somebody else.
-//!
-//! **Fallback chains.** The Service of a `skiff user` account can have an address of this node as
-//! its external IP. Such a frontend gets only the connections that nothing else on the node
-//! accepts. An element in `@source-ranges` makes its packets leave the usual chains. The *fallback
-//! chains* `late-prerouting` and `late-output` look up these packets with `… vmap @services`, after
-//! the rules for host ports and for Docker's ports. For incoming packets, the rule
-//! `socket transparent 0 accept` comes first, which leaves a connection to a server on the host if
-//! there is one.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use serde_json::{Value as Json, json};
 use skiff_hostnet::local;
-use skiff_hostnet::nft::Table;
-use skiff_hostnet::nft::expr::{matches, verdict};
-use skiff_ip::Family;
 
-use super::expr::goto_chain_for_destination;
+use super::Key;
 use super::service::NodeContext;
-use super::shared::Target;
-use super::{Chain, Element, Fragment, Hook, Key, MapName, Rule, Scope, TABLE, Value};
-use crate::view::{ExternalIpPriorities, ExternalIpPriority, ObjectName, Protocol, View};
+use crate::view::{ObjectName, Protocol, View};
 
 /// Returns the name of the Service `default/kubernetes`, whose endpoints are the API servers.
 pub fn api_service() -> ObjectName {
@@ -91,93 +77,13 @@ fn is_internal_address(ip: IpAddr, node: &NodeContext) -> bool {
     ip.is_loopback() || networks.iter().any(|network| network.contains(&ip))
 }
 
-/// Returns whether a Service gets no rules on this node for the external IP and port in `key`. This
-/// happens if a server or another Service's node port already uses the port. It also happens if
-/// only another node can decide whether the port is free.
+/// Returns whether a Service gets no rules for the external IP and port in `key`. The module
+/// `external_ips` decides this.
 pub(crate) fn is_external_ip_port_unavailable(view: &View, name: &ObjectName, key: &Key) -> bool {
     let Key::Address(ip, protocol, port) = *key else { return false };
-    let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
-    let priority = priorities.get(&(ip, protocol, port));
-    matches!(priority, Some(ExternalIpPriority::Served | ExternalIpPriority::Ignored))
-}
-
-/// Returns whether a Service must give way when a Service of an administrator requests the same
-/// address and port.
-pub(crate) fn service_yields_to_admin_services(view: &View, name: &ObjectName) -> bool {
-    let Some(priorities) = view.external_ip_priorities.get(name) else { return false };
-    priorities.values().any(|priority| {
-        matches!(priority, ExternalIpPriority::AfterServices | ExternalIpPriority::AfterNode)
-    })
-}
-
-/// Changes the rules of a Service for its external IPs that have the priority
-/// [`ExternalIpPriority::AfterNode`]. Their packets skip the normal lookup of Services. Fallback
-/// chains handle these packets later, if nothing else on this node accepts them.
-pub(crate) fn move_external_ips_to_fallback_chains(
-    view: &View,
-    name: &ObjectName,
-    fragment: &mut Fragment,
-) {
-    let Some(priorities) = view.external_ip_priorities.get(name) else { return };
-    for (&(ip, protocol, port), priority) in priorities {
-        if *priority != ExternalIpPriority::AfterNode {
-            continue;
-        }
-        let key = Key::Address(ip, protocol, port);
-
-        // Do not let nftables reject connections to this address and port, even if the Service has
-        // no endpoints. The kernel itself rejects a connection to a local port on which no server
-        // listens.
-        let was_refused = fragment.elements.remove(&(MapName::Refused, key)).is_some();
-
-        // Send packets for this address and port to the chain `postpone`, so that they skip the
-        // first lookup in the map of Services.
-        let has_verdict =
-            fragment.elements.contains_key(&(MapName::Frontends(Scope::Address), key));
-        if was_refused || has_verdict {
-            let value = Value::Verdict(Target::Own("postpone".into()));
-            fragment
-                .elements
-                .insert((MapName::SourceRanges, key), Element { value, comment: None });
-        }
-    }
-}
-
-/// Returns whether any Service needs the nftables chains that [`add_external_ip_fallback_chains`]
-/// adds. They are needed only for some external IPs. At such an IP, the Service gets a connection
-/// only if nothing else on this node accepts it.
-pub(crate) fn needs_external_ip_fallback_chains(view: &View) -> bool {
-    let mut all_priorities =
-        view.external_ip_priorities.values().flat_map(ExternalIpPriorities::values);
-    all_priorities.any(|priority| *priority == ExternalIpPriority::AfterNode)
-}
-
-/// Adds the nftables chains that look up a connection's Service a second time. They run after the
-/// rules for host ports and for Docker's published ports, so these rules have priority.
-pub(crate) fn add_external_ip_fallback_chains(ruleset: &mut Fragment, family: Family) {
-    // The chain `postpone` ends the first lookup of a packet's Service, without changing the
-    // packet's destination.
-    let accept = Rule::from(vec![verdict("accept")]);
-    ruleset.chains.insert("postpone".into(), Chain::regular(vec![accept]));
-
-    // The chains `prerouting` and `output` do the first lookup of Services at the priority -100.
-    // The new chains have the priority -90, so they run later.
-    for hook in ["prerouting", "output"] {
-        let look_up =
-            goto_chain_for_destination(family, Scope::Address, MapName::Frontends(Scope::Address));
-        let rules = vec![Rule::from(vec![look_up])];
-        let chain = Chain { hook: Some(Hook { kind: "nat", hook, priority: -90 }), rules };
-        ruleset.chains.insert(format!("late-{hook}"), chain);
-    }
-}
-
-/// Plans the rule that gives servers on this host priority over the Services of `skiff user`
-/// accounts. A server with the same address and port wins even if it starts later. The rule needs a
-/// separate transaction, because the kernel module `nft_socket` may be missing.
-pub(crate) fn plan_rule_preferring_host_servers(family: Family) -> Vec<Json> {
-    let has_socket = matches(json!({"socket": {"key": "transparent"}}), "==", 0);
-    let rule = Rule::from(vec![has_socket, verdict("accept")]);
-    vec![Table::of(family, TABLE).rule("insert", "late-prerouting", &rule)]
+    view.denied_external_ports
+        .get(name)
+        .is_some_and(|denied| denied.contains(&(ip, protocol, port)))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The controller reads Services, Nodes, EndpointSlices, the host ports of pods, and the ConfigMap
 //! `kube-system/skiff-load-balancer`. It writes only `status.loadBalancer` and one condition of
-//! Services.
+//! Services. It also tells an account that nodes ignore the `externalIPs` of its Service.
 //!
 //! The Services' statuses are the only record of the addresses in use, so no second record can
 //! disagree with them. No address is assigned twice, for two reasons. Each pass handles all
@@ -15,6 +15,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,7 +23,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams};
+use parking_lot::Mutex;
 use serde_json::json;
+use skiff_api::account::{NO_EXTERNAL_IPS, external_ips, is_account};
 use skiff_api::load_balancer::{condition, is_excluded, is_local, node_addresses, reserved};
 use skiff_api::node::is_ready;
 
@@ -45,6 +48,8 @@ pub(crate) struct LoadBalancerController {
     context: Context,
     /// The revision of this controller's newest write to a Service.
     last_written_revision: AtomicU64,
+    /// The UIDs of the Services that already have the Event about their ignored `externalIPs`.
+    warned_services: Mutex<BTreeSet<String>>,
 }
 
 impl LoadBalancerController {
@@ -61,6 +66,12 @@ impl LoadBalancerController {
                     || spec.is_some_and(|spec| spec.external_traffic_policy.is_some())
             };
             old.into_iter().chain(new).any(is_exposed).then_some(())
+        });
+        queue.watches(&caches.namespaces, |old, new| {
+            let [was_account, is_account] = [old, new].map(|namespace| {
+                namespace.is_some_and(|namespace| is_account(&namespace.metadata))
+            });
+            (was_account != is_account).then_some(())
         });
         queue.watches(&caches.nodes, |old, new| {
             let offer = |node: Option<&Arc<Node>>| {
@@ -79,7 +90,11 @@ impl LoadBalancerController {
             (is_load_balancer(&service) && is_local(&service)).then_some(())
         });
         (
-            Arc::new(Self { context: context.clone(), last_written_revision: AtomicU64::new(0) }),
+            Arc::new(Self {
+                context: context.clone(),
+                last_written_revision: AtomicU64::new(0),
+                warned_services: Mutex::default(),
+            }),
             queue,
         )
     }
@@ -95,6 +110,31 @@ impl LoadBalancerController {
             self.context.record_event(COMPONENT, &*map, Warning, "InvalidSettings", message);
         };
         LoadBalancerSettings::from_config_map_data(map.data.iter().flatten()).map_err(report).ok()
+    }
+
+    /// Records one Event for each Service of an account that has `externalIPs`.
+    fn warn_about_external_ips_of_accounts(&self, services: &[Arc<Service>]) {
+        let mut warned = self.warned_services.lock();
+        let warned_before = std::mem::take(&mut *warned);
+        for service in services.iter().filter(|service| !external_ips(service).is_empty()) {
+            let key = Key::new("", meta::namespace(&service.metadata));
+            let namespace = self.context.caches.namespaces.get(&key);
+            if !namespace.is_some_and(|namespace| is_account(&namespace.metadata)) {
+                continue;
+            }
+            let uid = meta::uid(&service.metadata);
+            warned.insert(uid.to_owned());
+            if !warned_before.contains(uid) {
+                let message = NO_EXTERNAL_IPS.to_owned();
+                self.context.record_event(
+                    COMPONENT,
+                    &**service,
+                    Warning,
+                    "ExternalIPsIgnored",
+                    message,
+                );
+            }
+        }
     }
 
     fn has_ready_endpoint_on_node(&self, service: &Service, node: &str) -> bool {
@@ -151,15 +191,16 @@ impl Controller for LoadBalancerController {
         if caches.services.revision() < self.last_written_revision.load(Ordering::Relaxed) {
             return Ok(NextReconcile::After(STALE_CACHE_DELAY));
         }
-        let Some(settings) = self.read_settings() else { return Ok(NextReconcile::OnChange) };
         let services = caches.services.all();
+        self.warn_about_external_ips_of_accounts(&services);
+        let Some(settings) = self.read_settings() else { return Ok(NextReconcile::OnChange) };
         if !services.iter().any(|service| is_load_balancer(service) || condition(service).is_some())
         {
             return Ok(NextReconcile::OnChange);
         }
         let namespaces = caches.namespaces.all().into_iter();
         let user_namespaces = namespaces
-            .filter(|namespace| namespace.labels().contains_key("skiff.dev/user"))
+            .filter(|namespace| is_account(&namespace.metadata))
             .map(|namespace| namespace.name_any())
             .collect();
         let cluster = ClusterSnapshot {

@@ -32,13 +32,6 @@ struct ExternalAddress {
     router: Arc<PortRouter>,
     /// The client addresses that a load balancer accepts. `None` means all clients.
     sources: Option<Vec<IpNet>>,
-    /// Whether the address comes from the `externalIPs` of a Service in a user's namespace.
-    /// `skiff user` creates such namespaces.
-    ///
-    /// Such an address is ignored if another Service has the same address. It is also ignored if it
-    /// is a node's address. That node then handles the traffic itself, because only it knows which
-    /// of its ports are in use.
-    has_low_priority: bool,
 }
 
 #[derive(Clone, PartialEq)]
@@ -67,8 +60,7 @@ impl ServiceAddressIndex {
     /// Adds the addresses and ports of a Service to the index.
     ///
     /// If several Services have the same external address, the Service that was added first keeps
-    /// it. But the `externalIPs` of a Service in a `skiff user` namespace lose against all other
-    /// addresses.
+    /// it. A Service in a `skiff user` namespace gets none of its `externalIPs`.
     pub(super) fn add_service(
         &mut self,
         service: &MeshService,
@@ -88,18 +80,13 @@ impl ServiceAddressIndex {
             let balancers = status["loadBalancer"]["ingress"].list().iter();
             let balancers = balancers
                 .filter(|entry| may_bypass_balancer(entry, port))
-                .map(|entry| (&entry["ip"], allowed_source_ranges(&object), false));
+                .map(|entry| (&entry["ip"], allowed_source_ranges(&object)));
             let external_ips = object["spec"]["externalIPs"].list().iter();
-            let external_ips = external_ips.map(|ip| (ip, None, is_in_user_namespace));
-            for (ip, sources, has_low_priority) in external_ips.chain(balancers) {
+            let external_ips = external_ips.filter(|_| !is_in_user_namespace).map(|ip| (ip, None));
+            for (ip, sources) in external_ips.chain(balancers) {
                 let Ok(ip) = ip.text().parse() else { continue };
-                let address = SocketAddr::new(ip, port);
-                let existing = self.external.get(&address);
-                if existing.is_none_or(|first| first.has_low_priority && !has_low_priority) {
-                    let entry =
-                        ExternalAddress { router: router.clone(), sources, has_low_priority };
-                    self.external.insert(address, entry);
-                }
+                let entry = self.external.entry(SocketAddr::new(ip, port));
+                entry.or_insert_with(|| ExternalAddress { router: router.clone(), sources });
             }
         }
     }
@@ -112,10 +99,8 @@ impl ServiceAddressIndex {
     pub(super) fn add_node(&mut self, node: &NodeAddresses) {
         self.nodes.extend(&node.addresses);
         self.tunnel_ends.extend(node.pod_ranges.iter().map(IpNet::network));
-        self.external.retain(|address, external| {
-            let is_pod = node.pod_ranges.iter().any(|range| range.contains(&address.ip()));
-            !(is_pod || (external.has_low_priority && node.addresses.contains(&address.ip())))
-        });
+        let is_pod = |ip: IpAddr| node.pod_ranges.iter().any(|range| range.contains(&ip));
+        self.external.retain(|address, _| !is_pod(address.ip()));
     }
 
     pub(super) fn is_cluster_ip(&self, ip: IpAddr) -> bool {

@@ -425,7 +425,7 @@ fn external_addresses_of_members_are_captured_but_take_no_pod_or_service() {
 }
 
 #[test]
-fn an_accounts_external_ips_give_way_to_nodes_and_other_services() {
+fn an_account_gets_no_external_ips() {
     let mut mesh = TestMesh::new();
     mesh.put_member_pod("a/p", "10.0.0.1", "");
     mesh.put_service(
@@ -436,7 +436,7 @@ fn an_accounts_external_ips_give_way_to_nodes_and_other_services() {
     let web = "10.0.0.1:8080";
     let addresses = ["192.0.2.1:80", "192.0.2.7:80", "192.0.2.8:80"];
     for (labels, expected) in
-        [("skiff.dev/user: a", ["no Service", "10.0.0.3:8080", web]), ("", [web; 3])]
+        [("skiff.dev/user: a", ["no Service", "10.0.0.3:8080", "no Service"]), ("", [web; 3])]
     {
         mesh.put(Kind::Namespace, "/a", &format!("metadata: {{labels: {{{labels}}}}}"));
         assert_eq!(addresses.map(|to| mesh.reachable_endpoints("b", to, "/")), expected);
