@@ -161,15 +161,21 @@ fn client_from_config(
     }
     let impersonation = crate::impersonation::take_headers(&mut config.auth_info);
     config.headers.extend(impersonation.map_err(kube::Error::HttpError)?);
-    let bearer = crate::token::take_header(&mut config.auth_info).map_err(|_| {
-        let why = "the token is damaged: it contains a line break or another control character; \
-                   copy the token again";
-        kube::Error::Service(why.into())
-    })?;
+    let damaged_token = |fix: &str| {
+        let why = "the token is damaged: it contains a line break or another control character";
+        kube::Error::Service(format!("{why}; {fix}").into())
+    };
+    let bearer = crate::token::take_header(&mut config.auth_info)
+        .map_err(|_| damaged_token("copy the token again"))?;
     config.headers.extend(bearer.map(|bearer| (AUTHORIZATION, bearer)));
     // Set up authentication before TLS. Both steps can run a credential plug-in, and in this order
     // a failing plug-in runs only once.
-    let authentication = config.auth_layer()?;
+    //
+    // `kube` runs the plug-in itself, and panics if the plug-in's token is not a valid header.
+    let authentication =
+        skiff_panics::catch_expected(|| config.auth_layer()).ok_or_else(|| {
+            damaged_token("correct the credential plug-in or the auth-provider in the kubeconfig")
+        })??;
     let mut tls = config.rustls_client_config()?;
     if let Some(identity) = identity {
         tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));

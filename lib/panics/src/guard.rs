@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::Once;
 use std::task::{Context, Poll};
 
 use tokio::task::JoinHandle;
@@ -14,6 +15,8 @@ use crate::report::{Panicked, Work, count_and_log_panic};
 thread_local! {
     /// Whether this thread is running inside a panic boundary that will catch a panic.
     static IS_GUARDED: Cell<bool> = const { Cell::new(false) };
+    /// Whether this thread is running inside [`catch_expected`].
+    static IS_EXPECTED: Cell<bool> = const { Cell::new(false) };
     /// The source location and message of the panic that is currently unwinding. They are saved
     /// here because only the panic hook receives the location.
     static UNWINDING: Cell<Option<String>> = const { Cell::new(None) };
@@ -65,6 +68,27 @@ fn catch_and_log_panic(work: Work, object: &dyn Fn() -> String, run: &mut dyn Fn
         }
         Err(_) => count_and_log_panic(work, &object(), UNWINDING.take().as_deref()),
     }
+}
+
+/// Calls a library that is known to panic on bad input, and returns `None` if it panics. The panic
+/// is neither printed nor counted, because the caller reports the bad input.
+pub fn catch_expected<T>(run: impl FnOnce() -> T) -> Option<T> {
+    // A client such as `skiffctl` does not call `install`, so Rust's own hook would print the
+    // panic.
+    static SILENCE_HOOK: Once = Once::new();
+    SILENCE_HOOK.call_once(|| {
+        let previous_hook = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if !IS_EXPECTED.get() {
+                previous_hook(panic);
+            }
+        }));
+    });
+    let _scope = PanicCatchingOverride::set_for_current_thread(true);
+    let was_expected = IS_EXPECTED.replace(true);
+    let caught = catch_unwind(AssertUnwindSafe(run));
+    IS_EXPECTED.set(was_expected);
+    caught.ok()
 }
 
 /// Like [`catch`], but catches a panic in a future. This does not cover the tasks that the future

@@ -18,7 +18,7 @@ mod planted;
 mod report;
 
 pub use backoff::{Backoff, keep_running};
-pub use guard::{Guarded, catch, fatal, guard, install, spawn_blocking, subtask};
+pub use guard::{Guarded, catch, catch_expected, fatal, guard, install, spawn_blocking, subtask};
 pub use planted::plant;
 pub use report::{LOG_MESSAGE, METRIC, Panicked, Work, metric};
 
