@@ -12,9 +12,11 @@ use kube::core::{GroupVersion, Resource};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
 use skiff_client::Api;
+use skiff_files::progress::size;
 
 use super::grants::{AllRoleBindings, UserInRoleBindings};
 use super::objects::{self, ACCOUNTS, LABEL, LISTED_QUOTA_RESOURCES, OBJECT_NAME};
+use crate::claim_usage;
 use crate::skiff::access::ignore_status_code;
 use crate::skiffctl::shared::output::align_columns;
 
@@ -213,15 +215,22 @@ async fn clear_role_binding_subjects(client: &Client, user: &str) -> anyhow::Res
     )
 }
 
-/// Prints a table of all users, which shows how much of its quota each user has used.
+/// Prints a table of all users, which shows how much of its quota each user has used, and how
+/// much the user's claims really hold.
 pub(super) async fn print_user_table(client: &Client) -> anyhow::Result<()> {
-    let mut rows =
-        vec![["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE"].map(String::from).to_vec()];
+    let mut rows = vec![
+        ["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "CLAIMED", "WRITTEN"]
+            .map(String::from)
+            .to_vec(),
+    ];
     let mut users = user_namespaces(client).await?;
     let active = service_account_api(client).list(&ListParams::default()).await?;
     let active: BTreeSet<String> = active.iter().map(ServiceAccount::name_any).collect();
     users.extend(active.iter().filter(|name| *name != "default").cloned());
+    let claims = claim_usage::measure(client, &users).await?;
     for user in users {
+        let sizes = claims.iter().filter(|claim| claim.namespace == user).map(|claim| claim.bytes);
+        let written = sizes.sum::<Option<u64>>().map_or_else(|| "<unknown>".to_owned(), size);
         let quota = quota_api(client, &user).get_opt(OBJECT_NAME).await?.unwrap_or_default();
         let used = quota.status.and_then(|status| status.used).unwrap_or_default();
         let hard = quota.spec.and_then(|spec| spec.hard).unwrap_or_default();
@@ -234,6 +243,7 @@ pub(super) async fn print_user_table(client: &Client) -> anyhow::Result<()> {
             [user, access.to_owned()]
                 .into_iter()
                 .chain(LISTED_QUOTA_RESOURCES.map(amount))
+                .chain([written])
                 .collect(),
         );
     }
