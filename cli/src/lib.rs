@@ -6,12 +6,12 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
-// This module comes first, so that its printing macros replace the standard macros in all other
-// modules.
+// The printing macros of this crate replace the standard macros in all modules.
 #[macro_use]
-mod console;
+extern crate skiff_console as console;
 
 mod advice;
+mod claim_usage;
 mod help;
 mod manual;
 mod ports;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod annotations;
+mod console;
 mod deadlines;
 mod errors;
 mod features;

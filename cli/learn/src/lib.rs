@@ -9,17 +9,16 @@
 //! This crate knows neither Kubernetes nor Docker. It runs `skiff lab` and `skiffctl`, as the
 //! learner does.
 
+// The printing macros of this crate replace the standard macros in all modules.
+#[macro_use]
+extern crate skiff_console;
+
 /// Prints a line to standard output. Commands of `skiff learn` in the line are completed, so that
 /// the user can paste them into the shell. Write errors are ignored, because a reader such as
 /// `head` may close the pipe.
 macro_rules! say {
     () => { say!("") };
-    ($($text:tt)+) => {{
-        use std::io::Write as _;
-        let text = format!($($text)+);
-        let text = $crate::show::rewrite_skiff_learn_commands_in_text(&text, skiff_advice::complete);
-        let _ = writeln!(std::io::stdout(), "{text}");
-    }};
+    ($($text:tt)+) => { $crate::show::say_styled(&[(skiff_console::Style::Plain, &format!($($text)+))]) };
 }
 
 mod args;

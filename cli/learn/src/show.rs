@@ -1,12 +1,12 @@
 //! Prints the list of lessons, and a lesson's task, hints, solution and explanation.
 
 use std::env;
-use std::io::IsTerminal;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use skiff_advice::{DOCKER_SOCKET, LEARN_DIR, as_root, needs_sudo, program, quote};
+use skiff_console::Style::{self, Bold, Plain};
 
 use crate::args::DEFAULT_DIR;
 use crate::catalog;
@@ -37,7 +37,7 @@ pub(crate) fn print_lesson_list(folder: Option<&Path>, progress: &Progress) -> a
     for (name, lesson) in &rows {
         if lesson.settings.chapter != chapter {
             chapter = &lesson.settings.chapter;
-            say!("{}", bold_on_terminal(chapter));
+            say_styled(&[(Bold, chapter)]);
         }
         let state = match progress.finished.get(&lesson.id) {
             Some(Outcome::Solved) => "  [solved]",
@@ -67,13 +67,9 @@ pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) 
         variables.iter().all(|(name, path)| env::var_os(name).is_some_and(|value| value == *path));
     if !shell_uses_lab {
         let words = variables.iter().map(|(name, path)| format!("{name}={}", quote(path)));
-        say!(
-            "\n{}\n",
-            bold_on_terminal(
-                "Open a shell for the lesson first; your current shell does not use the lesson's \
-                 lab"
-            )
-        );
+        let advice =
+            "Open a shell for the lesson first; your current shell does not use the lesson's lab";
+        say_styled(&[(Plain, "\n"), (Bold, advice), (Plain, "\n")]);
         let dir = LEARN_DIR.with(&runner.dir);
         let socket = DOCKER_SOCKET.with(&runner.docker_socket);
         say!("    {} learn shell{dir}{socket}", as_root(&program("skiff")));
@@ -87,14 +83,14 @@ pub(crate) fn print_task_and_next_steps(lesson: &Lesson, runner: &LessonRunner) 
 }
 
 pub(crate) fn print_task(lesson: &Lesson, runner: &LessonRunner) {
-    say!("{}\n", bold_on_terminal(&lesson.title));
+    say_styled(&[(Bold, &lesson.title), (Plain, "\n")]);
     print_markdown(&lesson.task, lesson, runner);
 }
 
 /// Prints the first `count` hints.
 pub(crate) fn print_hints(lesson: &Lesson, count: usize, runner: &LessonRunner) {
     for (number, hint) in (1..=count).zip(&lesson.hints) {
-        say!("{}", bold_on_terminal(&format!("Hint {number} of {}", lesson.hints.len())));
+        say_styled(&[(Bold, &format!("Hint {number} of {}", lesson.hints.len()))]);
         print_markdown(hint, lesson, runner);
         say!();
     }
@@ -117,10 +113,10 @@ pub(crate) fn print_solution(lesson: &Lesson, runner: &LessonRunner) {
 }
 
 pub(crate) fn print_solved_summary(lesson: &Lesson, next: Option<&Lesson>, runner: &LessonRunner) {
-    say!("{}\n", bold_on_terminal(&format!("Solved: {}", lesson.title)));
+    say_styled(&[(Bold, &format!("Solved: {}", lesson.title)), (Plain, "\n")]);
     print_markdown(&lesson.explanation, lesson, runner);
     if let Some(source) = &lesson.settings.source {
-        say!("\nThe function that did the work: {}", bold_on_terminal(source));
+        say_styled(&[(Plain, "\nThe function that did the work: "), (Bold, source)]);
         if catalog::embedded_function_code(source).is_some() {
             say!("`skiff learn source` shows its code.");
         }
@@ -138,7 +134,8 @@ pub(crate) fn print_source_code(lesson: &Lesson) -> anyhow::Result<()> {
         .context("cannot show any source code, because this lesson names no function")?;
     let code = catalog::embedded_function_code(source)
         .unwrap_or("The function's code is in Skiff's repository.");
-    say!("{}\n\n{code}", bold_on_terminal(source));
+    say_styled(&[(Bold, source)]);
+    say!("\n{code}");
     Ok(())
 }
 
@@ -160,16 +157,19 @@ fn print_markdown(text: &str, lesson: &Lesson, runner: &LessonRunner) {
         if line.trim_start().starts_with("```") {
             is_code = !is_code;
         } else if line.starts_with("##") && !is_code {
-            say!("{}", bold_on_terminal(line.trim_start_matches(['#', ' '])));
+            say_styled(&[(Bold, line.trim_start_matches(['#', ' ']))]);
         } else {
             say!("{line}");
         }
     }
 }
 
-fn bold_on_terminal(text: &str) -> String {
-    let is_styled = std::io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
-    if is_styled { format!("\x1b[1m{text}\x1b[0m") } else { text.to_owned() }
+/// Prints a line like `say!`, but gives each piece of the line its own style.
+pub(crate) fn say_styled(pieces: &[(Style, &str)]) {
+    let complete = |text| rewrite_skiff_learn_commands_in_text(text, skiff_advice::complete);
+    let texts = Vec::from_iter(pieces.iter().map(|(_, text)| complete(text)));
+    let pieces = pieces.iter().zip(&texts).map(|((style, _), text)| (*style, text.as_str()));
+    let _ = skiff_console::print_styled(&Vec::from_iter(pieces));
 }
 
 /// Applies `complete` to each `skiff learn` command in backticks in a text. Other commands in a

@@ -313,6 +313,7 @@ fn log_to_stderr(filter: &str, format: LogFormat) -> anyhow::Result<()> {
     })?;
     let colours = io::stderr().is_terminal();
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(colours);
+    let lines = lines.fmt_fields(log::fields::EscapedFields);
     let format = match format {
         LogFormat::Lines => lines.boxed(),
         LogFormat::Json => log::json::JsonLog.boxed(),

@@ -94,7 +94,7 @@ pub(crate) async fn run(session: &Session, args: TraceArgs) -> anyhow::Result<Ex
         // The trace's last line summarizes the object's state. Start it with a note if any step has
         // failed. The line may report ready pods although the network path to them is broken.
         let verdict = if trace.state == State::Failed { "A step has failed. " } else { "" };
-        println!("\n{verdict}{}", escape_controls(&trace.summary));
+        println!("\n{verdict}{}", trace.summary);
     }
     Ok(if trace.state == State::Failed { ExitCode::from(FAILED) } else { ExitCode::SUCCESS })
 }
@@ -188,7 +188,7 @@ impl TracePrinter {
         let current = trace.steps.iter().map(|step| (step.id.clone(), step.clone())).collect();
         let earlier_steps = std::mem::replace(&mut self.previous_steps, current);
         if trace.steps.is_empty() {
-            return format!("{}\n", escape_controls(&trace.summary));
+            return format!("{}\n", trace.summary);
         }
         self.object_column_width = trace
             .steps
@@ -220,13 +220,13 @@ impl TracePrinter {
                 && steps.peek().is_none_or(|next| logs.get(&next.id) != Some(log))
             {
                 for line in &log.lines {
-                    text += &format!("{:>24} {}\n", "log|", escape_controls(line));
+                    text += &format!("{:>24} {line}\n", "log|");
                 }
             }
             if let Some(advice) = &step.advice
                 && steps.peek().is_none_or(|next| next.advice != step.advice)
             {
-                text += &format!("{:>24} {}\n", "→", complete_remedy(&escape_controls(advice)));
+                text += &format!("{:>24} {}\n", "→", complete_remedy(advice));
             }
         }
         text

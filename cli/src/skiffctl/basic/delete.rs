@@ -1,6 +1,6 @@
 //! The `delete` command deletes objects, and waits until they are removed.
 
-use std::io::{BufRead, Write};
+use std::io::BufRead;
 
 use anyhow::bail;
 use clap::Args;
@@ -189,7 +189,6 @@ fn ask_for_confirmation(objects: &[ObjectToDelete]) -> anyhow::Result<bool> {
     println!("You are about to delete the following {} resource(s):", objects.len());
     objects.iter().for_each(|object| println!("{}", object.kind.type_and_name(&object.name)));
     print!("Do you want to continue? (y/N): ");
-    std::io::stdout().flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
     Ok(answer.trim().eq_ignore_ascii_case("y"))

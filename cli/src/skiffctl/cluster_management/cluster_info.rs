@@ -1,7 +1,6 @@
 //! The `cluster-info` command shows the addresses of the control plane and of the cluster's
 //! Services. `cluster-info dump` collects objects and logs for a problem report.
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -9,6 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use skiff_api::untyped::{Place as _, items};
 
+use crate::console::{Style, print_styled};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::output::{hide_managed_fields, json_text};
 use crate::skiffctl::shared::target;
@@ -48,15 +48,14 @@ pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Res
     let services = session
         .get("/api/v1/namespaces/kube-system/services?labelSelector=kubernetes.io/cluster-service%3Dtrue")
         .await?;
-    let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let show = |name: &str, url: &str| {
-        if colour {
-            println!("\u{1b}[0;32m{name}\u{1b}[0m is running at \u{1b}[0;33m{url}\u{1b}[0m");
-        } else {
-            println!("{name} is running at {url}");
-        }
+        print_styled(&[
+            (Style::Green, name),
+            (Style::Plain, " is running at "),
+            (Style::Yellow, url),
+        ])
     };
-    show("Kubernetes control plane", server);
+    show("Kubernetes control plane", server)?;
     for service in target::into_list_items(services) {
         let name = service["metadata"]["name"].as_str().unwrap_or_default();
         let title = service["metadata"]["labels"]["kubernetes.io/name"].as_str().unwrap_or(name);
@@ -64,7 +63,10 @@ pub(crate) async fn run(session: &Session, args: ClusterInfoArgs) -> anyhow::Res
             Some(port) => format!(":{port}"),
             None => String::new(),
         };
-        show(title, &format!("{server}/api/v1/namespaces/kube-system/services/{name}{port}/proxy"));
+        show(
+            title,
+            &format!("{server}/api/v1/namespaces/kube-system/services/{name}{port}/proxy"),
+        )?;
     }
     println!("\nTo further debug and diagnose cluster problems, use 'skiffctl cluster-info dump'.");
     Ok(())

@@ -4,7 +4,6 @@
 //! with the words of the command line. So the completions can include the cluster's objects, and
 //! always match the flags of the installed version.
 
-use std::io::Write;
 use std::time::Duration;
 
 use clap::{Args, Command, CommandFactory, ValueEnum};
@@ -85,7 +84,8 @@ complete -c skiffctl -a '(set -l words (commandline -opc) (commandline -ct); ski
 }
 
 pub(crate) async fn run(_: &Session, args: CompletionArgs) -> anyhow::Result<()> {
-    Ok(std::io::stdout().write_all(completion_script(args.shell).as_bytes())?)
+    print!("{}", completion_script(args.shell));
+    Ok(())
 }
 
 /// Prints the completions for the last word, one on each line. If a completion has a description,
@@ -119,12 +119,11 @@ pub(crate) async fn print_completions(session: &Session, args: CompleteArgs) -> 
             fetched.ok().and_then(Result::ok).unwrap_or_default()
         }
     };
-    let mut stdout = std::io::stdout().lock();
     for (word, about) in candidates.iter().filter(|(word, _)| word.starts_with(&current)) {
         if about.is_empty() {
-            writeln!(stdout, "{word}")?
+            println!("{word}");
         } else {
-            writeln!(stdout, "{word}\t{about}")?
+            println!("{word}\t{about}");
         }
     }
     Ok(())

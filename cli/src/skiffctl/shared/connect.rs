@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::discover::{Kind, Kinds};
 use super::{duration, kubeconfig, origin, request};
+use crate::console::{Style, print_styled_error};
 use crate::skiffctl::args::{DryRun, GlobalArgs};
 
 /// The maximum number of retries of a request. A request is retried only if the server asks for it
@@ -369,12 +370,7 @@ fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static)
 
 /// Prints a warning to standard error. The prefix is coloured if standard error is a terminal.
 pub(crate) fn warn(text: &str) {
-    let text = super::output::escape_controls(text);
-    if std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
-        eprintln!("\u{1b}[33;1mWarning:\u{1b}[0m {text}");
-    } else {
-        eprintln!("Warning: {text}");
-    }
+    print_styled_error(&[(Style::Warning, "Warning:"), (Style::Plain, &format!(" {text}"))]);
 }
 
 /// Returns the quoted text in a `Warning` header such as `299 - "text"`.

@@ -68,7 +68,7 @@ pub(crate) fn format_without_error_prefix(error: &anyhow::Error) -> String {
     {
         text = format!("{text}; {fix}");
     }
-    super::output::escape_controls(&text.replace('\n', " ")).into_owned()
+    text.replace('\n', " ")
 }
 
 /// Shortens the long values that the server quotes in an error message. If a patch is invalid, the

@@ -13,6 +13,8 @@ use skiff_api::meta;
 
 use super::discover::Kind;
 use super::go_template;
+pub(crate) use crate::console::escape_controls;
+use crate::console::write_raw;
 
 #[derive(Debug)]
 pub(crate) enum Format {
@@ -133,24 +135,22 @@ impl Format {
                 print!("{}", align_columns(&rows));
             }
             Self::Json { .. } => {
-                print!("{}", json_text(single_object_or_list(objects, unwrap_single))?)
+                write_raw(json_text(single_object_or_list(objects, unwrap_single))?)
             }
             Self::Yaml { .. } => {
                 let text = skiff_yaml::write(&single_object_or_list(objects, unwrap_single))?;
                 let separator = if is_first { "" } else { "---\n" };
-                print!("{separator}{text}");
+                write_raw(format!("{separator}{text}"));
             }
             Self::JsonPath(template) => {
-                print!("{}", template.try_render(&single_object_or_list(objects, unwrap_single))?)
+                write_raw(template.try_render(&single_object_or_list(objects, unwrap_single))?);
             }
             Self::JsonPathAsJson(template) => {
-                print!(
-                    "{}",
-                    json_text(json!(template.all(&single_object_or_list(objects, unwrap_single))))?
-                );
+                let object = single_object_or_list(objects, unwrap_single);
+                write_raw(json_text(json!(template.all(&object)))?);
             }
             Self::Go(template) => {
-                print!("{}", template.render(&single_object_or_list(objects, unwrap_single))?)
+                write_raw(template.render(&single_object_or_list(objects, unwrap_single))?);
             }
         }
         Ok(())
@@ -223,21 +223,6 @@ fn parse_custom_columns_file(text: &str) -> anyhow::Result<Vec<(String, Template
     headers.iter().zip(&paths).map(column).collect()
 }
 
-/// Replaces control characters with visible text, such as `^[` for the escape character. Events and
-/// other objects may contain control characters, and the terminal would interpret them as commands.
-pub(crate) fn escape_controls(text: &str) -> Cow<'_, str> {
-    let needs_escaping = |c: char| c.is_control() && c != '\n' && c != '\t';
-    if !text.contains(needs_escaping) {
-        return text.into();
-    }
-    let show = |c: char| match u8::try_from(c) {
-        Ok(code @ (0..0x20 | 0x7f)) if needs_escaping(c) => format!("^{}", char::from(code ^ 0x40)),
-        _ if needs_escaping(c) => c.escape_unicode().to_string(),
-        _ => c.to_string(),
-    };
-    text.chars().map(show).collect()
-}
-
 /// Formats rows as aligned columns, separated by three spaces.
 pub(crate) fn align_columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> =
@@ -302,8 +287,6 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(escape_controls("a\tb ü\n"), "a\tb ü\n");
-        assert_eq!(escape_controls("\u{1b}[31m\r\u{7f}\u{9b}"), "^[[31m^M^?\\u{9b}");
         assert_eq!(align_columns(&[vec!["\u{1b}]0;x\u{7}".into(), "b".into()]]), "^[]0;x^G   b\n");
         assert_eq!(table_cell(&json!("one\ntwo")), "one...");
         assert_eq!(table_cell(&Value::Null), "");

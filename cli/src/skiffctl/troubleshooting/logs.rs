@@ -172,7 +172,7 @@ async fn print_container_log(
             if !line.ends_with(b"\n") {
                 line.push(b'\n');
             }
-            crate::console::write(&line);
+            crate::console::write_raw(&line);
             line.truncate(prefix_length);
         }
         return Ok(());
@@ -183,7 +183,7 @@ async fn print_container_log(
         if length == 0 {
             return Ok(());
         }
-        crate::console::write(&buffer[..length]);
+        crate::console::write_raw(&buffer[..length]);
     }
 }
 

@@ -26,7 +26,6 @@ use super::{
 };
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
-use crate::skiffctl::shared::output;
 
 /// The default path of Docker's API socket.
 const DEFAULT_DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -227,9 +226,10 @@ async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<S
                 built.clone_into(&mut id);
             }
             if let Some(text) = event["stream"].as_str() {
-                crate::console::write_error_verbatim(&output::escape_controls(text));
+                crate::console::write_error_verbatim(text);
             } else if let Some(status) = event["status"].as_str().filter(|_| is_terminal) {
-                eprint!("\r\u{1b}[K{}", format_status_line(status, &event["progressDetail"]));
+                let line = format_status_line(status, &event["progressDetail"]);
+                crate::console::overwrite_error_line(&line);
             }
         }
     }
@@ -242,7 +242,6 @@ async fn follow_build_progress(response: Response<Incoming>) -> anyhow::Result<S
 /// Formats a status message from Docker. A step that is still in progress gets no line break, so
 /// that the next message overwrites it.
 fn format_status_line(status: &str, detail: &Value) -> String {
-    let status = output::escape_controls(status);
     match (detail["current"].as_f64(), detail["total"].as_f64()) {
         (None, None) => format!("{status}\n"),
         (Some(current), Some(total)) => {

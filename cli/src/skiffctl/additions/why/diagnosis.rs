@@ -13,7 +13,7 @@ use skiff_observability::trace::{Diagnosis, State, Step, Trace};
 use crate::skiffctl::additions::trace::state_symbol;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::{Kind, percent_encode};
-use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::output::align_columns;
 
 pub(crate) async fn fetch_diagnosis(
     session: &Session,
@@ -56,26 +56,21 @@ pub(crate) fn render_diagnosis(diagnosis: &Diagnosis) -> String {
     // Replicas often fail for the same reason, so print each message only once.
     for step in unfinished.filter(|step| printed.insert(&step.message)) {
         let message = complete(&step.message.replace('\n', " "));
-        text += &format!(
-            "{} {}: {}\n",
-            state_symbol(step.state),
-            escape_controls(&step.object),
-            escape_controls(&message)
-        );
+        text += &format!("{} {}: {}\n", state_symbol(step.state), step.object, message);
         if let Some(advice) = &step.advice {
-            text += &format!("  → {}\n", complete_remedy(&escape_controls(advice)));
+            text += &format!("  → {}\n", complete_remedy(advice));
         }
         // Several replicas may have failed with this message. Print the container log of any one of
         // them, because the first replica has no log if its node did not respond.
         let mut alike = trace.steps.iter().rev().filter(|other| other.message == step.message);
         if let Some(log) = alike.find_map(|other| logs.get(&other.id)) {
             for line in &log.lines {
-                text += &format!("  log| {}\n", escape_controls(line));
+                text += &format!("  log| {line}\n");
             }
         }
     }
     text += if text.is_empty() { "No problem was found. " } else { "\n" };
-    format!("{text}{}\n", escape_controls(&trace.summary))
+    format!("{text}{}\n", trace.summary)
 }
 
 /// Returns the steps of a trace, beginning with the root cause.

@@ -13,7 +13,7 @@ use skiff_observability::trace::State;
 use super::{routes, suggest};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
-use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::output::align_columns;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// The maximum number of rejected nodes that the table shows. `-o json` prints all nodes.
@@ -97,7 +97,7 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
                 Some(status) => status.message.clone(),
                 None => error.to_string(),
             };
-            println!("Nothing else was checked: {}", escape_controls(&cause));
+            println!("Nothing else was checked: {cause}");
         }
         Err(error) => print!("{}", diagnosis::render_conditions_table(&object).ok_or(error)?),
     }
@@ -134,7 +134,7 @@ fn render_scheduling_explanation(pod: &str, explanation: &Explanation) -> String
         Verdict::Gated => "is pending: it has scheduling gates",
         Verdict::Ignored => "has no node",
     };
-    let mut text = format!("Pod {pod} {state}.\n{}\n", escape_controls(&explanation.message));
+    let mut text = format!("Pod {pod} {state}.\n{}\n", explanation.message);
     if let Some(first) = explanation.ranking.first() {
         let mut rows = vec![vec!["NODE".to_owned(), "SCORE".to_owned()]];
         rows[0].extend(first.points.iter().map(|rule| match rule.weight {
@@ -166,7 +166,7 @@ fn render_scheduling_explanation(pod: &str, explanation: &Explanation) -> String
     if !explanation.changes.is_empty() {
         text.push_str("\nIt could run after one of these changes:\n");
         for change in &explanation.changes {
-            text.push_str(&format!("- {}\n", escape_controls(change)));
+            text.push_str(&format!("- {change}\n"));
         }
     }
     text

@@ -564,12 +564,8 @@ fn print_merged_kubeconfig(
         "yaml" => print!("{}", skiff_yaml::write(&merged)?),
         "json" => print!("{}", json_text(merged)?),
         other => match Format::parse(other)? {
-            Format::JsonPath(template) => {
-                print!("{}", template.render(&merged))
-            }
-            Format::Go(template) => {
-                print!("{}", template.render(&merged)?)
-            }
+            Format::JsonPath(template) => crate::console::write_raw(template.render(&merged)),
+            Format::Go(template) => crate::console::write_raw(template.render(&merged)?),
             _ => bail!("--output {other:?} must be one of: yaml, json, jsonpath=…, go-template=…"),
         },
     }

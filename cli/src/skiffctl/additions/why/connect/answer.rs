@@ -6,7 +6,7 @@ use serde::Serialize;
 use skiff_observability::facts::Listening;
 use skiff_policy::Name;
 
-use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::output::align_columns;
 
 /// The result of `why connect`. `-o json` and `-o yaml` print it as it is.
 #[derive(Default, Serialize)]
@@ -57,7 +57,7 @@ impl ConnectionReport {
 
     pub(super) fn render_as_text(&self, client: &Name, to: &str) -> String {
         let lines = |prefix: &str, all: &[String]| {
-            String::from_iter(all.iter().map(|line| format!("{prefix}{}\n", escape_controls(line))))
+            String::from_iter(all.iter().map(|line| format!("{prefix}{line}\n")))
         };
         let head = ["ENDPOINT", "DIRECTION", "POD", "VERDICT", "PACKETS", "REASON"];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
