@@ -108,17 +108,38 @@ async fn prepare_mount(
     let MountPart { volume, sub_path, .. } = part;
     let create = is_projection || !volume.read_only;
     let is_recursive = is_recursive_read_only(mount);
-    let path = prepare_mount_source(volume, sub_path.clone(), create, is_recursive, bind_target);
+    let source = if part.is_protected {
+        bind_protected_part(part, bind_target).await?
+    } else {
+        prepare_mount_source(volume, sub_path.clone(), create, is_recursive, bind_target).await?
+    };
+    let requested_propagation = match mount.mount_propagation.as_deref() {
+        Some("HostToContainer") => Propagation::HostToContainer,
+        Some("Bidirectional") => Propagation::Bidirectional,
+        _ => Propagation::Private,
+    };
     Ok(Mount {
-        source: path.await?.to_string_lossy().into_owned(),
+        source: source.to_string_lossy().into_owned(),
         target: part.target_in(&normalize_mount_path(&mount.mount_path)),
         read_only: volume.read_only || mount.read_only == Some(true),
-        propagation: match mount.mount_propagation.as_deref() {
-            Some("HostToContainer") => Propagation::HostToContainer,
-            Some("Bidirectional") => Propagation::Bidirectional,
-            _ => Propagation::Private,
-        },
+        propagation: part.propagation(requested_propagation),
     })
+}
+
+/// Mounts files of a lab's computer read-only below `bind_target`, and returns the mount point. The
+/// mounts inside them are left out, because Docker would keep such mounts writable. For example,
+/// `/var/lib/docker` contains the root file system of every running container.
+async fn bind_protected_part(part: &MountPart, bind_target: PathBuf) -> std::io::Result<PathBuf> {
+    let root = part.volume.path.clone();
+    let sub = part.sub_path.as_ref().map(PathBuf::from);
+    // Keep the original path at the end, because it shows that a container collects Docker's logs.
+    let bind_target: PathBuf = bind_target.iter().chain(part.location().iter().skip(1)).collect();
+    run_blocking(move || {
+        subpath::bind_without_inner_mounts(&root, sub.as_deref(), &bind_target)?;
+        mounts::make_mounts_read_only(&bind_target)?;
+        Ok(bind_target)
+    })
+    .await
 }
 
 /// Normalizes a path in a container, so that it is absolute and has no redundant slashes.

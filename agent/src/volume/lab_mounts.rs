@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::Prepared;
 use crate::layout::lab_disk::LabDisk;
-use crate::runtime::Mount;
+use crate::runtime::{Mount, Propagation};
 
 /// One of the mounts that make up a `volumeMount`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,12 +17,33 @@ pub(super) struct MountPart {
     pub(super) sub_path: Option<String>,
     /// The mount point, relative to the `mountPath`. It is empty for the first part.
     pub(super) inner_path: PathBuf,
+    /// Whether this part shows files of the computer that pods must not change.
+    pub(super) is_protected: bool,
+    /// Whether other parts are mounted inside this part.
+    has_inner_parts: bool,
 }
 
 impl MountPart {
     /// Returns the only part of an ordinary `volumeMount`.
     pub(super) fn whole(volume: &Prepared, sub_path: Option<String>) -> Self {
-        Self { volume: volume.clone(), sub_path, inner_path: PathBuf::new() }
+        Self {
+            volume: volume.clone(),
+            sub_path,
+            inner_path: PathBuf::new(),
+            is_protected: false,
+            has_inner_parts: false,
+        }
+    }
+
+    /// Returns the propagation of this part, if the `volumeMount` asks for `requested`.
+    pub(super) fn propagation(&self, requested: Propagation) -> Propagation {
+        match requested {
+            // A mount that arrives later would be writable.
+            _ if self.is_protected => Propagation::Private,
+            // The inner parts would propagate out of the container, and stay on the computer.
+            Propagation::Bidirectional if self.has_inner_parts => Propagation::HostToContainer,
+            other => other,
+        }
     }
 
     /// Returns the real location of the mounted files.
@@ -59,10 +80,17 @@ pub(super) fn plan_parts(disk: &LabDisk, whole: MountPart) -> (MountPart, Vec<Mo
         }
     }
 
-    let inner_parts = disk.inner_paths(&first.location()).into_iter().map(|inner| MountPart {
+    let inner_paths = disk.inner_paths(&first.location());
+    first.is_protected = disk.is_read_only(&first.volume.path);
+    first.has_inner_parts = !inner_paths.is_empty();
+    let inner_parts = inner_paths.iter().map(|inner| MountPart {
         volume: volume_at(&inner.source),
         sub_path: None,
-        inner_path: inner.relative,
+        inner_path: inner.relative.clone(),
+        is_protected: disk.is_read_only(&inner.source),
+        has_inner_parts: inner_paths
+            .iter()
+            .any(|other| other != inner && other.relative.starts_with(&inner.relative)),
     });
     (first, inner_parts.collect())
 }
@@ -113,6 +141,27 @@ mod tests {
         ] {
             let parts = plan("/", sub_path);
             assert!(parts.iter().any(|part| part == expected), "{expected}: {parts:?}");
+        }
+    }
+
+    #[test]
+    fn only_writable_parts_without_inner_parts_are_bidirectional() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = LabDisk::for_test(dir.path(), &[Path::new("/var/lib")]);
+        for (path, inner_path, expected) in [
+            ("/", "", Propagation::HostToContainer),
+            ("/", "var/lib", Propagation::HostToContainer),
+            ("/", "var/lib/kubelet", Propagation::Bidirectional),
+            ("/", "etc/os-release", Propagation::Private),
+            ("/var/lib/kubelet", "", Propagation::Bidirectional),
+        ] {
+            let location = disk.prepare(Path::new(path), None).unwrap();
+            let volume = Prepared { path: location, ..Prepared::default() };
+            let (first, mut parts) = plan_parts(&disk, MountPart::whole(&volume, None));
+            parts.push(first);
+            let part = parts.iter().find(|part| part.inner_path == Path::new(inner_path)).unwrap();
+            let propagation = part.propagation(Propagation::Bidirectional);
+            assert_eq!(propagation, expected, "{inner_path} in {path}");
         }
     }
 

@@ -348,7 +348,10 @@ async fn prepare_non_image_volume(
     }
     if let Some(host) = &volume.host_path {
         let path = host_path::prepare(host, pod_dir).await?;
-        host_path::warn_if_not_shared(&path, pod_dir, lookup).await;
+        // This volume is prepared again while another volume of the pod fails. Warn only once.
+        if find_previously_prepared(volume, pod_dir).is_none() {
+            host_path::warn_if_not_shared(&path, pod_dir, lookup).await;
+        }
         mark_volume_as_prepared(pod_dir, &name, &path)?;
         return Ok(Prepared { path, ..Prepared::default() });
     }

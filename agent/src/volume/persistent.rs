@@ -16,6 +16,7 @@ use skiff_api::placement::NodeView;
 use skiff_api::volume::{CLAIM_PROTECTION, LOCAL_PROVISIONER, PROVISIONED_BY, size_limit};
 
 use super::local::StoredVolume;
+use super::mounts::{RESPONSE_TIMEOUT, run_with_hang_timeout};
 use super::{host_path, run_blocking};
 use crate::error::AgentStepError;
 use crate::layout::Layout;
@@ -28,9 +29,41 @@ pub(super) enum NodeVolumeSource {
     /// yet.
     Provisioned(StoredVolume, Option<u64>),
     /// A directory that a user created.
-    Local(PathBuf),
+    Local(UserPath),
     /// The path of a `hostPath` volume, and the `type` that the path must have.
-    HostPath(PathBuf, Option<String>),
+    HostPath(UserPath, Option<String>),
+}
+
+/// A path that a user has written in a PersistentVolume. A lab's node has the files elsewhere.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UserPath {
+    path: PathBuf,
+    volumes_dir: PathBuf,
+}
+
+impl UserPath {
+    fn new(path: impl Into<PathBuf>, volumes_dir: &Path) -> Self {
+        Self { path: path.into(), volumes_dir: volumes_dir.to_owned() }
+    }
+
+    /// Calls `check` with the real path and the `hostPath` type `kind`, and returns the real path.
+    /// Fails if the path's file system does not respond.
+    async fn resolve(
+        self,
+        kind: Option<String>,
+        check: fn(&Path, Option<&str>) -> io::Result<()>,
+    ) -> io::Result<PathBuf> {
+        let Self { path, volumes_dir } = self;
+        let locate_and_check = move |path: &Path| {
+            let disk = volumes_dir.parent().and_then(|data_dir| LabDisk::of(&Layout::of(data_dir)));
+            let real_path = match disk {
+                Some(disk) => disk.prepare(path, kind.as_deref())?,
+                None => path.to_owned(),
+            };
+            check(&real_path, kind.as_deref()).map(|()| real_path)
+        };
+        run_with_hang_timeout(&path, RESPONSE_TIMEOUT, locate_and_check).await
+    }
 }
 
 /// Returns the directory that contains all provisioned volumes of the node.
@@ -105,16 +138,12 @@ pub(super) fn locate_on_node(
         .as_ref()
         .and_then(|annotations| annotations.get(PROVISIONED_BY));
     if let Some(host) = &spec.host_path {
-        let path = real_path(&host.path, host.type_.as_deref(), volumes_dir)?;
+        let path = UserPath::new(&host.path, volumes_dir);
         return Ok(NodeVolumeSource::HostPath(path, host.type_.clone()));
     }
     let local = spec.local.as_ref().ok_or("the claim's volume is not a local directory")?;
     if provisioner.map(String::as_str) != Some(LOCAL_PROVISIONER) {
-        return Ok(NodeVolumeSource::Local(real_path(
-            &local.path,
-            Some("Directory"),
-            volumes_dir,
-        )?));
+        return Ok(NodeVolumeSource::Local(UserPath::new(&local.path, volumes_dir)));
     }
     let stored = StoredVolume::from_object(volume, volumes_dir)?;
     if skiff_files::is_same_place(Path::new(&local.path), stored.path()) {
@@ -129,34 +158,30 @@ pub(super) fn locate_on_node(
     }
 }
 
-/// Returns where the files of a PersistentVolume's `path` are. Only a lab's node has them elsewhere.
-/// `kind` is a `hostPath` type.
-fn real_path(path: &str, kind: Option<&str>, volumes_dir: &Path) -> io::Result<PathBuf> {
-    match volumes_dir.parent().and_then(|data_dir| LabDisk::of(&Layout::of(data_dir))) {
-        Some(disk) => disk.prepare(Path::new(path), kind),
-        None => Ok(path.into()),
+/// Makes sure that the volume exists. Returns its path.
+pub(super) async fn ensure_volume_exists(source: NodeVolumeSource) -> io::Result<PathBuf> {
+    match source {
+        NodeVolumeSource::Provisioned(volume, limit) => {
+            run_blocking(move || volume.open_or_create(limit)).await
+        }
+        NodeVolumeSource::Local(path) => {
+            path.resolve(Some("Directory".into()), |path, _| require_directory(path)).await
+        }
+        NodeVolumeSource::HostPath(path, kind) => {
+            path.resolve(kind, host_path::ensure_host_path).await
+        }
     }
 }
 
-/// Makes sure that the volume exists. Returns its path.
-pub(super) async fn ensure_volume_exists(source: NodeVolumeSource) -> io::Result<PathBuf> {
-    run_blocking(move || match source {
-        NodeVolumeSource::Provisioned(volume, limit) => volume.open_or_create(limit),
-        NodeVolumeSource::Local(path) => match fs::metadata(&path) {
-            Ok(metadata) if metadata.is_dir() => Ok(path),
-            Ok(_) => {
-                Err(io::Error::other(format!("path \"{}\" is not a directory", path.display())))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Err(io::Error::other(format!("path \"{}\" {DOES_NOT_EXIST}", path.display())))
-            }
-            Err(error) => Err(error),
-        },
-        NodeVolumeSource::HostPath(path, kind) => {
-            host_path::ensure_host_path(&path, kind.as_deref()).map(|()| path)
+fn require_directory(path: &Path) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(metadata) if metadata.is_dir() => Ok(()),
+        Ok(_) => Err(io::Error::other(format!("path \"{}\" is not a directory", path.display()))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(io::Error::other(format!("path \"{}\" {DOES_NOT_EXIST}", path.display())))
         }
-    })
-    .await
+        Err(error) => Err(error),
+    }
 }
 
 /// Removes the directory of the volume `name` with its content. Succeeds if the volume does not
@@ -191,6 +216,7 @@ mod tests {
         let ours = Some(LOCAL_PROVISIONER);
         let local = |path: &str| json!({"local": {"path": path}});
         let path_buf = |path: &str| PathBuf::from(path);
+        let user_path = |path: &str| UserPath::new(path, Path::new("/data/volumes"));
         let cases = [
             (
                 persistent_volume("v", ours, local("/data/volumes/v")),
@@ -198,7 +224,7 @@ mod tests {
             ),
             (
                 persistent_volume("v", None, local("/mnt/disk")),
-                Some(NodeVolumeSource::Local(path_buf("/mnt/disk"))),
+                Some(NodeVolumeSource::Local(user_path("/mnt/disk"))),
             ),
             (
                 persistent_volume(
@@ -206,7 +232,7 @@ mod tests {
                     None,
                     json!({"hostPath": {"path": "/x", "type": "Directory"}}),
                 ),
-                Some(NodeVolumeSource::HostPath(path_buf("/x"), Some("Directory".into()))),
+                Some(NodeVolumeSource::HostPath(user_path("/x"), Some("Directory".into()))),
             ),
             (
                 persistent_volume("v", ours, local("/etc/../data/volumes/v")),
@@ -290,7 +316,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("file"), "").unwrap();
         for (name, is_accepted) in [("", true), ("file", false), ("none", false)] {
-            let result = ensure_volume_exists(NodeVolumeSource::Local(dir.path().join(name))).await;
+            let path = UserPath::new(dir.path().join(name), &volumes_dir(dir.path()));
+            let result = ensure_volume_exists(NodeVolumeSource::Local(path)).await;
             assert_eq!(result.is_ok(), is_accepted, "{name:?}: {result:?}");
         }
     }

@@ -35,7 +35,7 @@ pub(super) fn bind_sub_path(
     target: &Path,
     create: bool,
 ) -> io::Result<()> {
-    bind_opened_file(target, || open_path_inside_root(root, sub, create))
+    bind_opened_file(target, MsFlags::MS_REC, || open_path_inside_root(root, sub, create))
 }
 
 /// Creates a mount point for `source` at `root`/`sub`, as a file or directory. This is safe only if
@@ -56,7 +56,23 @@ pub(super) fn ensure_mount_point(root: &Path, sub: &Path, source: &Path) -> io::
 /// Bind-mounts the whole volume at `target`. A container needs this separate mount if its mount
 /// options differ from those of other containers.
 pub(super) fn bind_whole_volume(root: &Path, target: &Path) -> io::Result<()> {
-    bind_opened_file(target, || Ok(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?))
+    bind_opened_file(target, MsFlags::MS_REC, || open_root(root))
+}
+
+/// Bind-mounts `root`, or its existing path `sub`, at `target`. Leaves out the mounts inside it.
+pub(super) fn bind_without_inner_mounts(
+    root: &Path,
+    sub: Option<&Path>,
+    target: &Path,
+) -> io::Result<()> {
+    bind_opened_file(target, MsFlags::empty(), || match sub {
+        Some(sub) => open_path_inside_root(root, sub, false),
+        None => open_root(root),
+    })
+}
+
+fn open_root(root: &Path) -> io::Result<OwnedFd> {
+    Ok(open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?)
 }
 
 /// Reads at most the first `bytes` bytes of the regular file `root`/`sub`.
@@ -92,6 +108,7 @@ pub(super) fn descriptor_path(opened: &impl AsRawFd) -> PathBuf {
 /// `target` if it shows a different file.
 fn bind_opened_file(
     target: &Path,
+    extra_flags: MsFlags,
     open: impl FnOnce() -> io::Result<OwnedFd> + Send,
 ) -> io::Result<()> {
     in_host_namespace(|| {
@@ -109,7 +126,7 @@ fn bind_opened_file(
             unmount(target)?;
         }
         create_mount_point_of_type(target, source_metadata.is_dir())?;
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+        let flags = MsFlags::MS_BIND | extra_flags;
         Ok(mount(Some(&opened), target, None::<&str>, flags, None::<&str>)?)
     })
 }
@@ -201,6 +218,27 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn a_bind_mount_can_leave_out_inner_mounts() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [root, target] = ["boot", "target"].map(|name| dir.path().join(name));
+        let inner = root.join("efi");
+        fs::create_dir_all(&inner).unwrap();
+        let visible = in_host_namespace(|| {
+            mount(Some("tmpfs"), &inner, Some("tmpfs"), MsFlags::empty(), None::<&str>)?;
+            fs::write(inner.join("loader"), "")?;
+            bind_without_inner_mounts(&root, None, &target)?;
+            let visible = ["efi", "efi/loader"].map(|path| target.join(path).exists());
+            unmount(&target)?;
+            unmount(&inner)?;
+            Ok(visible)
+        });
+        assert_eq!(visible.unwrap(), [true, false]);
+    }
 
     #[test]
     fn sub_paths_stay_within_the_volume() {
