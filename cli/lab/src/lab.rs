@@ -382,7 +382,29 @@ impl Lab {
                 lab_paths.shared.push(path);
             }
         }
+        if !lab_paths.shares_everything() {
+            self.refuse_nodes_that_share_everything()?;
+        }
         with_io_context("write the lab's shared paths", lab_paths.save())
+    }
+
+    /// Fails while nodes run that an earlier release has started. Such nodes ignore the list of
+    /// shared paths, so their pods still change the computer's files.
+    fn refuse_nodes_that_share_everything(&self) -> Result<(), LabError> {
+        let ignores_list = |node: &&Machine| {
+            self.pid(node).is_some_and(|pid| process::lacks_variable(pid, LAB_DIR_VARIABLE))
+        };
+        let names = Vec::from_iter(self.nodes().filter(ignores_list).map(|node| &*node.name));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let names = names.join(" ");
+        let why = format!(
+            "an earlier release of Skiff has started some nodes, and their pods use the \
+             computer's real files at all paths; run `skiff lab stop {names}`, and then repeat \
+             this command"
+        );
+        refuse_with_reason("change the lab's shared paths", why)
     }
 
     /// Refuses to start a master that would bootstrap a second cluster, because it has neither data

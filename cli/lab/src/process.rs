@@ -57,6 +57,15 @@ pub fn running(pid_file: &Path) -> Option<u32> {
     (start_time(pid)?.to_string() == started).then_some(pid)
 }
 
+/// Returns whether the process `pid` was started without the environment variable `name`. Returns
+/// false if the process has exited.
+pub(crate) fn lacks_variable(pid: u32, name: &str) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let prefix = format!("{name}=");
+    let mut entries = environment.split(|byte| *byte == 0);
+    !environment.is_empty() && !entries.any(|entry| entry.starts_with(prefix.as_bytes()))
+}
+
 /// Kills the process in `pid_file` with SIGKILL, and waits until it has exited.
 pub fn kill_now(pid_file: &Path) -> io::Result<()> {
     signal_and_wait(pid_file, Signal::SIGKILL, Duration::from_secs(10)).map(drop)
@@ -167,6 +176,9 @@ mod tests {
         sleeper.arg("60");
         let pid = start(sleeper, &dir.path().join("log"), &pid_file).unwrap();
         assert_eq!(running(&pid_file), Some(pid));
+
+        assert!(!lacks_variable(std::process::id(), "PATH"));
+        assert!(lacks_variable(std::process::id(), "PAT"));
 
         // A process with the same id but another start time must not count as running.
         let original_content = fs::read_to_string(&pid_file).unwrap();

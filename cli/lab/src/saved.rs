@@ -27,7 +27,8 @@ use crate::removal::remove_with_error_context;
 
 /// `skiff lab save` does not copy these paths in a machine's data directory, because they describe
 /// running pods and the kernel's state.
-const TRANSIENT_PATHS: [&str; 4] = ["pods", "network", "agent/kubelet", "agent/log"];
+const TRANSIENT_PATHS: [&str; 5] =
+    ["pods", "network", "agent/kubelet", "agent/log/pods", "agent/log/containers"];
 /// The name of the staging directory. No saved state can have this name, because it starts with a
 /// dot.
 const STAGING_NAME: &str = ".staging";
@@ -63,6 +64,7 @@ impl<'a> States<'a> {
     /// Call [`States::commit`] afterwards.
     pub fn stage(&self) -> Result<(), LabError> {
         refuse_links_and_mounts(&self.lab.plan)?;
+        refuse_mounts_in_host_paths(&self.lab.plan)?;
         self.copy_to_staging(&self.lab.plan.dir, &self.lab.plan)
     }
 
@@ -221,8 +223,10 @@ impl<'a> States<'a> {
         for dir in within.ancestors().filter(|dir| dir.parent().is_some()) {
             fs::set_permissions(staging.join(dir), source.join(dir).metadata()?.permissions())?;
         }
-        let is_image =
-            |file: &&PathBuf| file.extension().is_some_and(|extension| extension == "img");
+        let is_image = |file: &&PathBuf| {
+            within.ends_with("volumes")
+                && file.extension().is_some_and(|extension| extension == "img")
+        };
         let (images, others): (Vec<_>, Vec<_>) = files.iter().partition(is_image);
         let is_restoring = source != self.lab.plan.dir;
         for image in images {
@@ -267,12 +271,18 @@ fn list_files_to_save_or_restore(root: &Path, plan: &Plan) -> io::Result<Vec<Pat
     let settings = SETTINGS_FILES.iter().chain(&["lab.json"]).map(|file| root.join(file));
     let mut files = Vec::from_iter(settings.filter(|file| file.exists()));
     for data in plan.machines.iter().map(|machine| root.join(&machine.name)) {
+        let is_lasting =
+            |path: &PathBuf| !TRANSIENT_PATHS.iter().any(|part| path.starts_with(data.join(part)));
         for entry in data_dir::entries(&data)? {
-            if entry.is_dir() && entry.with_added_extension("img").exists() {
+            if entry.ends_with("agent/log") {
+                // This is the node's `/var/log`, which also has files of `hostPath` volumes.
+                let children = fs::read_dir(entry)?.collect::<io::Result<Vec<_>>>()?;
+                files.extend(children.iter().map(fs::DirEntry::path).filter(is_lasting));
+            } else if entry.is_dir() && entry.with_added_extension("img").exists() {
                 // A volume with a size limit is saved as its image file. Sync the volume first, so
                 // that the image contains all writes.
                 syncfs(File::open(entry)?)?;
-            } else if !TRANSIENT_PATHS.iter().any(|part| entry.starts_with(data.join(part))) {
+            } else if is_lasting(&entry) {
                 files.push(entry);
             }
         }
@@ -300,11 +310,48 @@ fn refuse_links_and_mounts(plan: &Plan) -> Result<(), LabError> {
     Ok(())
 }
 
+/// Fails if something is mounted among a node's own `hostPath` files, because `cp` would copy the
+/// mounted files. A pod with `Bidirectional` mount propagation can create such a mount.
+fn refuse_mounts_in_host_paths(plan: &Plan) -> Result<(), LabError> {
+    let table = with_io_context("read the mount table", fs::read("/proc/self/mountinfo"))?;
+    let roots = plan.machines.iter().map(|machine| plan.data_dir(machine).join("agent/host"));
+    let roots = Vec::from_iter(roots.filter_map(|root| root.canonicalize().ok()));
+    let Some(point) = find_mount_below(&String::from_utf8_lossy(&table), &roots) else {
+        return Ok(());
+    };
+    let why = format!(
+        "something is mounted at {}, among a node's hostPath files; delete the pod that has \
+         mounted it, and unmount it",
+        point.display()
+    );
+    refuse_with_reason("save this lab", why)
+}
+
+/// Returns a mount point that is at or below one of `roots`. `table` is the text of `mountinfo`, in
+/// which the kernel escapes special characters as octal numbers.
+fn find_mount_below(table: &str, roots: &[PathBuf]) -> Option<PathBuf> {
+    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
+    let unescape = |field: &str| {
+        escapes.iter().fold(field.to_owned(), |text, (escape, plain)| text.replace(escape, plain))
+    };
+    let fields = table.lines().filter_map(|line| line.split(' ').nth(4));
+    let mut points = fields.map(unescape).map(PathBuf::from);
+    points.find(|point| roots.iter().any(|root| point.starts_with(root)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::plan::{Role, Size};
     use crate::removal::format_error_chain;
+
+    #[test]
+    fn a_mount_is_found_below_a_directory_with_a_space() {
+        let table = "2 1 8:1 / / rw\n3 2 0:9 / /my\\040lab/host/mnt rw\n";
+        let find = |root: &str| find_mount_below(table, &[PathBuf::from(root)]);
+        assert_eq!(find("/my lab/host"), Some(PathBuf::from("/my lab/host/mnt")));
+        assert_eq!(find("/my lab/ho"), None);
+    }
 
     #[test]
     fn a_state_replaces_the_machines_and_their_data_but_not_the_users_files() {
@@ -314,6 +361,10 @@ mod tests {
         let lock = File::open(&dir).unwrap();
         let store = dir.path().join("master-1/store");
         fs::create_dir_all(&store).unwrap();
+        let logs = ["app", "pods"].map(|name| dir.path().join("master-1/agent/log").join(name));
+        for log in &logs {
+            fs::create_dir_all(log).unwrap();
+        }
         for content in ["older", "saved"] {
             fs::write(store.join("FORMAT"), content).unwrap();
             States::of(&lab, &lock).stage().unwrap();
@@ -336,6 +387,7 @@ mod tests {
         assert_eq!(states.restore("a").unwrap().plan.size(), size);
         let read = |file| fs::read_to_string(store.join(file)).unwrap_or_default();
         assert_eq!(["FORMAT", "MEMBER", "notes"].map(read), ["saved", "", "later"]);
+        assert_eq!(logs.map(|log| log.exists()), [true, false]);
         assert!(format_error_chain(&need_whole(&lab).unwrap_err()).contains("skiff lab reset a"));
         states.finish_reset().unwrap();
         need_whole(&lab).unwrap();

@@ -57,8 +57,8 @@ fn warning_for(lab: &LabPaths, host_path: HostPath<'_>, is_administrator: bool) 
         return is_real.then(|| {
             format!(
                 "{source} {path:?} is on the real disk of the computer that runs this lab: all \
-                 nodes share it, and changes remain after the lab is deleted; to give each node \
-                 its own files, add the flag `--share none` to the command `skiff lab up`"
+                 nodes share it, and changes remain after the lab is deleted; in a new lab, each \
+                 node has its own files"
             )
         });
     }
@@ -111,6 +111,16 @@ mod tests {
     }
 
     #[test]
+    fn a_lab_that_shares_everything_gets_no_advice_that_hides_its_files() {
+        let mut lab = LabPaths::new(Path::new("/lab"));
+        lab.shared.push("/".into());
+        let path = Path::new("/etc/foo");
+        let host_path = HostPath { source: "hostPath", path, must_exist: false };
+        let warning = warning_for(&lab, host_path, false).unwrap();
+        assert!(warning.contains("real disk") && !warning.contains("--share"), "{warning}");
+    }
+
+    #[test]
     fn a_warning_names_the_flag_that_changes_the_path() {
         for (shared, path, must_exist, is_administrator, flag) in [
             ("/srv", "/etc/skiff-exercise", false, true, None),
@@ -120,7 +130,6 @@ mod tests {
             ("/srv", "/srv/site", true, true, None),
             ("/srv", "/var/log", true, true, None),
             ("/srv", "/proc", true, true, None),
-            ("/", "/etc/foo", false, false, Some("--share none")),
             ("/", "/var/lib/kubelet/plugins", true, true, None),
         ] {
             let mut lab = LabPaths::new(Path::new("/lab"));
