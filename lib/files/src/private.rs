@@ -29,17 +29,15 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 
 /// Closes Skiff's files and directories in `data_dir` to other accounts.
 ///
-/// Returns the subdirectories that had to stay open. Each is a symbolic link to a directory that
-/// also contains the user's files, such as a whole disk.
+/// Returns the subdirectories that had to stay open. Each also contains the user's files, and
+/// either belongs to another account or is a symbolic link, for example to a whole disk.
 pub fn close_data_dir(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut has_user_files = false;
     let mut still_open = Vec::new();
     for name in names_in(data_dir)? {
         let path = data_dir.join(&name);
         if DIRECTORIES.contains(&name.as_str()) && path.is_dir() {
-            if !path.is_symlink() || has_only_skiffs_files(&path, &name)? {
-                close(&path)?;
-            } else if path.metadata()?.mode() & (GROUP_BITS | OTHER_BITS) != 0 {
+            if !close_subdirectory(&path, &name)? {
                 still_open.push(path);
             }
         } else if name == LOCK_FILE || is_ours(&name) {
@@ -58,6 +56,23 @@ pub fn close_data_dir(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(still_open)
 }
 
+/// Closes `dir`, which is the subdirectory `name` of a data directory, as far as the user's files
+/// in it allow. Returns whether all other accounts are now kept out.
+fn close_subdirectory(dir: &Path, name: &str) -> io::Result<bool> {
+    let metadata = dir.metadata()?;
+    let may_be_users = dir.is_symlink() || needs_root_as_owner(&metadata);
+    if !may_be_users || has_only_skiffs_files(dir, name)? {
+        close(dir)?;
+        return Ok(true);
+    }
+    if dir.is_symlink() {
+        return Ok(metadata.mode() & (GROUP_BITS | OTHER_BITS) == 0);
+    }
+    // The owner must still reach the owner's own files.
+    remove_permissions(dir, &metadata).map_err(|error| cannot_close(dir, &error))?;
+    Ok(false)
+}
+
 /// Closes a file or directory to other accounts. Does nothing if `path` is missing or is a symbolic
 /// link, because Skiff creates no such links.
 pub fn close_unless_link(path: &Path) -> io::Result<()> {
@@ -72,26 +87,35 @@ pub fn close_unless_link(path: &Path) -> io::Result<()> {
 
 /// Takes the permissions of other accounts away. If root runs this function, a directory is also
 /// given to root.
-///
-/// A file keeps its owner. It also keeps the permissions of a group other than root's, because that
-/// is how an administrator gives a kubeconfig to a team.
 fn close(path: &Path) -> io::Result<()> {
     let close = || {
         let metadata = path.metadata()?;
-        if metadata.is_dir() && metadata.uid() != 0 && geteuid().is_root() {
+        if needs_root_as_owner(&metadata) {
             chown(path, Some(0), None)?;
         }
-        let keeps_group = metadata.is_file() && metadata.gid() != 0;
-        let forbidden = if keeps_group { OTHER_BITS } else { GROUP_BITS | OTHER_BITS };
-        if metadata.mode() & forbidden == 0 {
-            return Ok(());
-        }
-        fs::set_permissions(path, Permissions::from_mode(metadata.mode() & !forbidden))
+        remove_permissions(path, &metadata)
     };
-    close().map_err(|error: io::Error| {
-        let message = format!("cannot close {} to other accounts: {error}", path.display());
-        io::Error::new(error.kind(), message)
-    })
+    close().map_err(|error| cannot_close(path, &error))
+}
+
+fn needs_root_as_owner(metadata: &fs::Metadata) -> bool {
+    metadata.is_dir() && metadata.uid() != 0 && geteuid().is_root()
+}
+
+/// Takes the permissions of everybody but the owner away. A file keeps the permissions of a group
+/// other than root's, because that is how an administrator gives a kubeconfig to a team.
+fn remove_permissions(path: &Path, metadata: &fs::Metadata) -> io::Result<()> {
+    let keeps_group = metadata.is_file() && metadata.gid() != 0;
+    let forbidden = if keeps_group { OTHER_BITS } else { GROUP_BITS | OTHER_BITS };
+    if metadata.mode() & forbidden == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(path, Permissions::from_mode(metadata.mode() & !forbidden))
+}
+
+fn cannot_close(path: &Path, error: &io::Error) -> io::Error {
+    let message = format!("cannot close {} to other accounts: {error}", path.display());
+    io::Error::new(error.kind(), message)
 }
 
 /// Returns whether `dir`, which is the subdirectory `name` of a data directory, contains no files
@@ -174,14 +198,15 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        create_open(dir.path(), &["./", "volumes/"]);
-        let volumes = dir.path().join("volumes");
-        for path in [dir.path(), &volumes] {
+        create_open(dir.path(), &["./", "volumes/", "pods/", "pods/episode.mp3"]);
+        let [volumes, pods] = ["volumes", "pods"].map(|name| dir.path().join(name));
+        for path in [dir.path(), &volumes, &pods] {
             chown(path, Some(1000), None).unwrap();
         }
 
-        close_data_dir(dir.path()).unwrap();
+        assert_eq!(close_data_dir(dir.path()).unwrap(), [pods.as_path()]);
         let owner_and_mode = |path: &Path| (path.metadata().unwrap().uid(), mode_of(path));
         assert_eq!([dir.path(), &volumes].map(owner_and_mode), [(1000, 0o755), (0, 0o700)]);
+        assert_eq!(owner_and_mode(&pods), (1000, 0o700));
     }
 }

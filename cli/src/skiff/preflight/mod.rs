@@ -176,12 +176,11 @@ impl LockedDataDir {
 
 /// Closes Skiff's data to other accounts, and reports each directory that only the user can close.
 fn close_data_dir(data_dir: &Path) -> io::Result<()> {
-    for link in private::close_data_dir(data_dir)? {
-        let link = link.display();
+    for dir in private::close_data_dir(data_dir)? {
+        let dir = dir.display();
         let warning = format!(
-            "other accounts of this machine can reach the data in {link}, because it is a link to \
-             a directory that also contains your files; move those files elsewhere, and then \
-             restart Skiff"
+            "other accounts of this machine can reach the data in {dir}, because that directory \
+             also contains your files; move those files elsewhere, and then restart Skiff"
         );
         machine_problems::warn("DataDirectoryOpen", warning);
     }
