@@ -5,8 +5,8 @@ Release: 1
 Summary: Small Kubernetes in one program
 License: %{skiff_license}
 Requires: nftables
-Recommends: (moby-engine or docker-ce), ca-certificates, diffutils, e2fsprogs, (nfs-utils or nfs-kernel-server), slirp4netns
-Suggests: systemd, iptables, xdg-utils
+Recommends: (moby-engine or docker-ce), ca-certificates, diffutils, e2fsprogs, slirp4netns
+Suggests: systemd, iptables, (nfs-utils or nfs-kernel-server), xdg-utils
 
 # The program is stripped, and man pages are compressed.
 %global __os_install_post %{nil}

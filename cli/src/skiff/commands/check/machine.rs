@@ -260,7 +260,14 @@ fn check_nfs_tools(machine: &ObservedMachineState) -> Finding {
         Some("zypper") => "nfs-client nfs-kernel-server",
         _ => "nfs-utils",
     };
-    Finding::warning("nfs", message, format!("{} {packages}", machine.installer))
+    // The packages start servers on all addresses. A node starts them itself when it shares a
+    // volume. The user may need the servers that were installed before, so these keep running.
+    let stop_new_servers = match (machine.has_nfs_client, machine.has_nfs_server) {
+        (_, true) => "",
+        (true, false) => " && systemctl disable --now nfs-server",
+        (false, false) => " && systemctl disable --now nfs-server rpcbind.socket rpcbind",
+    };
+    Finding::warning("nfs", message, format!("{} {packages}{stop_new_servers}", machine.installer))
 }
 
 fn check_ports(machine: &ObservedMachineState) -> Vec<Finding> {
@@ -395,7 +402,7 @@ mod tests {
             (|m| m.kernel = "5.4.0-216-generic".into(), "kernel", Level::Warning, "5.6 or newer"),
             (|m| m.has_nft = false, "kernel", Level::Error, "dnf install nftables"),
             (|m| m.has_nfs_client = false, "nfs", Level::Warning, "dnf install nfs-utils"),
-            (|m| m.has_nfs_server = false, "nfs", Level::Warning, "dnf install nfs-utils"),
+            (|m| m.has_nfs_server = false, "nfs", Level::Warning, "disable --now nfs-server"),
             (|m| m.docker = Err(busy()), "docker", Level::Error, "try again"),
             (
                 |m| m.missing_controllers = Ok(vec![Controller::Memory]),
