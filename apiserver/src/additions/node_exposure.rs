@@ -51,7 +51,7 @@ impl NodeExposure {
         self.graph.apply(resource, namespace, meta::name(object), Some(object));
         self.policy.apply(resource, namespace, meta::name(object), Some(object));
 
-        let account = text(&object["spec"]["serviceAccountName"]);
+        let account = object.pointer("/spec/serviceAccountName").map_or("", text);
         if resource == "pods" && node::node_of(object) == Some(&self.node) && !account.is_empty() {
             let mut user = service_account_user(namespace, account, "");
             user.groups.push(AUTHENTICATED.to_owned());

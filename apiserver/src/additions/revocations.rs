@@ -25,7 +25,9 @@ const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(crate) fn read_from_store(store: &Store) -> Revocations {
     let keys = KeyRange::prefix(&object_keys::object("", "secrets", NAMESPACE, NAME_PREFIX));
     let snapshot = store.snapshot();
-    snapshot.range(&keys).filter_map(|entry| Revocation::from_secret(&decode(entry)?)).collect()
+    let secrets =
+        snapshot.range(&keys).filter_map(|entry| skiff_codec::decode(&decode(entry)?).ok());
+    secrets.filter_map(|secret| Revocation::from_secret(&secret)).collect()
 }
 
 /// Applies the store's revocations to this master whenever `changes` reports a change. Never

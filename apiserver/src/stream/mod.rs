@@ -24,6 +24,7 @@ use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
+use skiff_api::{account, meta};
 use skiff_panics::{Work, guard};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -201,6 +202,13 @@ impl Streams {
                 .await?;
         if proxied.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self.join_upgraded_connections(client, &mut proxied.response));
+        }
+        // Through `kubectl proxy`, a page has the same origin as the API. So the scripts of a
+        // student's page could act as the teacher who views it. A sandbox has an origin of its own.
+        let namespace = self.objects.get_shared("", "namespaces", "", &info.namespace);
+        if namespace.is_some_and(|namespace| meta::label(&namespace, account::LABEL).is_some()) {
+            let sandbox = http::HeaderValue::from_static("sandbox allow-scripts allow-forms");
+            proxied.response.headers_mut().append(http::header::CONTENT_SECURITY_POLICY, sandbox);
         }
         Ok(proxied.into_response(info, &uri, host.as_ref().and_then(|host| host.to_str().ok())))
     }

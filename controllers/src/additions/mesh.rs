@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde_json::json;
-use skiff_api::mesh::{
-    CONDITION, METRICS_PORT, MemberSelector, NAME, NAMESPACE, RUNNING, TRANSLATES_ISTIO,
-};
+use skiff_api::mesh::{CONDITION, MemberSelector, NAME, NAMESPACE, RUNNING, TRANSLATES_ISTIO};
 use skiff_api::untyped::Place as _;
 
 use crate::additions::daemon::{self, ManagedDaemonSet, env_var_from_field};
@@ -136,8 +134,5 @@ fn mesh_daemon_set_templates() -> daemon::DaemonSetTemplates {
     template.put(&["spec", "tolerations"], json!([{"operator": "Exists"}]));
     template.put(&["spec", "priorityClassName"], "system-node-critical");
     template.put(&["spec", "terminationGracePeriodSeconds"], DRAIN_SECONDS);
-    let scrape =
-        json!({"prometheus.io/scrape": "true", "prometheus.io/port": METRICS_PORT.to_string()});
-    template.put(&["metadata", "annotations"], scrape);
     daemon::DaemonSetTemplates { template, secret: None }
 }

@@ -15,7 +15,6 @@ spec:
       imagePullPolicy: IfNotPresent
       resources: {requests: {cpu: 50m}}
       command: [sh, -c, "while sleep 1; do wget -qO- 'frontend/?session=secret' frontend/buy; done"]
-      env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}]
       volumeMounts: [{name: programs, mountPath: /usr/local/bin}]
   volumes: [{name: programs, configMap: {name: programs, defaultMode: 0755}}]
 ---

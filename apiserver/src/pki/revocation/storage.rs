@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{ListParams, Patch, PatchParams};
-use serde_json::{Value, json};
+use serde_json::json;
 use skiff_client::Api;
 
 use super::{Revocation, Revocations};
@@ -51,10 +52,9 @@ impl Revocation {
         secrets_api(client).patch(&name, &params, &Patch::Apply(secret)).await.map(drop)
     }
 
-    pub(crate) fn from_secret(secret: &Value) -> Option<Self> {
-        let encoded =
-            secret["data"][DATA_KEY].as_str().filter(|_| secret["type"] == SECRET_TYPE)?;
-        let revocation: Self = serde_json::from_slice(&skiff_json::base64(encoded)?).ok()?;
+    pub(crate) fn from_secret(secret: &Secret) -> Option<Self> {
+        let data = secret.data.as_ref().filter(|_| secret.type_.as_deref() == Some(SECRET_TYPE))?;
+        let revocation: Self = serde_json::from_slice(&data.get(DATA_KEY)?.0).ok()?;
         let latest_plausible = skiff_clock::later(skiff_clock::now(), MAX_TIME_AHEAD);
         (revocation.time < latest_plausible).then_some(revocation)
     }
@@ -69,8 +69,8 @@ impl Revocations {
     }
 }
 
-fn secrets_api(client: &Client) -> Api<Value> {
-    Api::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE)
+fn secrets_api(client: &Client) -> Api<Secret> {
+    Api::namespaced(client.clone(), NAMESPACE)
 }
 
 /// A file with one revocation on each line, as JSON.

@@ -79,7 +79,8 @@ fn a_secret_cannot_revoke_until_the_end_of_time() {
     for (time, is_accepted) in [(Timestamp::now(), true), (IRREVOCABLE, false)] {
         let text = json!(Revocation { time, target: Target::Administrators }).to_string();
         let data = json!({"revocation": BASE64_STANDARD.encode(text)});
-        let secret = json!({"type": "skiff.dev/revocation", "data": data});
+        let secret = json!({"metadata": {}, "type": "skiff.dev/revocation", "data": data});
+        let secret = serde_json::from_value(secret).unwrap();
         assert_eq!(Revocation::from_secret(&secret).is_some(), is_accepted, "{time}");
     }
 }

@@ -22,9 +22,6 @@ use crate::policies::Policies;
 use crate::services::Services;
 use crate::translation::TranslationContext;
 
-/// The label that marks the namespace of an account that `skiff user` has created.
-const USER_LABEL: &str = "skiff.dev/user";
-
 /// The service mesh's configuration for one node, which is computed from Services, routes and
 /// policies. It includes the current routing table.
 #[derive(Default)]
@@ -141,10 +138,11 @@ impl MeshModel {
     ) -> bool {
         let mut has_changed = false;
         for key in changes.edited.iter().filter(|key| key.kind == Kind::Namespace) {
-            has_changed |= match objects.value(key)["metadata"]["labels"].get(USER_LABEL) {
-                Some(_) => self.user_namespaces.insert(key.name.clone()),
-                None => self.user_namespaces.remove(&key.name),
-            };
+            has_changed |=
+                match objects.value(key)["metadata"]["labels"].get(skiff_api::account::LABEL) {
+                    Some(_) => self.user_namespaces.insert(key.name.clone()),
+                    None => self.user_namespaces.remove(&key.name),
+                };
         }
         has_changed
     }

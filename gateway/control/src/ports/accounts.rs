@@ -24,8 +24,6 @@ use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
 use crate::translation::{HostRequest, RefusedHosts, Subdomains};
 
-const USER_LABEL: &str = "skiff.dev/user";
-
 /// The namespaces that must not share a host name with any other namespace. The set is empty if the
 /// setting `exclusive-hosts` is `false`.
 #[derive(Default)]
@@ -45,7 +43,8 @@ impl Accounts {
         }
         let is_sharing_allowed = objects.settings.flag("exclusive-hosts") == Some(false);
         let accounts = objects.list(Kind::Namespace, "").filter(|(_, namespace)| {
-            !is_sharing_allowed && meta::label(&namespace.value(), USER_LABEL).is_some()
+            !is_sharing_allowed
+                && meta::label(&namespace.value(), skiff_api::account::LABEL).is_some()
         });
         let names = accounts.map(|(key, _)| key.name.clone()).collect();
         std::mem::replace(&mut self.0, names) != self.0

@@ -219,7 +219,7 @@ async fn clear_role_binding_subjects(client: &Client, user: &str) -> anyhow::Res
 /// much the user's claims really hold.
 pub(super) async fn print_user_table(client: &Client) -> anyhow::Result<()> {
     let mut rows = vec![
-        ["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "CLAIMED", "WRITTEN"]
+        ["NAME", "ACCESS", "PODS", "CPU", "MEMORY", "STORAGE", "WRITTEN"]
             .map(String::from)
             .to_vec(),
     ];

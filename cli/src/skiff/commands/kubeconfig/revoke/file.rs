@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use serde::Deserialize;
 use serde_json::Value;
 use skiff_api::kubeconfig::USERS;
 use skiff_api::untyped::text;
@@ -16,6 +17,17 @@ use skiff_apiserver::pki::revocation::{ClientCertificate, Target};
 use skiff_apiserver::pki::{CertificateAuthority, ServiceAccountKey, kubeconfig};
 
 use super::{Planned, require_revocable};
+
+/// The fields of a kubeconfig's user that contain credentials, or name files with credentials.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct User {
+    client_certificate_data: Option<String>,
+    client_certificate: Option<String>,
+    token: Option<String>,
+    #[serde(rename = "tokenFile")]
+    token_file: Option<String>,
+}
 
 /// Returns the credentials in the file at `path` that belong to the cluster of `ca`. `keys` is the
 /// directory with that cluster's keys.
@@ -56,22 +68,23 @@ fn read_entry(
     ca: &CertificateAuthority,
     token_key: &ServiceAccountKey,
 ) -> anyhow::Result<Vec<Planned>> {
-    let read_file = |field: &str| {
-        let path = user[field].as_str().filter(|path| !path.is_empty()).map(|path| dir.join(path));
+    let user = Option::<User>::deserialize(user)?.unwrap_or_default();
+    let read_file = |path: Option<String>| {
+        let path = path.filter(|path| !path.is_empty()).map(|path| dir.join(path));
         let read = |path: &Path| {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
         path.as_deref().map(read).transpose()
     };
     // As in kubectl, an embedded value comes before a file.
-    let certificate = match text(&user["client-certificate-data"]) {
-        "" => read_file("client-certificate")?,
+    let certificate = match user.client_certificate_data.as_deref().unwrap_or_default() {
+        "" => read_file(user.client_certificate)?,
         encoded => {
             let pem = skiff_json::base64(encoded).and_then(|pem| String::from_utf8(pem).ok());
             Some(pem.context("client-certificate-data is not a certificate in Base64")?)
         }
     };
-    let tokens = [user["token"].as_str().map(str::to_owned), read_file("tokenFile")?];
+    let tokens = [user.token, read_file(user.token_file)?];
 
     let mut found = Vec::new();
     if let Some(pem) = certificate.filter(|pem| ca.has_signed(pem)) {
