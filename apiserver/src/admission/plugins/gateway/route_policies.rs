@@ -2,6 +2,7 @@
 //! through Skiff's gateway, which is the only proxy that would enforce these rules.
 //!
 //! A target that does not exist yet is accepted, because a manifest may list the policy first.
+//! So the plug-in also refuses a target's class or parents if they would bypass a stored policy.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -17,20 +18,30 @@ use crate::error::ApiError;
 
 const NETWORKING: &str = "networking.k8s.io";
 
+/// The groups and resources of the objects that a policy can target.
+const TARGETS: [(&str, &str); 4] =
+    [(NETWORKING, "ingresses"), (GROUP, "gateways"), (GROUP, "httproutes"), (GROUP, "grpcroutes")];
+
 pub(crate) struct RoutePolicies;
 
 impl Plugin for RoutePolicies {
     fn validate(&self, request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-        if !request.is_write() || !request.is_for(POLICY_GROUP, "trafficpolicies") {
+        if !request.is_write() {
+            return Ok(());
+        }
+        if TARGETS.into_iter().any(|(group, resource)| request.is_for(group, resource)) {
+            return check_target(request, object);
+        }
+        if !request.is_for(POLICY_GROUP, "trafficpolicies") {
             return Ok(());
         }
         let Some(spec) = object.get("spec") else { return Ok(()) };
         let is_unchanged = request.old_object_or_null().get("spec") == Some(spec);
-        if is_unchanged || !(lists_addresses(spec) || has_http_access_rule(spec)) {
+        if is_unchanged || !has_access_rule(spec) {
             return Ok(());
         }
         for target in request.decode_spec::<References>(object)?.target_refs {
-            if let Some(cause) = why_unenforced(request, &target)? {
+            if let Some(cause) = why_unenforced(request, None, &target)? {
                 let Reference { kind, name, .. } = target;
                 return Err(request.forbidden(format!(
                     "the policy would not be enforced, because {kind} {name} {cause}"
@@ -39,6 +50,31 @@ impl Plugin for RoutePolicies {
         }
         Ok(())
     }
+}
+
+/// Refuses a write after which a stored policy of the same namespace is no longer enforced.
+fn check_target(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+    for policy in request.objects.list(POLICY_GROUP, "trafficpolicies", request.namespace()) {
+        if !policy.get("spec").is_some_and(has_access_rule) {
+            continue;
+        }
+        for target in request.decode_spec::<References>(&policy)?.target_refs {
+            if let Some(cause) = why_unenforced(request, Some(object), &target)?
+                && why_unenforced(request, None, &target)?.is_none()
+            {
+                let Reference { kind, name, .. } = target;
+                return Err(request.forbidden(format!(
+                    "TrafficPolicy {} would not be enforced, because {kind} {name} {cause}",
+                    meta::name(&policy)
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn has_access_rule(spec: &Value) -> bool {
+    lists_addresses(spec) || has_http_access_rule(spec)
 }
 
 /// The fields with which the specs of policies, routes and classes refer to other objects.
@@ -61,8 +97,10 @@ struct Reference {
 }
 
 /// Returns the reason why Skiff's gateway does not see all requests for `target`, with the fix.
+/// If `written` is given, it takes the place of the request's stored object.
 fn why_unenforced(
     request: &Attributes<'_>,
+    written: Option<&Value>,
     target: &Reference,
 ) -> Result<Option<&'static str>, ApiError> {
     const FOREIGN: &str =
@@ -71,15 +109,17 @@ fn why_unenforced(
         target the Service instead, after you have run `skiffctl mesh enable NAMESPACE`";
     let namespace = request.namespace();
     let resource = match &*target.kind {
-        "Ingress" => return Ok(is_foreign_ingress(request, &target.name)?.then_some(FOREIGN)),
-        "Gateway" => return Ok(is_foreign_gateway(request, target)?.then_some(FOREIGN)),
+        "Ingress" => {
+            return Ok(is_foreign_ingress(request, written, &target.name)?.then_some(FOREIGN));
+        }
+        "Gateway" => return Ok(is_foreign_gateway(request, written, target)?.then_some(FOREIGN)),
         "HTTPRoute" => "httproutes",
         "GRPCRoute" => "grpcroutes",
         _ => return Ok(None),
     };
-    let parents = read_references(request, resource, namespace, &target.name)?.parent_refs;
+    let parents = read_references(request, written, resource, namespace, &target.name)?.parent_refs;
     for parent in parents.iter().filter(|parent| matches!(&*parent.kind, "" | "Gateway")) {
-        if is_foreign_gateway(request, parent)? {
+        if is_foreign_gateway(request, written, parent)? {
             return Ok(Some(FOREIGN));
         }
     }
@@ -88,15 +128,26 @@ fn why_unenforced(
     Ok(is_mesh_route.then_some(MESH_ROUTE))
 }
 
-fn is_foreign_gateway(request: &Attributes<'_>, gateway: &Reference) -> Result<bool, ApiError> {
+fn is_foreign_gateway(
+    request: &Attributes<'_>,
+    written: Option<&Value>,
+    gateway: &Reference,
+) -> Result<bool, ApiError> {
     let namespace = gateway.namespace.as_deref().unwrap_or(request.namespace());
-    let class = read_references(request, "gateways", namespace, &gateway.name)?.gateway_class_name;
-    let controller = read_references(request, "gatewayclasses", "", &class)?.controller_name;
+    let class =
+        read_references(request, written, "gateways", namespace, &gateway.name)?.gateway_class_name;
+    let controller =
+        read_references(request, written, "gatewayclasses", "", &class)?.controller_name;
     Ok(controller.is_some_and(|controller| controller != CONTROLLER))
 }
 
-fn is_foreign_ingress(request: &Attributes<'_>, name: &str) -> Result<bool, ApiError> {
-    let Some(ingress) = request.objects.get(NETWORKING, "ingresses", request.namespace(), name)
+fn is_foreign_ingress(
+    request: &Attributes<'_>,
+    written: Option<&Value>,
+    name: &str,
+) -> Result<bool, ApiError> {
+    let Some(ingress) =
+        read_object(request, written, NETWORKING, "ingresses", request.namespace(), name)
     else {
         return Ok(false);
     };
@@ -114,9 +165,25 @@ fn is_foreign_ingress(request: &Attributes<'_>, name: &str) -> Result<bool, ApiE
 /// Reads an object of the Gateway API. A missing object has no references.
 fn read_references(
     request: &Attributes<'_>,
+    written: Option<&Value>,
     resource: &str,
     namespace: &str,
     name: &str,
 ) -> Result<References, ApiError> {
-    request.decode_spec(&request.objects.get(GROUP, resource, namespace, name).unwrap_or_default())
+    let object = read_object(request, written, GROUP, resource, namespace, name);
+    request.decode_spec(&object.unwrap_or_default())
+}
+
+/// Returns `written` if it is the requested object, and otherwise the stored object.
+fn read_object(
+    request: &Attributes<'_>,
+    written: Option<&Value>,
+    group: &str,
+    resource: &str,
+    namespace: &str,
+    name: &str,
+) -> Option<Value> {
+    let is_written = request.is_for(group, resource) && request.namespace() == namespace;
+    let written = written.filter(|object| is_written && meta::name(object) == name);
+    written.cloned().or_else(|| request.objects.get(group, resource, namespace, name))
 }
