@@ -21,6 +21,7 @@ pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
     let cluster = Cluster::read(client).await?;
     let mut findings = cluster.joining_through_istio();
     findings.extend(cluster.unenforced_policies());
+    findings.extend(cluster.refused_workloads());
 
     let closed = skiff_gateway_control::closed_objects(async |group, versions, plural| {
         list_if_served(client, group, &versions, plural).await
@@ -29,12 +30,23 @@ pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
     Ok(findings)
 }
 
+/// The API group, resource and kind of each workload, and the place of its pod template.
+const WORKLOADS: [(&str, &str, &str, &str); 5] = [
+    ("apps", "deployments", "Deployment", "/spec/template"),
+    ("apps", "statefulsets", "StatefulSet", "/spec/template"),
+    ("apps", "daemonsets", "DaemonSet", "/spec/template"),
+    ("batch", "jobs", "Job", "/spec/template"),
+    ("batch", "cronjobs", "CronJob", "/spec/jobTemplate/spec/template"),
+];
+
 /// The objects that decide which pods the mesh protects.
 #[derive(Default)]
 struct Cluster {
     /// The contents of each namespace, as this release of Skiff sees them.
     namespaces: BTreeMap<String, NamespaceContents>,
     policies: Vec<AccessPolicy>,
+    /// The kind of each workload, and a pod made from its template, with the workload's name.
+    future_pods: Vec<(&'static str, Pod)>,
     /// Whether Istio's labels already select members, because the masters have been upgraded.
     obeys_istio_already: bool,
 }
@@ -83,11 +95,23 @@ impl Cluster {
                 .services
                 .push(Arc::new(service));
         }
-        for plural in ["deployments", "statefulsets", "daemonsets"] {
-            for workload in list_if_served(client, "apps", &["v1"], plural).await? {
-                let template = workload.pointer("/spec/template").unwrap_or(&Value::Null);
+        for (group, plural, kind, path) in WORKLOADS {
+            for workload in list_if_served(client, group, &["v1"], plural).await? {
+                if workload.pointer("/status/completionTime").is_some_and(Value::is_string) {
+                    continue;
+                }
+                let template = workload.pointer(path).unwrap_or(&Value::Null);
                 let template: PodTemplateSpec = skiff_codec::decode(template)?;
-                cluster.contents_of(meta::namespace(&workload).to_owned()).templates.push(template);
+                let namespace = meta::namespace(&workload).to_owned();
+                if group == "apps" {
+                    cluster.contents_of(namespace.clone()).templates.push(template.clone());
+                }
+                let mut metadata = template.metadata.unwrap_or_default();
+                metadata.name = Some(meta::name(&workload).to_owned());
+                metadata.namespace = Some(namespace);
+                cluster
+                    .future_pods
+                    .push((kind, Pod { metadata, spec: template.spec, status: None }));
             }
         }
         let is_mesh_used = cluster.namespaces.values().any(|namespace| {
@@ -139,6 +163,28 @@ impl Cluster {
             let gap = policy.check(self.namespaces.get(policy.namespace())?).err()?;
             Some(with_fix(policy.to_string(), &format!("is not enforced, because {gap}")))
         })
+    }
+
+    /// Lists the workloads whose next pods the API server will refuse, because an enforced policy
+    /// selects these pods and they would be outside the mesh.
+    fn refused_workloads(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for policy in &self.policies {
+            let name = policy.namespace();
+            let Some(namespace) = self.namespaces.get(name) else { continue };
+            if policy.check(namespace).is_err() {
+                continue;
+            }
+            for (kind, pod) in &self.future_pods {
+                if pod.metadata.namespace.as_deref() == Some(name)
+                    && let Err(gap) = policy.check_pod(namespace, pod)
+                {
+                    let text = format!("cannot create pods, because {policy} applies and {gap}");
+                    findings.push(with_fix(format!("{kind} {name}/{}", pod.name_any()), &text));
+                }
+            }
+        }
+        findings
     }
 }
 
@@ -203,5 +249,12 @@ mod tests {
             "run `skiffctl mesh enable plain`",
         );
         assert_eq!(Vec::from_iter(cluster.unenforced_policies()), [expected]);
+
+        for name in ["injected", "meshed", "plain", "single"] {
+            let pod = json!({"metadata": {"namespace": name, "name": "backup"}});
+            cluster.future_pods.push(("CronJob", from_value(pod).unwrap()));
+        }
+        let refused = cluster.refused_workloads().into_iter().map(|finding| finding.subject);
+        assert_eq!(Vec::from_iter(refused), ["CronJob single/backup"]);
     }
 }
