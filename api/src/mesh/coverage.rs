@@ -89,8 +89,13 @@ impl AccessPolicy {
         for target in &self.targets {
             match target {
                 Target::Unsupported(name) => return Err(Gap::UnsupportedTarget(name.clone())),
-                Target::WholeMesh if namespace.is_mesh_used => return Ok(Vec::new()),
-                Target::WholeMesh => return Err(Gap::MeshUnused),
+                Target::WholeMesh(_) if namespace.is_mesh_used => {
+                    for pod in namespace.pods.iter().filter(|pod| !is_ending(pod)) {
+                        self.check_pod(namespace, pod)?;
+                    }
+                    return Ok(Vec::new());
+                }
+                Target::WholeMesh(_) => return Err(Gap::MeshUnused),
                 Target::Pods(_) | Target::Service(_) => {}
             }
         }
@@ -145,6 +150,12 @@ impl AccessPolicy {
 
     fn pod_outside(&self, pod: &Pod, membership: Membership) -> Gap {
         let name = pod.metadata.name.clone().unwrap_or_default();
+        // If only the namespace has opted out, the pod has no label that the user could remove.
+        let by_own_labels = MemberSelector::default().obeying_istio(true).membership_of(pod);
+        let membership = match membership {
+            Membership::OptedOut if by_own_labels != Membership::OptedOut => Membership::Unlabelled,
+            other => other,
+        };
         Gap::PodOutside { namespace: self.namespace().to_owned(), pod: name, membership }
     }
 
@@ -156,7 +167,8 @@ impl AccessPolicy {
         self.targets.iter().filter_map(|target| match target {
             Target::Pods(selector) => Some(selector),
             Target::Service(name) => self.selector_of_service(namespace, name),
-            Target::WholeMesh | Target::Unsupported(_) => None,
+            Target::WholeMesh(selector) => (!selector.is_empty()).then_some(selector),
+            Target::Unsupported(_) => None,
         })
     }
 
@@ -202,6 +214,9 @@ fn describe_outsider(membership: Membership, namespace: &str) -> String {
     match membership {
         Membership::HostNetwork => {
             "uses hostNetwork and cannot join the mesh; remove hostNetwork from the pod".into()
+        }
+        Membership::Static => {
+            "is a static pod and cannot join the mesh; run it in a DaemonSet instead".into()
         }
         Membership::OptedOut => format!(
             "is kept out of the mesh by a label; remove that label from the pod, and run \
@@ -303,6 +318,7 @@ mod tests {
             (DB.to_owned(), "", &[member, "app: web"][..], "Ok([])"),
             (DB.to_owned(), "", &[member, "app: db"], "Unlabelled"),
             (DB.to_owned(), ENABLED, &[member, outsider], "OptedOut"),
+            (DB.to_owned(), DISABLED, &["app: db"], "Unlabelled"),
             (String::new(), ENABLED, &[member, outsider], "Ok([\"one\"])"),
             (String::new(), ENABLED, &[outsider], "OptedOut"),
             (String::new(), ENABLED, &[], "Ok([])"),
@@ -338,6 +354,18 @@ mod tests {
         let policy = AccessPolicy::of(AuthorizationPolicy, &object).unwrap();
         assert_eq!(policy.check(&shop(ENABLED, &["app: db"])), Ok(Vec::new()));
         assert!(matches!(policy.check(&shop("", &["app: db"])), Err(Gap::PodOutside { .. })));
+    }
+
+    #[test]
+    fn a_selector_in_the_root_namespace_needs_its_pods_there_to_be_members() {
+        let spec = "selector: {matchLabels: {app: db}}, mtls: {mode: STRICT}";
+        for kind in [AuthorizationPolicy, PeerAuthentication] {
+            let policy = policy(kind, "istio-system", spec).unwrap();
+            let root =
+                |labels| NamespaceContents { is_mesh_used: true, ..shop(labels, &["app: db"]) };
+            assert_eq!(policy.check(&root(ENABLED)), Ok(Vec::new()));
+            assert!(matches!(policy.check(&root("")), Err(Gap::PodOutside { .. })));
+        }
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub enum Membership {
     Unlabelled,
     /// The pod cannot join, because it uses its node's network.
     HostNetwork,
+    /// The pod cannot join, because it is a static pod.
+    Static,
 }
 
 impl MemberSelector {
@@ -79,6 +81,9 @@ impl MemberSelector {
     }
 
     pub(super) fn membership_of(self, pod: &Pod) -> Membership {
+        if crate::pod::mirrored_uid(pod).is_some() {
+            return Membership::Static;
+        }
         self.membership(&pod.metadata, pod.spec.as_ref())
     }
 

@@ -47,8 +47,8 @@ pub(super) enum Target {
     Pods(Labels),
     /// The pods of the Service with this name.
     Service(String),
-    /// Members in all namespaces.
-    WholeMesh,
+    /// The members that have these labels, in all namespaces.
+    WholeMesh(Labels),
     /// A target at which no mesh proxy runs, such as `Gateway edge`.
     Unsupported(String),
 }
@@ -107,7 +107,7 @@ impl AccessPolicy {
         let fields = TargetFields::deserialize(spec).unwrap_or_default();
         let targets = match kind {
             PolicyKind::TrafficPolicy => fields.of_traffic_policy(namespace),
-            _ => fields.of_istio_policy(namespace),
+            _ => fields.of_istio_policy(kind, namespace),
         };
         let record = status_condition(object, LAST_SELECTORS)
             .and_then(|condition| condition.get("message")?.as_str());
@@ -233,7 +233,7 @@ impl TargetFields {
         targets.collect()
     }
 
-    fn of_istio_policy(self, namespace: &str) -> Vec<Target> {
+    fn of_istio_policy(self, kind: PolicyKind, namespace: &str) -> Vec<Target> {
         let references = self.target_refs.into_iter().chain(self.target_ref);
         let mut targets = Vec::from_iter(references.map(|target| {
             let is_local = ["", namespace].contains(&&*target.namespace);
@@ -243,10 +243,13 @@ impl TargetFields {
             Target::Unsupported(messages::object(&target.kind, &target.namespace, &target.name))
         }));
         let selector = self.selector.match_labels;
+        // A PeerAuthentication with a selector applies only in its own namespace.
+        let is_mesh_wide = namespace == ISTIO_ROOT_NAMESPACE
+            && (selector.is_empty() || kind != PolicyKind::PeerAuthentication);
         if selects_istio_gateway(&selector) {
             targets.push(Target::Unsupported("Istio's ingress gateway".into()));
-        } else if targets.is_empty() && namespace == ISTIO_ROOT_NAMESPACE {
-            targets.push(Target::WholeMesh);
+        } else if targets.is_empty() && is_mesh_wide {
+            targets.push(Target::WholeMesh(selector));
         } else if targets.is_empty() || !selector.is_empty() {
             targets.push(Target::Pods(selector));
         }

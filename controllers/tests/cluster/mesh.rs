@@ -138,6 +138,10 @@ async fn follow_policy(kind: PolicyKind, spec: Value, key: &str) {
     eventually("the proxies", || async { sets.get(NAME).await.ok() }).await;
 
     assert_refused(label(&pods, "db", json!({LABEL: DISABLED})).await, "kept out of the mesh");
+    if kind.istio_definition().is_some() {
+        let exempt = json!({"metadata": {"annotations": {"sidecar.istio.io/inject": "false"}}});
+        assert_refused(patch(&pods, "db", exempt).await, "kept out of the mesh");
+    }
     assert_refused(label(&namespaces, "default", json!({key: null})).await, "would leave the mesh");
 
     // With its own label, the pod no longer needs the label of its namespace.
@@ -148,8 +152,13 @@ async fn follow_policy(kind: PolicyKind, spec: Value, key: &str) {
     assert_refused(patch(&services, "db", other_pods).await, "pod web is not in the mesh");
     create(&pods, &pod("unprotected", "web")).await.unwrap();
 
+    // An enforced policy keeps its pods in the mesh even if their namespace has opted out.
     label(&namespaces, "default", json!({LABEL: DISABLED})).await.unwrap();
+    assert_refused(label(&pods, "db", json!({LABEL: null})).await, "pod db is not in the mesh");
+
+    label(&namespaces, "default", json!({LABEL: ENABLED})).await.unwrap();
     label(&pods, "db", json!({LABEL: null})).await.unwrap();
+    label(&namespaces, "default", json!({LABEL: DISABLED})).await.unwrap();
     let reported = wait_for_status("False").await;
     let is_accepted_false = status_condition(&reported, "Accepted")
         .is_some_and(|accepted| accepted["status"] == "False");

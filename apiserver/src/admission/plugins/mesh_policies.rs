@@ -25,6 +25,10 @@ use skiff_api::meta;
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
 
+/// The fields of a pod that can change and that decide whether the pod is a member.
+const MEMBERSHIP_FIELDS: [&str; 2] =
+    ["/metadata/labels", "/metadata/annotations/sidecar.istio.io~1inject"];
+
 pub(crate) struct MeshPolicies;
 
 impl Plugin for MeshPolicies {
@@ -39,7 +43,7 @@ impl Plugin for MeshPolicies {
         let changes =
             |field| request.old.is_none_or(|old| old.pointer(field) != object.pointer(field));
         let is_kind = |kind: &PolicyKind| request.is_for(kind.group(), kind.plural());
-        if request.is_for("", "pods") && changes("/metadata/labels") {
+        if request.is_for("", "pods") && MEMBERSHIP_FIELDS.into_iter().any(changes) {
             check_pod(request, object)
         } else if request.is_for("", "services") && changes("/spec/selector") {
             check_service(request, object)
@@ -84,7 +88,7 @@ fn check_policy(
 }
 
 fn check_pod(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
-    let policies = enforced_policies(request);
+    let policies = enforced_policies(request)?;
     if policies.is_empty() {
         return Ok(());
     }
@@ -92,8 +96,7 @@ fn check_pod(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
     let members = stored_member_selector(request)?;
     // A mirror pod only shows a static pod, which runs whether or not its mirror is refused.
     let is_mirror = skiff_api::pod::mirrored_uid(&pod).is_some();
-    if members.is_wanted(&pod) || members.default_membership() == Membership::OptedOut || is_mirror
-    {
+    if members.is_wanted(&pod) || is_mirror {
         return Ok(());
     }
     let services = decode_all(request, "services")?;
@@ -106,7 +109,7 @@ fn check_pod(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
 
 fn check_service(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
     let name = &request.info.name;
-    let mut policies = enforced_policies(request);
+    let mut policies = enforced_policies(request)?;
     policies.retain(|policy| policy.targets_service(name));
     if policies.is_empty() {
         return Ok(());
@@ -132,10 +135,7 @@ fn check_namespace(request: &Attributes<'_>, object: &Value) -> Result<(), ApiEr
     }
     let namespace = NamespaceContents { members: after, ..read_namespace(request)? };
     for (policy, _) in stored_policies(request) {
-        if !matches!(
-            policy.check(&namespace),
-            Err(Gap::PodOutside { .. } | Gap::NamespaceOutside(_))
-        ) {
+        if !has_outsiders(&policy, &namespace) {
             continue;
         }
         if after.default_membership() != Membership::OptedOut {
@@ -155,13 +155,28 @@ fn refusal(request: &Attributes<'_>, policy: &AccessPolicy, gap: &Gap) -> ApiErr
     request.forbidden(format!("{policy} would not be enforced, because {gap}"))
 }
 
-/// Returns the access policies of the request's namespace, except those whose status says that they
-/// are not enforced.
-fn enforced_policies(request: &Attributes<'_>) -> Vec<AccessPolicy> {
-    let enforced = stored_policies(request).filter(|(_, object)| {
-        status_condition(object, mesh::ENFORCED).is_none_or(|enforced| enforced.status() != "False")
-    });
-    enforced.map(|(policy, _)| policy).collect()
+/// Returns the access policies of the request's namespace, except those that are not enforced.
+fn enforced_policies(request: &Attributes<'_>) -> Result<Vec<AccessPolicy>, ApiError> {
+    let mut enforced = Vec::new();
+    let mut unreported = Vec::new();
+    for (policy, object) in stored_policies(request) {
+        match status_condition(&object, mesh::ENFORCED) {
+            Some(condition) if condition.status() == "False" => {}
+            Some(_) => enforced.push(policy),
+            None => unreported.push(policy),
+        }
+    }
+    // The condition is missing if the policy is new, or if its controller does not run.
+    if !unreported.is_empty() {
+        let namespace = read_namespace(request)?;
+        enforced.extend(unreported.into_iter().filter(|policy| !has_outsiders(policy, &namespace)));
+    }
+    Ok(enforced)
+}
+
+/// Whether the pods that the policy should protect are outside the mesh.
+fn has_outsiders(policy: &AccessPolicy, namespace: &NamespaceContents) -> bool {
+    matches!(policy.check(namespace), Err(Gap::PodOutside { .. } | Gap::NamespaceOutside(_)))
 }
 
 /// Returns the access policies of the request's namespace, each with its stored object.
