@@ -8,13 +8,18 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::Mutex;
 use skiff_ip::Family;
 use skiff_mesh_capture::{Namespace, Phase};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 use crate::blocking;
+
+/// The time to live (TTL) of the agent's packets to a pod. The rules for NetworkPolicies recognize
+/// the gateway by the TTL 255, and some machines use that value as their default.
+const TTL: i32 = 64;
 
 /// The pods on this node that take part in the mesh, oldest first. `connect` looks up its
 /// destination address here, to find the network namespace for the socket. The list is global, like
@@ -31,12 +36,12 @@ struct RegisteredMember {
 /// pod sees the node's address as the source.
 pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let found = MEMBERS.lock().iter().rfind(|member| member.addresses.contains(&to.ip())).cloned();
-    let Some(member) = found else { return TcpStream::connect(to).await };
+    let Some(member) = found else { return connect_from_node(to).await };
     let mut phase_rx = member.phase_rx.clone();
     let has_rules = (phase_rx.wait_for(Option::is_some).await)
         .is_ok_and(|phase| matches!(*phase, Some(Phase::Member | Phase::Leaving)));
     if !has_rules {
-        return TcpStream::connect(to).await;
+        return connect_from_node(to).await;
     }
     // Enter the pod's namespace on a blocking thread. The main thread must not do it, because
     // Docker treats the main thread's namespace as the node's.
@@ -78,6 +83,17 @@ impl Drop for MemberRegistration {
     fn drop(&mut self) {
         MEMBERS.lock().retain(|member| !Arc::ptr_eq(member, &self.0));
     }
+}
+
+/// Connects from the node's own network namespace, with a TTL that differs from the gateway's.
+async fn connect_from_node(to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if to.is_ipv4() {
+        setsockopt(&socket, sockopt::Ipv4Ttl, &TTL)?;
+    } else {
+        setsockopt(&socket, sockopt::Ipv6Ttl, &TTL)?;
+    }
+    socket.connect(to).await
 }
 
 /// Returns the address from which the node would send packets to `to`. This only looks up the
