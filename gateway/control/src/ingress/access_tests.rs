@@ -160,6 +160,8 @@ fn a_canary_is_used_only_if_its_main_ingress_has_its_restrictions() {
         ("allowlist-source-range=10.0.0.0/8", office, 1),
         ("", "auth-type=basic|auth-secret=secret", 1),
         ("", "auth-tls-secret=secret", 1),
+        ("", "configuration-snippet=allow 10.0.0.0/8; deny all;", 1),
+        ("", "server-snippet=deny all;", 1),
     ] {
         let cluster = &mut cluster_with_settings("");
         put_ingress(cluster, "a/main", main);

@@ -21,7 +21,7 @@ use super::defaults::AnnotationDefaults;
 use crate::foreign::{self, EnforcedAccessRules};
 use crate::json::Json as _;
 use crate::problem::{Effect, Problem};
-use crate::settings::{IngressDefaults, means_no, parse_flag};
+use crate::settings::{IngressDefaults, can_reject_requests, means_no, parse_flag};
 use crate::translation::TranslationContext;
 
 const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -264,7 +264,9 @@ impl<'a> Annotations<'a> {
     /// annotations that the method `text` has already consumed.
     pub(super) fn access_annotations(&self) -> Vec<(String, String)> {
         let restricting = self.unread.iter().filter(|(name, value)| {
+            let is_snippet = is_listed_annotation(name, "configuration-snippet server-snippet");
             is_access_annotation(name, value)
+                || (is_snippet && can_reject_requests(value))
                 || (!name.starts_with(NGINX_PREFIX)
                     && foreign::check_annotation(name, value, EnforcedAccessRules::default())
                         .is_err())
@@ -386,7 +388,11 @@ fn is_listed_annotation(name: &str, names: &str) -> bool {
 /// Returns whether an annotation of ingress-nginx is turned on, and restricts access or looks as if
 /// it did.
 fn is_access_annotation(name: &str, value: &str) -> bool {
-    let looks_like_guard = name.strip_prefix(NGINX_PREFIX).is_some_and(|short_name| {
+    // Other controllers use the old prefix too. The module `foreign` checks their annotations.
+    let old_name = name
+        .strip_prefix(OLD_PREFIX)
+        .filter(|_| foreign::check_annotation(name, value, EnforcedAccessRules::default()).is_ok());
+    let looks_like_guard = name.strip_prefix(NGINX_PREFIX).or(old_name).is_some_and(|short_name| {
         let short_name = short_name.to_ascii_lowercase().replace('_', "-");
         GUARD_WORDS.split(' ').any(|word| short_name.contains(word))
             && !GUARD_OPTIONS.split(' ').any(|option| short_name.starts_with(option))

@@ -288,6 +288,7 @@ fn access_rules_of_other_controllers_reject_requests_and_suggest_a_replacement()
         ("haproxy.com/backend-config-snippet=x", Some("TrafficPolicy")),
         ("haproxy.org/of-a-later-version=x", Some("TrafficPolicy")),
         ("ingress.kubernetes.io/auth-secret=users", Some("auth-type")),
+        ("ingress.kubernetes.io/auth-tls-verify-client=on", Some("auth-tls-secret")),
         ("nginx.org/listen-ports=80,81 nginx.org/websocket-services=web", None),
         ("nginx.org/listen-ports=8080", Some("allowlist-source-range")),
         ("nginx.org/server-snippets=x", Some("TrafficPolicy")),

@@ -200,7 +200,9 @@ pub(crate) fn explain_lost_clients(
         } else {
             format!(
                 "the source ranges of {service} apply at every port, including the node ports; to \
-                 admit other machines, add their addresses to these ranges"
+                 admit other machines, add their addresses to these ranges, and create a \
+                 ReferenceGrant for each other namespace whose backend, auth-url, externalAuth or \
+                 jwksURL leads to this Service"
             )
         };
         Problem::new("ClientsRestricted", message)
@@ -323,7 +325,12 @@ impl WritePlanner<'_> {
     fn desired_service(&self, frontend: &FrontendPortGroup) -> Value {
         let object = self.objects.value(&frontend.key);
         let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport_protocol(port), "port": port.number}));
-        let service_type = frontend.service_type(self.objects);
+        let requested_type = frontend.service_type(self.objects);
+        // The API server would refuse a misspelled type, and then not even pods could connect.
+        let service_type = match requested_type.as_str() {
+            known @ ("NodePort" | "LoadBalancer") => known,
+            _ => "ClusterIP",
+        };
         let mut service = json!({"spec": {
             "type": service_type, "ipFamilyPolicy": "PreferDualStack",
             "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,

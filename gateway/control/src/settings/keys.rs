@@ -124,15 +124,20 @@ impl Form {
 /// that should be rejected.
 pub(super) fn affects_access_control(name: &str, value: &str) -> bool {
     if name == "http-snippet" {
-        let mut directives = value.split([';', '{', '}', '\n']).map(str::trim_start);
-        return directives.any(|directive| {
-            starts_with_any(directive.trim_start_matches(['"', '\'']), REJECTING_DIRECTIVES)
-        });
+        return can_reject_requests(value);
     }
     let spelling = name.to_ascii_lowercase().replace('_', "-");
     (GUARDS.split(' ').any(|key| key == name) || starts_with_any(&spelling, GUARD_PREFIXES))
         && !value.is_empty()
         && parse_flag(value) != Some(false)
+}
+
+/// Returns whether an nginx configuration snippet has a directive that can reject a request.
+pub(crate) fn can_reject_requests(snippet: &str) -> bool {
+    let mut directives = snippet.split([';', '{', '}', '\n']).map(str::trim_start);
+    directives.any(|directive| {
+        starts_with_any(directive.trim_start_matches(['"', '\'']), REJECTING_DIRECTIVES)
+    })
 }
 
 fn starts_with_any(text: &str, prefixes: &str) -> bool {

@@ -20,6 +20,7 @@ use skiff_api::meta;
 use skiff_gateway::table::parse_range;
 
 use self::keys::Form;
+pub(crate) use self::keys::can_reject_requests;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::{Effect, Problem};
