@@ -307,9 +307,13 @@ fn is_event_superseded(scope: &Scope<'_>, route: &Object, event: &Object) -> boo
     if event.reason == reasons::PORT_UNAVAILABLE {
         return has_port_become_available(scope, route, event);
     }
-    // The steps about NetworkPolicies report the current state of this problem.
+    // The steps about NetworkPolicies report the current state of this problem, but only for the
+    // route's backends. They do not cover other Services, such as the one behind an `auth-url`.
     if event.reason == crate::blocked_routes::REASON {
-        return true;
+        return messages::objects_in(&event.message).any(|(kind_name, _, name)| {
+            kind_name == "Service"
+                && route.backend_services().any(|(backend_name, _)| backend_name == name)
+        });
     }
     let mut mentioned_objects = messages::objects_in(&event.message);
     mentioned_objects.any(|(kind_name, namespace, name)| {
