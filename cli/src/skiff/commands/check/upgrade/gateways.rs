@@ -86,8 +86,9 @@ async fn open_metrics_port(
             Name::new("DaemonSet", NAMESPACE, name).to_string(),
             format!("after the upgrade, port {port} no longer serves the metrics to everyone"),
             format!(
-                "if Prometheus reads that port, let it read {path} from each node's agent, in the \
-                 same way as /metrics/cadvisor"
+                "if Prometheus reads that port, add a job that reads {path} from each node's \
+                 agent, in the same way as /metrics/cadvisor, and remove the old job after the \
+                 upgrade"
             ),
         )
     }))
