@@ -11,7 +11,7 @@ use super::{LAB, LIMIT};
 
 /// PromQL queries, each of which must return a result.
 const QUERIES: [&str; 10] = [
-    "sum(up) == 6",
+    "sum(up) == 10",
     "apiserver_request_duration_seconds_bucket{verb='POST',resource='pods',scope='resource'} > 0",
     "apiserver_storage_objects{resource='nodes'} == 2",
     "scheduler_schedule_attempts_total{result='scheduled'} > 0",
