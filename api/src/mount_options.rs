@@ -14,13 +14,13 @@ pub const ANNOTATION: &str = "volume.beta.kubernetes.io/mount-options";
 /// The option that makes a volume read-only.
 pub const READ_ONLY: &str = "ro";
 
-/// The options, besides [`READ_ONLY`], that the kernel applies to each mount separately.
-pub const FLAGS: [&str; 6] = ["nodev", "noexec", "nosuid", "nosymfollow", "noatime", "nodiratime"];
+/// The restrictions, besides [`READ_ONLY`], that the kernel applies to each mount separately.
+pub const FLAGS: [&str; 4] = ["nodev", "noexec", "nosuid", "nosymfollow"];
 
 /// The options that restrict nothing, so that a directory can do without them.
 const HARMLESS: &str = "async atime auto bind debug defaults dev diratime dirsync discard exec \
-                        lazytime noauto nodiscard nofail rbind relatime rw strictatime suid sync \
-                        _netdev";
+                        lazytime noatime noauto nodiratime nodiscard nofail rbind relatime rw \
+                        strictatime suid sync _netdev";
 
 /// Returns the entries of the volume's field `mountOptions`, followed by its older annotation. An
 /// entry can contain several options, separated by commas.
@@ -70,7 +70,7 @@ mod tests {
             (&[], "", false, &[], None),
             (&["ro"], "", true, &[], None),
             (&["discard, noexec", "nodev"], "", false, &["nodev", "noexec"], None),
-            (&["nosuid"], "ro,sync", true, &["nosuid"], None),
+            (&["nosuid"], "ro,noatime", true, &["nosuid"], None),
             (&["errors=remount-ro"], "", false, &[], Some("errors=remount-ro")),
             (&["rw"], "umask=077", false, &[], Some("umask=077")),
         ];

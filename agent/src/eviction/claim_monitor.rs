@@ -5,14 +5,14 @@
 //! could fill the disk of a whole class. So the agent measures such volumes.
 //!
 //! A pod is evicted only if its claim is too large *and* has grown since the pod got it. So the
-//! user can start another pod that reads or deletes the files. The files are never touched.
+//! user can start another pod that reads or deletes the files. The files are never touched. The
+//! replacement of an evicted pod waits for that clean-up (module `volume::overfilled`).
 //!
 //! Left out: telling which of several pods has written. Each pod that can write to the claim is
 //! evicted.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,17 +29,19 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::limit_monitor::{MAX_PAUSE, MIN_PAUSE, pause_after};
+use super::limit_monitor::{MIN_PAUSE, pause_after};
 use crate::events::{Recorder, Severity};
 use crate::pod::workers::PodWorkers;
-use crate::tree_size::TreeSize;
 use crate::volume::driver::UnlimitedClaim;
-use crate::volume::mounts::run_with_hang_timeout;
+use crate::volume::overfilled::measure_claim;
 
-/// The pause after a pod's first measurement. The pauses then double, up to the usual length. A
-/// controller replaces an evicted pod, and the replacement of a runaway program must not get much
-/// time to write.
+/// The pause after a pod's first measurement. The pauses then double, up to the usual length. So a
+/// program that runs away from its start does not get much time to write.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
+
+/// The timeout for one measurement. It is long, because a claim with very many files must not be
+/// exempt from the limit.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A full claim may still grow by this much. Even a program that cleans up writes a little, such as
 /// a shell's history or a database's journal.
@@ -92,7 +94,7 @@ impl ClaimMonitor {
             let pod = self.active_pod(&pod_uid)?;
             let begun = Instant::now();
             // An ephemeral container can get write access later, so ask again each time.
-            let used = if can_write(&pod, &volume) { measure(&claim.path).await } else { None };
+            let used = if can_write(&pod, &volume) { measure(&claim).await } else { None };
             let pause = pause_after(begun.elapsed(), shortest_pause);
             shortest_pause = shortest_pause.saturating_mul(2).min(MIN_PAUSE);
             if let Some(used_bytes) = used {
@@ -113,8 +115,14 @@ impl ClaimMonitor {
         let is_first = limit.smallest_bytes.is_none();
         if limit.is_exceeded_by(used_bytes) {
             // The user may have expanded the claim in the meantime.
-            let volume = Api::<PersistentVolume>::all(self.client.clone()).get(&claim.volume).await;
-            let current_capacity = volume.ok().as_ref().and_then(unenforced_capacity);
+            let volumes = Api::<PersistentVolume>::all(self.client.clone());
+            let current_capacity = match volumes.get_opt(&claim.volume).await {
+                Ok(volume) => volume.as_ref().and_then(unenforced_capacity),
+                Err(error) => {
+                    warn!(error = chain(&error), "cannot read the capacity of a full claim");
+                    return;
+                }
+            };
             limit.capacity_bytes = current_capacity.unwrap_or(limit.capacity_bytes);
         }
         let state = format!(
@@ -125,6 +133,7 @@ impl ClaimMonitor {
         );
         if limit.is_exceeded_by(used_bytes) {
             let message = format!("{state}, and it has grown. Its files are kept.");
+            self.workers.drivers.overfilled_claims.record_eviction(&pod, claim);
             self.offenders.send((pod, message)).await.ok();
         } else if is_first && used_bytes > limit.capacity_bytes {
             let message = format!("{state}. Delete files, because the pod is evicted if it grows.");
@@ -184,11 +193,10 @@ fn can_write(pod: &Pod, volume: &str) -> bool {
     mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
-/// Returns the bytes in a volume, or `None` if the volume does not respond. A shared volume may be
-/// on another node.
-async fn measure(path: &Path) -> Option<u64> {
-    let measured = run_with_hang_timeout(path, MAX_PAUSE, TreeSize::measure).await;
-    measured.ok().map(|tree| tree.bytes)
+/// Returns the bytes in a claim, or `None` if its volume does not respond.
+async fn measure(claim: &UnlimitedClaim) -> Option<u64> {
+    let measured = measure_claim(&claim.path, MEASUREMENT_TIMEOUT).await;
+    measured.inspect_err(|error| warn!(%error, path = ?claim.path, "cannot measure a claim")).ok()
 }
 
 #[cfg(test)]

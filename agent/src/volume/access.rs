@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Container;
 use super::record::{Ready, Record};
 use super::{hanging, mounts, normalize_mount_path, run_blocking, subpath};
 use crate::error::AgentStepError;
-use crate::runtime::{ContainerSpec, DeviceRequest, Mount};
+use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation};
 
 /// The volumes that drivers have set up for a pod, by name.
 pub(crate) struct VolumesSetUpByDrivers(Vec<(String, Ready)>);
@@ -87,9 +87,15 @@ impl VolumesSetUpByDrivers {
             let read_only_source = bind_dir.join(format!("{index}-read-only"));
             mount.source = read_only_source.to_string_lossy().into_owned();
             mount.read_only = false;
+            let is_private = mount.propagation == Propagation::Private;
             run_blocking(move || {
                 subpath::bind_whole_volume(&source, &read_only_source)?;
-                mounts::make_mounts_read_only(&read_only_source)
+                if is_private {
+                    mounts::make_mounts_read_only(&read_only_source)
+                } else {
+                    // Docker refuses to propagate mounts from a private source.
+                    mounts::ensure_mount_flags(&read_only_source, &["ro"])
+                }
             })
             .await?;
         }

@@ -29,6 +29,7 @@ use super::driver::{
 };
 use super::nfs::NfsDriver;
 use super::on_node::{NodeLocalDriver, is_block_device};
+use super::overfilled::OverfilledClaims;
 use super::ownership::{FsGroupChangePolicy, apply_fs_group_by_policy};
 use super::record::{self, Ready, Record};
 use super::{Lookup, Prepared, VolumeError, Volumes, data_dir_of, marks, mounts};
@@ -50,6 +51,7 @@ pub(crate) struct Drivers {
     registered: Mutex<Vec<Arc<dyn Driver>>>,
     next_set_ups: Mutex<NextSetUpTimes>,
     unlimited_claims: watch::Sender<UnlimitedClaims>,
+    pub(crate) overfilled_claims: OverfilledClaims,
 }
 
 impl Default for Drivers {
@@ -59,6 +61,7 @@ impl Default for Drivers {
             registered: Mutex::new(registered),
             next_set_ups: Mutex::default(),
             unlimited_claims: watch::Sender::default(),
+            overfilled_claims: OverfilledClaims::default(),
         }
     }
 }
@@ -205,6 +208,12 @@ impl Drivers {
             boot_id: boot_id(),
         };
         verify_driver_result(&ready, record.ready.as_ref()).await?;
+        let writable_claim = claimed.as_ref().filter(|_| !ready.read_only);
+        let unlimited =
+            writable_claim.and_then(|claim| unlimited_claim(wanted, claim, &ready.path));
+        if !is_intact && let Some(claim) = &unlimited {
+            self.overfilled_claims.check_new_pod(pod, claim).await?;
+        }
         // A driver may be called regularly for an inline volume of the pod. Each call may write new
         // files, such as a renewed certificate. These files need the pod's `fsGroup` and SELinux
         // labels too.
@@ -214,11 +223,11 @@ impl Drivers {
             apply_fs_group_and_labels(wanted, &mounted, is_read_only, record.persistent.clone())
                 .await?;
         }
-        let is_writable = !ready.read_only;
         let prepared = record.ready.insert(ready).to_prepared_volume();
         record.write(pod_dir).await?;
-        if let Some(claimed) = claimed.filter(|_| is_writable) {
-            self.announce_unlimited_claim(wanted, &claimed, &prepared.path);
+        if let Some(claim) = unlimited {
+            let key = (uid(pod).to_owned(), volume.name.clone());
+            self.unlimited_claims.send_modify(|claims| drop(claims.insert(key, claim)));
         }
         Ok((prepared, mounted.renew_at.unwrap_or(Timestamp::MAX)))
     }
@@ -226,23 +235,6 @@ impl Drivers {
     /// Returns the claims that this node's pods can fill beyond their capacity.
     pub(crate) fn unlimited_claims(&self) -> watch::Receiver<UnlimitedClaims> {
         self.unlimited_claims.subscribe()
-    }
-
-    fn announce_unlimited_claim(
-        &self,
-        wanted: WantedVolume<'_>,
-        volume: &PersistentVolume,
-        path: &Path,
-    ) {
-        let Some(capacity_bytes) = account::unenforced_capacity(volume) else { return };
-        let claim = UnlimitedClaim {
-            name: claim_name_of(wanted.pod, wanted.volume).unwrap_or_default(),
-            volume: volume.metadata.name.clone().unwrap_or_default(),
-            capacity_bytes,
-            path: path.to_owned(),
-        };
-        let key = (uid(wanted.pod).to_owned(), wanted.volume.name.clone());
-        self.unlimited_claims.send_modify(|claims| drop(claims.insert(key, claim)));
     }
 
     /// Tears down the volumes of a pod whose containers have exited. If one volume fails, the other
@@ -318,6 +310,21 @@ impl Drivers {
 /// metrics scrape may take.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Describes the claim of `volume`, or returns `None` if a pod cannot exceed its capacity.
+fn unlimited_claim(
+    wanted: WantedVolume<'_>,
+    volume: &PersistentVolume,
+    path: &Path,
+) -> Option<UnlimitedClaim> {
+    let capacity_bytes = account::unenforced_capacity(volume)?;
+    Some(UnlimitedClaim {
+        name: claim_name_of(wanted.pod, wanted.volume).unwrap_or_default(),
+        volume: volume.metadata.name.clone().unwrap_or_default(),
+        capacity_bytes,
+        path: path.to_owned(),
+    })
+}
+
 /// Marks a provisioned volume as not set up if its directory is missing. The user may restore the
 /// volume's files later. The set-up then starts from the beginning, and applies `fsGroup` to those
 /// files.
@@ -385,6 +392,9 @@ async fn apply_mount_flags(
     let point = if path.starts_with(pod_mount_point) { path } else { pod_mount_point };
     let source = path.to_owned();
     let apply = move |point: &Path| {
+        if source != point {
+            mounts::check_no_inner_mounts(&source)?;
+        }
         mounts::ensure_bind_mount(&source, point)?;
         mounts::ensure_mount_flags(point, &flags)
     };

@@ -37,6 +37,7 @@ mod mount_points;
 pub mod mounts;
 pub(crate) mod nfs;
 mod on_node;
+pub(crate) mod overfilled;
 mod ownership;
 pub mod payload;
 pub mod persistent;

@@ -196,6 +196,20 @@ pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     })
 }
 
+/// Fails if something is mounted inside `dir`. [`ensure_bind_mount`] leaves such a mount out, so a
+/// pod would write to the disk beneath it. Must run in the host's mount namespace.
+pub(super) fn check_no_inner_mounts(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    match mounts_below(&dir)?.into_iter().find(|(point, _)| *point != dir) {
+        Some((point, _)) => Err(io::Error::other(format!(
+            "the volume contains the mount {}; give that mount its own PersistentVolume, or \
+             remove the options",
+            point.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Adds flags such as `noexec` to the mount at `point`, unless the mount already has them. The
 /// flags apply only to this mount, and to bind mounts that are later made from it.
 pub(super) fn ensure_mount_flags(point: &Path, flags: &[&str]) -> io::Result<()> {

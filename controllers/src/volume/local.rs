@@ -19,6 +19,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use skiff_api::mount_options::unsupported_for_directory;
 use skiff_api::node::{is_hollow, is_ready, taints};
 use skiff_api::volume::{
     LOCAL_PROVISIONER, LOCAL_VOLUMES_DIR, PROVISIONED_BY, SELECTED_NODE, SHARED_PROVISIONER, home,
@@ -255,12 +256,18 @@ pub(super) fn unsupported_claim_reason(
 ) -> Option<&'static str> {
     let spec = claim.spec.as_ref()?;
     let is_shared = class.provisioner == SHARED_PROVISIONER;
+    let options = class.mount_options.as_deref().unwrap_or_default();
     if is_shared && let Err(why) = nas::server_and_path_of_class(class) {
         Some(why)
     } else if !is_shared && is_for_many(claim) {
         Some(
             "a directory on one node cannot be ReadWriteMany or ReadOnlyMany; \
              create the claim again with storageClassName: shared",
+        )
+    } else if !is_shared && unsupported_for_directory(options).is_some() {
+        Some(
+            "the StorageClass has mountOptions that cannot be applied to a directory; \
+             keep only ro, nodev, noexec, nosuid and nosymfollow",
         )
     } else if spec.volume_mode.as_deref() == Some("Block") {
         Some("a directory cannot be a block device; use a CSI driver or a static volume")
