@@ -80,7 +80,8 @@ pub fn needs_app_armor(pod: &Pod, container: &Container) -> bool {
 
 /// Returns the container's seccomp profile, or `None` if the pod specifies none.
 ///
-/// An annotation cannot turn seccomp off, because the Pod Security Standards check only the fields.
+/// An annotation can neither replace a field's profile nor turn seccomp off, because admission
+/// policies such as the Pod Security Standards check only the fields.
 pub fn seccomp_profile<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profile<'a>> {
     let of_container = || container.security_context.as_ref()?.seccomp_profile.as_ref();
     let of_pod = || spec(pod).security_context.as_ref()?.seccomp_profile.as_ref();
@@ -91,7 +92,7 @@ pub fn seccomp_profile<'a>(pod: &'a Pod, container: &'a Container) -> Option<Pro
         Profile::from_annotation(pod, key).filter(|profile| *profile != Profile::Unconfined)
     };
     let key = format!("{CONTAINER_SECCOMP_PREFIX}{}", container.name);
-    of_container.or(annotated(&key)).or(of_pod).or(annotated(POD_SECCOMP))
+    of_container.or(of_pod).or(annotated(&key)).or(annotated(POD_SECCOMP))
 }
 
 /// Whether the name of a seccomp profile stays inside the node's directory of profiles.
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_specific_setting_chooses_the_profile() {
+    fn fields_and_annotations_choose_the_profile() {
         let none = json!({});
         let context =
             |profile: Value| json!({"appArmorProfile": profile, "seccompProfile": profile});
@@ -142,7 +143,8 @@ mod tests {
         let cases = [
             ("", &none, &none, None, None),
             ("runtime/default", &none, &none, Some(RuntimeDefault), Some(RuntimeDefault)),
-            ("localhost/a", &default, &none, Some(Localhost("a")), Some(Localhost("a"))),
+            ("localhost/a", &none, &none, Some(Localhost("a")), Some(Localhost("a"))),
+            ("localhost/a", &default, &none, Some(Localhost("a")), Some(RuntimeDefault)),
             ("localhost/a", &none, &named, Some(Localhost("field")), Some(Localhost("field"))),
             ("", &default, &none, Some(RuntimeDefault), Some(RuntimeDefault)),
             ("misspelt", &none, &none, Some(Localhost("misspelt")), Some(Localhost("misspelt"))),
