@@ -93,7 +93,7 @@ impl VolumesSetUpByDrivers {
                 if is_private {
                     mounts::make_mounts_read_only(&read_only_source)
                 } else {
-                    // Docker refuses to propagate mounts from a private source.
+                    // A private source would not receive the later mounts of the host.
                     mounts::ensure_mount_flags(&read_only_source, &["ro"])
                 }
             })
