@@ -43,5 +43,5 @@ pub(crate) async fn measure(
         ClaimUsage { namespace, volume, bytes }
     };
     let measurements = futures::stream::iter(claimed).map(measure);
-    Ok(measurements.buffered(CONCURRENT_MEASUREMENTS).collect().await)
+    Ok(measurements.buffer_unordered(CONCURRENT_MEASUREMENTS).collect().await)
 }

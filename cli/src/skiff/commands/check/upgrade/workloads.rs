@@ -194,7 +194,7 @@ fn check_class(class: &StorageClass) -> Option<Finding> {
     let options =
         class.mount_options.as_ref().filter(|_| class.provisioner == LOCAL_PROVISIONER)?;
     let option = mount_options::unsupported_for_directory(options)?;
-    let message = format!("new volumes get the mount option {option}, and then cannot be mounted");
+    let message = format!("new claims get no volume, because of the mount option {option}");
     Some(Finding::warning(subject(class), message, "remove the option from mountOptions"))
 }
 
@@ -241,13 +241,18 @@ fn check_volume(volume: &PersistentVolume, classes: &[StorageClass]) -> Vec<Find
 /// Returns the options that the agent enforces on a directory, separated by commas.
 fn restricting_options(options: &[String]) -> String {
     let read_only = mount_options::is_read_only(options).then_some(mount_options::READ_ONLY);
-    let mut flags = mount_options::flags(options);
-    flags.retain(|flag| !flag.ends_with("atime"));
+    let flags = mount_options::flags(options);
     Vec::from_iter(read_only.into_iter().chain(flags)).join(",")
 }
 
 fn check_claim(usage: &ClaimUsage) -> Option<Finding> {
     let capacity = account::unenforced_capacity(&usage.volume)?;
+    let subject = crate::volumes::shown(&usage.volume);
+    if usage.bytes.is_none() {
+        let message = "the claim cannot be measured, so it may hold more than its capacity";
+        let fix = "check that the volume's node is ready, and run skiff check again";
+        return Some(Finding::warning(subject, message, fix));
+    }
     let bytes = usage.bytes.filter(|bytes| *bytes > capacity)?;
     let message = format!(
         "the claim holds {} instead of {}, so its pods are evicted if it grows",
@@ -255,7 +260,7 @@ fn check_claim(usage: &ClaimUsage) -> Option<Finding> {
         size(capacity)
     );
     let fix = "delete files, or request more storage in the claim";
-    Some(Finding::warning(crate::volumes::shown(&usage.volume), message, fix))
+    Some(Finding::warning(subject, message, fix))
 }
 
 #[cfg(test)]
@@ -341,12 +346,14 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_reported_if_it_is_too_large() {
+    fn a_claim_is_reported_if_it_may_be_too_large() {
         let metadata = json!({"name": "v", "annotations": {PROVISIONED_BY: LOCAL_PROVISIONER}});
         let volume = json!({"metadata": metadata, "spec": {"capacity": {"storage": "5Mi"}}});
-        for (bytes, expected) in
-            [(Some(50 << 20), &["50.0Mi"][..]), (Some(5 << 20), &[]), (None, &[])]
-        {
+        for (bytes, expected) in [
+            (Some(50 << 20), &["50.0Mi"][..]),
+            (Some(5 << 20), &[]),
+            (None, &["cannot be measured"]),
+        ] {
             let usage =
                 ClaimUsage { namespace: "ann".into(), volume: object(volume.clone()), bytes };
             assert_messages(check_claim(&usage), expected);
