@@ -10,6 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{DISABLED, ENABLED, LABEL};
 
+/// The annotation of a mirror pod, which represents a static pod in the API.
+const MIRROR_POD: &str = "kubernetes.io/config.mirror";
+
 /// Istio's label that gives sidecars to the pods of a namespace.
 const INJECTION: &str = "istio-injection";
 /// Istio's label or annotation that gives a sidecar to one pod, or exempts the pod.
@@ -81,7 +84,7 @@ impl MemberSelector {
     }
 
     pub(super) fn membership_of(self, pod: &Pod) -> Membership {
-        if crate::pod::mirrored_uid(pod).is_some() {
+        if pod.metadata.annotations.as_ref().is_some_and(|keys| keys.contains_key(MIRROR_POD)) {
             return Membership::Static;
         }
         self.membership(&pod.metadata, pod.spec.as_ref())

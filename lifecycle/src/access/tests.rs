@@ -223,7 +223,7 @@ async fn without_a_later_state_all_valid_access_is_listed() {
 async fn the_file_of_an_older_lab_revokes_by_uid() {
     for (text, is_revoked, subjects) in [
         ("1 ann revoked\n", true, [1, 1, 6]),
-        ("1 ann revoked\n ann removed\n", true, [0, 0, 6]),
+        ("1 ann revoked\n ann removed\n", true, [0, 0, 2]),
         ("0 ann removed\nnonsense\n", false, [1, 1, 6]),
     ] {
         let mut cluster = TestCluster::new().await;

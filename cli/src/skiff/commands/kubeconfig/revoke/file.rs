@@ -29,6 +29,14 @@ struct User {
     token_file: Option<String>,
 }
 
+/// The claims that name a ServiceAccount token and its user.
+#[derive(Deserialize)]
+struct Claims {
+    sub: String,
+    #[serde(default)]
+    jti: String,
+}
+
 /// Returns the credentials in the file at `path` that belong to the cluster of `ca`. `keys` is the
 /// directory with that cluster's keys.
 pub(super) fn read_credentials(
@@ -112,9 +120,9 @@ pub(super) fn plan_for_token(token: &str, key: &ServiceAccountKey) -> Option<Pla
         let description = format!("the join token {id}");
         return Some(Planned { target: Target::token(token, ""), description });
     }
-    let claims = key.verify(token)?;
-    let description = format!("a token of user {:?}", text(&claims["sub"]));
-    Some(Planned { target: Target::token(token, text(&claims["jti"])), description })
+    let claims = Claims::deserialize(key.verify(token)?).ok()?;
+    let description = format!("a token of user {:?}", claims.sub);
+    Some(Planned { target: Target::token(token, &claims.jti), description })
 }
 
 #[cfg(test)]
