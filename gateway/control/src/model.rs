@@ -137,8 +137,15 @@ impl GatewayModel {
         let old_warnings = std::mem::take(&mut self.warnings);
         self.refused_hosts = self.separate_accounts(objects);
         self.refused_hosts.add_warnings(&mut self.warnings);
-        self.frontends =
-            self.gateway_api.assemble_frontends(&self.refused_hosts, &mut self.warnings);
+        let accounts = &self.accounts;
+        let are_kept_apart = |one: &ObjectKey, other: &ObjectKey| {
+            accounts.is_in_other_account(one, other) || accounts.is_in_other_account(other, one)
+        };
+        self.frontends = self.gateway_api.assemble_frontends(
+            &self.refused_hosts,
+            &are_kept_apart,
+            &mut self.warnings,
+        );
         let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
         self.frontends.extend(self.ingresses.assemble_http_and_https_ports(
             &self.accounts,

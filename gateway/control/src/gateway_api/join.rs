@@ -29,6 +29,13 @@ pub(super) struct AttachedRoute<'a> {
 /// For each host, the oldest route of each namespace that uses the host. Older routes come first.
 type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a ObjectKey>>;
 
+/// Returns whether the namespaces of two objects must not receive each other's requests.
+pub(super) type AreKeptApart<'a> = &'a dyn Fn(&ObjectKey, &ObjectKey) -> bool;
+
+/// The hosts that have routes only at other listeners of a Gateway. Each host is paired with the
+/// only namespace whose less specific routes may serve it.
+type ReservedHosts<'a> = Vec<(&'a str, Arc<str>)>;
+
 impl GatewayApi {
     /// Lists the hosts that the routes want to serve at each of their listeners.
     pub(crate) fn host_requests(&self) -> Vec<HostRequest<'_>> {
@@ -106,10 +113,12 @@ fn requested_host(host: &str, listener: &Listener) -> String {
 /// Builds the ports of a Gateway. Returns two lists: the ports that have a valid listener, and the
 /// ports that have none. `routes` contains the attached routes of each listener.
 pub(super) fn build_ports(
-    gateway: &Gateway,
+    (gateway_key, gateway): (&ObjectKey, &Gateway),
     routes: &[Vec<AttachedRoute<'_>>],
+    are_kept_apart: AreKeptApart<'_>,
     warnings: &mut Warnings,
 ) -> [Vec<Arc<Port>>; 2] {
+    let host_owners = find_host_owners(gateway, routes);
     let mut protocols = BTreeMap::new();
     let mut ports_with_valid_listener = HashSet::new();
     let mut listeners_with_routes = Vec::from_iter(gateway.listeners.iter().zip(routes));
@@ -146,11 +155,14 @@ pub(super) fn build_ports(
             let invalid = Some(problem.message.clone());
             vec![Arc::new(Policy { name: name.clone(), invalid, ..Policy::default() })]
         });
+        let mut reserved =
+            reserve_hosts(gateway_key, listener, routes, &host_owners, are_kept_apart);
+        reserved.retain(|(host, _)| !namespaces_by_host.contains_key(host));
         listeners.push(table::Listener {
             name,
             hostname: listener.hostname.clone(),
             tls: listener.tls.clone().filter(|_| problem.is_none()),
-            serves: build_listener_routes(listener, routes, &namespaces_by_host),
+            serves: build_listener_routes(listener, routes, &namespaces_by_host, reserved),
             policies: rejecting_policies.unwrap_or_else(|| listener.policies.clone()),
         });
     }
@@ -186,6 +198,7 @@ fn build_listener_routes(
     listener: &Listener,
     routes: &[AttachedRoute<'_>],
     namespaces_by_host: &NamespacesByHost<'_>,
+    reserved: ReservedHosts<'_>,
 ) -> Serves {
     let by_host =
         routes.iter().flat_map(|route| route.hosts.iter().map(|host| (host, route.rules)));
@@ -214,7 +227,67 @@ fn build_listener_routes(
     let owned_hosts = namespaces_by_host.iter().filter(|(host, _)| **host != listener.hostname);
     let owners = owned_hosts
         .map(|(host, keys)| (*host, keys.iter().map(|key| key.namespace.clone()).collect()));
-    Serves::Http(Arc::new(Routes::new(http_routes).owned(owners)))
+    let reserved = reserved.into_iter().map(|(host, namespace)| (host, vec![namespace]));
+    Serves::Http(Arc::new(Routes::new(http_routes).owned(owners).owned(reserved)))
+}
+
+/// Returns the hosts of all listeners of a Gateway, each with one of the routes that serve it.
+fn find_host_owners<'a>(
+    gateway: &'a Gateway,
+    routes: &'a [Vec<AttachedRoute<'a>>],
+) -> BTreeMap<&'a str, &'a ObjectKey> {
+    let mut owners = BTreeMap::new();
+    // A single listener already knows the owners of its own hosts.
+    if gateway.listeners.len() == 1 {
+        return owners;
+    }
+    for (listener, routes) in gateway.listeners.iter().zip(routes) {
+        for route in routes {
+            for host in &route.hosts[..] {
+                owners.entry(more_specific_host(host, listener)).or_insert(route.key);
+            }
+        }
+    }
+    owners
+}
+
+/// A browser sends a host's cookies to every port, also where the host's owner has no route. This
+/// function finds the hosts whose requests would reach a wildcard or hostless route at `listener`,
+/// although that route must be kept apart from the owner. `routes` are the routes of `listener`.
+///
+/// The Gateway's own namespace may still answer for such a host if it forwards nothing. That is the
+/// usual way to redirect all hosts from HTTP to HTTPS.
+fn reserve_hosts<'a>(
+    gateway: &ObjectKey,
+    listener: &Listener,
+    routes: &[AttachedRoute<'_>],
+    host_owners: &BTreeMap<&'a str, &'a ObjectKey>,
+    are_kept_apart: AreKeptApart<'_>,
+) -> ReservedHosts<'a> {
+    let mut wide_routes = Vec::new();
+    for route in routes {
+        let patterns = route.hosts.iter().filter(|host| host.is_empty() || host.starts_with('*'));
+        wide_routes.extend(patterns.map(|pattern| (pattern.as_str(), route)));
+    }
+    let mut reserved = ReservedHosts::new();
+    for (&host, &owner) in host_owners {
+        if host == listener.hostname || !pattern_covers_host(&listener.hostname, host) {
+            continue;
+        }
+        let covering = wide_routes.iter().filter(|(pattern, _)| pattern_covers_host(pattern, host));
+        let covering = Vec::from_iter(covering.map(|(_, route)| *route));
+        if !covering.iter().any(|route| are_kept_apart(route.key, owner)) {
+            continue;
+        }
+        let owner_has_route = covering.iter().any(|route| route.key.namespace == owner.namespace);
+        let gateway_forwards = covering
+            .iter()
+            .filter(|route| route.key.namespace == gateway.namespace)
+            .any(|route| route.rules.http.iter().any(|rule| !rule.backends.is_empty()));
+        let fallback = if owner_has_route || gateway_forwards { owner } else { gateway };
+        reserved.push((host, fallback.namespace.clone()));
+    }
+    reserved
 }
 
 /// For each host of a listener, finds the namespaces that have routes for this host. If several

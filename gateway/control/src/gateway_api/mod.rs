@@ -15,7 +15,7 @@ pub(super) mod rules;
 use std::collections::{BTreeSet, HashMap};
 
 use self::gateway::Gateway;
-use self::join::AttachedRoute;
+use self::join::{AreKeptApart, AttachedRoute};
 use self::listener::AllowedNamespaces;
 use self::route::ParentAttachment;
 use crate::kind::{Kind, ObjectKey};
@@ -63,6 +63,7 @@ impl GatewayApi {
     pub(super) fn assemble_frontends(
         &mut self,
         refused: &RefusedHosts,
+        are_kept_apart: AreKeptApart<'_>,
         warnings: &mut Warnings,
     ) -> Vec<FrontendPortGroup> {
         self.warn_of_unenforceable_restrictions(warnings);
@@ -102,7 +103,8 @@ impl GatewayApi {
             // host names remain reserved, so that no other Gateway or Ingress receives these
             // requests.
             let addresses = gateway.addresses.clone().unwrap_or_default();
-            let [open, closed] = join::build_ports(gateway, &routes, warnings).map(|ports| {
+            let ports = join::build_ports((key, gateway), &routes, are_kept_apart, warnings);
+            let [open, closed] = ports.map(|ports| {
                 let oldest = key.clone();
                 let key = key.clone();
                 let addresses = addresses.clone();

@@ -643,6 +643,50 @@ fn only_accounts_are_kept_from_sharing() {
     }
 }
 
+/// Creates the Gateway `a/gw` with the listeners `h` (port 80) and `other`. The route `c/site` for
+/// `c.test` is attached only to `other`.
+fn cluster_with_host_at_other_listener(accounts: &str) -> Cluster {
+    let other =
+        "{name: other, protocol: HTTP, port: 8080, allowedRoutes: {namespaces: {from: All}}}";
+    let mut cluster = cluster_with_listeners(&format!("{HTTP_LISTENER}, {other}"));
+    make_accounts(&mut cluster, accounts);
+    let parents = "parentRefs: [{namespace: a, name: gw, sectionName: other}]";
+    let spec = format!("{parents}, hostnames: [c.test], rules: [{{{WEB_BACKEND}}}]");
+    create_at_second(&mut cluster, Kind::HttpRoute, "c/site", 1, &spec);
+    cluster
+}
+
+#[test]
+fn the_host_of_an_account_is_reserved_at_every_listener() {
+    for (accounts, route, expected) in [
+        ("", "b/wide", "b/wide"),
+        ("d", "b/wide", "b/wide"),
+        ("b", "b/wide", "-"),
+        ("c", "b/wide", "-"),
+        ("c", "a/wide", "-"),
+    ] {
+        for hosts in ["", "'*.test'"] {
+            let cluster = &mut cluster_with_host_at_other_listener(accounts);
+            create_http_route(cluster, route, 2, hosts, WEB_BACKEND);
+            let case = format!("accounts {accounts}, {route}, {hosts}");
+            assert_eq!(reached_route(cluster, "http://c.test/"), expected, "{case}");
+            assert_eq!(reached_route(cluster, "http://free.test/"), route, "{case}");
+        }
+    }
+}
+
+#[test]
+fn only_the_namespace_of_the_gateway_may_redirect_the_host_of_an_account() {
+    let redirect =
+        "filters: [{type: RequestRedirect, requestRedirect: {scheme: https, statusCode: 301}}]";
+    for (route, status) in [("a/redirect", 301), ("b/redirect", 404)] {
+        let cluster = &mut cluster_with_host_at_other_listener("b c");
+        create_http_route(cluster, route, 2, "", redirect);
+        let outcome = simulate_request(&cluster.node_table(), "http://c.test/");
+        assert_eq!(outcome, RequestOutcome::Status(status), "{route}");
+    }
+}
+
 #[test]
 fn a_refused_route_says_so_in_its_status_until_the_host_is_free() {
     let tcp = "{name: t, protocol: TCP, port: 5432, allowedRoutes: {namespaces: {from: All}}}";
