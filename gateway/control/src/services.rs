@@ -11,7 +11,7 @@ use skiff_gateway::table::{
     Address, ConfigResult, Endpoint, Endpoints, Fence, Upstream, Within as _, invalid,
 };
 
-use crate::isolation::{NamespaceIsolation, has_selector, is_controller_managed_slice};
+use crate::isolation::{NamespaceIsolation, Purpose, has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
 use crate::kind::ObjectKey;
 use crate::memo::Reader;
@@ -102,7 +102,9 @@ impl Services {
         let http2 = matches!(service_port["appProtocol"].text(), "kubernetes.io/h2c" | "grpc");
         let upstream = Upstream { http2, ..upstream_for_service(key, number, endpoints) };
         if is_external {
-            self.isolation.add_address_check(reader, &upstream, Some(key)).within(key)?;
+            self.isolation
+                .add_address_check(reader, &upstream, Some(key), Purpose::Forwarding)
+                .within(key)?;
         }
         Ok((upstream, port_name))
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use skiff_gateway::table::{ConfigError, Upstream};
 
 use super::cluster::SimulatedCluster;
-use crate::isolation::NamespaceIsolation;
+use crate::isolation::{NamespaceIsolation, Purpose};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
@@ -21,7 +21,9 @@ pub(super) const SERVER_URL_FIELDS: [&str; 2] = ["/spec/jwt/jwksURL", "/spec/ext
 pub(super) fn forbidden_server_errors(reader: &Reader<'_>, policy: &Value) -> Vec<ConfigError> {
     Vec::from_iter(SERVER_URL_FIELDS.into_iter().filter_map(|field| {
         let (server, _) = Upstream::from_url(policy.pointer(field)?.text()).ok()?;
-        NamespaceIsolation::default().add_address_check(reader, &server, None).err()
+        NamespaceIsolation::default()
+            .add_address_check(reader, &server, None, Purpose::Authentication)
+            .err()
     }))
 }
 

@@ -14,6 +14,7 @@ use skiff_gateway::table::traffic::{Compression, Edits, Mirror};
 use skiff_gateway::table::{ConfigError, ConfigResult, Upstream, Within as _, invalid};
 
 use super::annotations::{Annotations, Variables};
+use crate::isolation::Purpose;
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Effect;
 use crate::references::resolve_permitted_reference;
@@ -266,7 +267,10 @@ impl EditsBuilder<'_, '_> {
         let TranslationContext { reader, services, .. } = self.scope;
         let mirror = self.annotations.with("mirror-target", |url| {
             let mirror = parse_mirror_url(url, &self.compiler)?;
-            services.isolation.add_address_check(reader, &mirror.upstream, None).map(|()| mirror)
+            let isolation = &services.isolation;
+            isolation
+                .add_address_check(reader, &mirror.upstream, None, Purpose::Forwarding)
+                .map(|()| mirror)
         });
         let Some(mut mirror) = mirror else { return };
         let host = self.annotations.with("mirror-host", |text| Ok(self.compiler.value(text)?));

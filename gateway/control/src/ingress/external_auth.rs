@@ -13,6 +13,7 @@ use skiff_gateway::table::{
 
 use super::access::{object_in_same_namespace, secret_in_same_namespace};
 use super::annotations::{Annotations, Variables, parse_annotation_value};
+use crate::isolation::Purpose;
 use crate::kind::Kind;
 use crate::problem::Effect;
 use crate::settings::{IngressDefaults, comma_separated_items};
@@ -127,7 +128,7 @@ impl AuthServer {
             scope
                 .services
                 .isolation
-                .add_address_check(scope.reader, &upstream, None)
+                .add_address_check(scope.reader, &upstream, None, Purpose::Authentication)
                 .within(ERROR_CONTEXT)?;
         }
         Ok((upstream, self.variables.parse_template(&target).within(ERROR_CONTEXT)?))

@@ -44,7 +44,7 @@ pub(super) struct ServiceAddresses {
     pods: Vec<SocketAddr>,
     /// The manually managed endpoints, which may point anywhere.
     manual_endpoints: Vec<SocketAddr>,
-    is_public_gateway: bool,
+    exposure: GatewayExposure,
 }
 
 pub(super) struct NodeAddresses {
@@ -67,14 +67,28 @@ pub(crate) fn is_controller_managed_slice(slice: &Value) -> bool {
     meta::label(slice, SLICE_MANAGED_BY) == Some("endpointslice-controller.k8s.io")
 }
 
-/// Returns whether the gateway has created this Service to expose its routes outside the cluster.
-/// Connecting to such a Service needs no ReferenceGrant, because the routes are public anyway and
-/// their access restrictions still apply. A Service with source ranges is not public.
-pub(super) fn is_public_gateway(service: &Value) -> bool {
-    meta::label(service, MANAGED_BY) == Some(NAME)
-        && !has_selector(service)
-        && service["spec"]["type"] != "ClusterIP"
-        && allowed_source_ranges(service).is_none()
+/// Says whether the gateway has created a Service to expose its routes outside the cluster, and to
+/// which clients.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum GatewayExposure {
+    /// The Service is internal, or does not belong to the gateway.
+    #[default]
+    None,
+    SourceRanges,
+    Public,
+}
+
+impl GatewayExposure {
+    pub(super) fn of(service: &Value) -> Self {
+        let is_exposed_gateway = meta::label(service, MANAGED_BY) == Some(NAME)
+            && !has_selector(service)
+            && service["spec"]["type"] != "ClusterIP";
+        match allowed_source_ranges(service) {
+            _ if !is_exposed_gateway => Self::None,
+            Some(_) => Self::SourceRanges,
+            None => Self::Public,
+        }
+    }
 }
 
 impl AddressDirectory {
@@ -121,10 +135,12 @@ impl AddressDirectory {
             // The address belongs to this Service, whose hand-written endpoints may point anywhere.
             // The kernel forwards the connection to these endpoints, so check them too. A route
             // that may use the Service may also reach the pods in the Service's namespace.
-            let from = permissions.from.iter().chain((!service.is_public_gateway).then_some(key));
+            let needs_grant = !permissions.allows_gateway(service.exposure);
+            let from = permissions.from.iter().chain(needs_grant.then_some(key));
             let indirect_permissions = BackendPermissions {
                 from: from.cloned().collect(),
                 grants: permissions.grants.clone(),
+                purpose: permissions.purpose,
             };
             for endpoint in &service.manual_endpoints {
                 self.check_address_owners(&indirect_permissions, *endpoint, false)?;
@@ -193,7 +209,7 @@ impl AddressDirectory {
             ));
         }
         for &(key, service) in &exposed {
-            if !service.is_public_gateway {
+            if !permissions.allows_gateway(service.exposure) {
                 owners.push(key.clone());
             }
         }
@@ -245,15 +261,15 @@ impl ServiceAddresses {
             node_ports: field_of_each_item(&spec["ports"], "nodePort")
                 .filter_map(Value::number)
                 .collect(),
-            is_public_gateway: is_public_gateway(object),
+            exposure: GatewayExposure::of(object),
             ..Self::default()
         };
         for slice in slices {
             let addresses =
                 field_of_each_item(&slice["endpoints"], "addresses").flat_map(Value::list);
             let endpoints = all_socket_addresses(addresses, &slice["ports"]);
-            let is_internal_gateway =
-                !service.is_public_gateway && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME);
+            let is_internal_gateway = service.exposure != GatewayExposure::Public
+                && meta::label(slice, SLICE_MANAGED_BY) == Some(NAME);
             if is_internal_gateway || (has_selector(object) && is_controller_managed_slice(slice)) {
                 service.pods.extend(endpoints);
             } else {

@@ -24,7 +24,7 @@ use skiff_api::meta;
 use skiff_gateway::table::{Address, AllowedClients, ConfigResult, Fence, Upstream, invalid};
 
 use self::audience::Audience;
-use self::directory::{AddressDirectory, is_public_gateway};
+use self::directory::{AddressDirectory, GatewayExposure};
 pub(crate) use self::directory::{has_selector, is_controller_managed_slice};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
@@ -37,6 +37,15 @@ use crate::objects::{ObjectChanges, WatchedObjects};
 #[derive(Default)]
 pub(crate) struct NamespaceIsolation(Arc<RwLock<AddressDirectory>>);
 
+/// The reason why the gateway connects to a server.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Purpose {
+    /// The server gets the clients' requests, as a backend or a mirror.
+    Forwarding,
+    /// The server decides whether a request may pass, or has the keys for that decision.
+    Authentication,
+}
+
 /// The permissions of a route, an Ingress or a policy. These namespaces and ReferenceGrants decide
 /// which Services the object may connect to.
 struct BackendPermissions {
@@ -47,6 +56,7 @@ struct BackendPermissions {
     /// The ReferenceGrants whose `spec.from` mentions the namespace of one of the objects in
     /// `self.from`. Each pair contains the ReferenceGrant's own namespace and its spec.
     grants: Vec<(String, Value)>,
+    purpose: Purpose,
 }
 
 impl NamespaceIsolation {
@@ -78,7 +88,8 @@ impl NamespaceIsolation {
         reader: &Reader<'_>,
         service: &ObjectKey,
     ) -> Fence {
-        self.build_cross_namespace_check(BackendPermissions::new(reader, Some(service)))
+        let permissions = BackendPermissions::new(reader, Some(service), Purpose::Forwarding);
+        self.build_cross_namespace_check(permissions)
     }
 
     /// Adds an address check to `upstream`. Without a ReferenceGrant, the upstream must not connect
@@ -92,11 +103,13 @@ impl NamespaceIsolation {
         reader: &Reader<'_>,
         upstream: &Upstream,
         via: Option<&ObjectKey>,
+        purpose: Purpose,
     ) -> ConfigResult<()> {
-        let permissions = BackendPermissions::new(reader, via);
+        let permissions = BackendPermissions::new(reader, via, purpose);
         let endpoints = upstream.endpoints.get();
         let has_pods = |service: Value| {
-            service["spec"]["type"] != "ExternalName" && !is_public_gateway(&service)
+            service["spec"]["type"] != "ExternalName"
+                && !permissions.allows_gateway(GatewayExposure::of(&service))
         };
         let refusal = endpoints.iter().find_map(|endpoint| {
             let to = service_from_dns_name(&endpoint.address)?;
@@ -129,7 +142,8 @@ impl NamespaceIsolation {
 
     fn build_cross_namespace_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
-        let id = format!("{:?}{}", permissions.from, json!(permissions.grants));
+        let BackendPermissions { from, grants, purpose } = &permissions;
+        let id = format!("{from:?}{}{purpose:?}", json!(grants));
         Fence::new(&id, move |address| {
             // Node ports are also reachable at local addresses that the Node object does not list.
             let is_local = is_local_address(address.ip());
@@ -142,7 +156,7 @@ impl NamespaceIsolation {
 }
 
 impl BackendPermissions {
-    fn new(reader: &Reader<'_>, via: Option<&ObjectKey>) -> Self {
+    fn new(reader: &Reader<'_>, via: Option<&ObjectKey>, purpose: Purpose) -> Self {
         let from = std::iter::once(reader.subject).chain(via);
         let from = Vec::from_iter(from.map(|key| ObjectKey::new(key.kind, &key.namespace, "")));
         let applies = |entry: &Value| from.iter().any(|key| entry["namespace"] == *key.namespace);
@@ -152,7 +166,19 @@ impl BackendPermissions {
             .filter(|grant| grant["spec"]["from"].list().iter().any(applies))
             .map(|grant| (meta::namespace(grant).to_owned(), grant["spec"].clone()))
             .collect();
-        Self { from, grants }
+        Self { from, grants, purpose }
+    }
+
+    /// Returns whether a Service with this `exposure` may be used without a ReferenceGrant.
+    ///
+    /// The routes behind a public Service are open to everybody anyway, and their access rules
+    /// still apply. Forwarding to a Service with source ranges would admit other clients. But a
+    /// login server is often published through the same Service as the routes that it protects.
+    fn allows_gateway(&self, exposure: GatewayExposure) -> bool {
+        match self.purpose {
+            Purpose::Forwarding => exposure == GatewayExposure::Public,
+            Purpose::Authentication => exposure != GatewayExposure::None,
+        }
     }
 
     /// Returns whether connections to the Service `to` are allowed. A key with an empty name means

@@ -1,9 +1,12 @@
 //! Tests of the backend address checks that translations add to backends.
 
-use skiff_gateway::table::{Fence, Protocol, Serves};
+use skiff_gateway::table::{Fence, Protocol, Serves, Upstream};
 
+use super::{NamespaceIsolation, Purpose};
 use crate::kind::Kind;
-use crate::tests::Cluster;
+use crate::memo::Reader;
+use crate::objects::ObjectChanges;
+use crate::tests::{Cluster, key};
 
 const GRANT: &str = "from: [{group: networking.k8s.io, kind: Ingress, namespace: a}]";
 
@@ -124,4 +127,44 @@ fn global_authentication_needs_no_grant() {
     assert!(
         cluster.put_ingress("a/i", "auth-url=http://web.b.svc/x", "/").contains("ReferenceGrant")
     );
+}
+
+/// Returns whether the Ingress `a/i` may connect to `address`, first to forward requests and then
+/// to authenticate them.
+fn may_forward_and_authenticate(cluster: &Cluster, address: &str) -> [bool; 2] {
+    let touched = Kind::ALL.iter().flat_map(|kind| cluster.objects.keys(*kind)).collect();
+    let changes = ObjectChanges { touched, ..ObjectChanges::default() };
+    let isolation = NamespaceIsolation::default();
+    isolation.update_address_directory(&cluster.objects, &changes);
+    let ingress = key(Kind::Ingress, "a/i");
+    let reader = Reader::new(&ingress, &cluster.objects);
+    [Purpose::Forwarding, Purpose::Authentication].map(|purpose| {
+        let (upstream, _) = Upstream::from_url("http://any.test/").unwrap();
+        isolation.add_address_check(&reader, &upstream, None, purpose).unwrap();
+        upstream.endpoints.fence().unwrap().check(address.parse().unwrap()).is_ok()
+    })
+}
+
+/// Creates the Ingresses' Service, with the load balancer address 203.0.113.1.
+fn put_ingress_service(cluster: &mut Cluster, fields: &str) {
+    let metadata = "metadata: {labels: {app.kubernetes.io/managed-by: skiff-gateway}}";
+    let status = "status: {loadBalancer: {ingress: [{ip: 203.0.113.1}]}}";
+    let service = format!("{{{metadata}, spec: {{ports: [{{port: 443}}], {fields}}}, {status}}}");
+    cluster.put(Kind::Service, "kube-system/skiff-ingress", &service);
+}
+
+#[test]
+fn source_ranges_of_the_gateway_stop_forwarding_but_not_authentication() {
+    for (fields, expected) in [
+        ("type: LoadBalancer", [true, true]),
+        ("type: LoadBalancer, loadBalancerSourceRanges: [10.0.0.0/8]", [false, true]),
+        ("type: ClusterIP", [false, false]),
+    ] {
+        let mut cluster = Cluster::new();
+        put_ingress_service(&mut cluster, fields);
+        assert_eq!(may_forward_and_authenticate(&cluster, "203.0.113.1:443"), expected, "{fields}");
+        let url = "auth-url=https://skiff-ingress.kube-system.svc/auth";
+        let warnings = cluster.put_ingress("a/i", url, "/");
+        assert_eq!(!warnings.contains("ReferenceGrant"), expected[1], "{fields}: {warnings}");
+    }
 }

@@ -16,7 +16,7 @@ use skiff_gateway::table::{
 
 pub(crate) use self::mesh::InboundPoliciesByNamespace;
 pub(crate) use self::selections::{LastKnownServiceSelectors, target_references};
-use crate::isolation::NamespaceIsolation;
+use crate::isolation::{NamespaceIsolation, Purpose};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
@@ -241,7 +241,9 @@ fn translate_traffic_spec(
     };
     let (mut policy, mut mistake) = translate_with_error(&key.namespace, &key.name, spec, &read);
     for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
-        if let Err(error) = isolation.add_address_check(reader, server, None) {
+        if let Err(error) =
+            isolation.add_address_check(reader, server, None, Purpose::Authentication)
+        {
             policy.invalid = Some(error.to_string());
             mistake = Some(error);
         }

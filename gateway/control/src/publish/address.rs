@@ -201,8 +201,8 @@ pub(crate) fn explain_lost_clients(
             format!(
                 "the source ranges of {service} apply at every port, including the node ports; to \
                  admit other machines, add their addresses to these ranges, and create a \
-                 ReferenceGrant for each other namespace whose backend, auth-url, externalAuth or \
-                 jwksURL leads to this Service"
+                 ReferenceGrant for each other namespace whose backend or mirror leads to this \
+                 Service"
             )
         };
         Problem::new("ClientsRestricted", message)

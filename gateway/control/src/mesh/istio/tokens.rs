@@ -14,7 +14,7 @@ use skiff_gateway::table::{ConfigResult, Policy};
 
 use super::fields::WarningCollector;
 use super::targets::{AccessPolicyForSelectedPods, PODS_REFUSE_EVERYTHING};
-use crate::isolation::NamespaceIsolation;
+use crate::isolation::{NamespaceIsolation, Purpose};
 use crate::json::Json as _;
 use crate::memo::Reader;
 use crate::policies::LastKnownServiceSelectors;
@@ -87,7 +87,7 @@ fn translate_jwt_rule(
     let keys = |_: &str, _: &str| Some([("jwks.json".into(), rule["jwks"].text().into())].into());
     let mut policy = translate(&reader.subject.namespace, "", &json!({"jwt": jwt}), &keys);
     for server in policy.traffic.iter().flat_map(|traffic| traffic.servers()) {
-        isolation.add_address_check(reader, server, None)?;
+        isolation.add_address_check(reader, server, None, Purpose::Authentication)?;
     }
     match policy.invalid.take() {
         None => Ok(policy),
