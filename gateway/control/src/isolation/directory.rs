@@ -15,8 +15,8 @@ use skiff_api::gateway::{HOST_PORTS, MANAGED_BY, NAME, POD_ADDRESSES, SLICE_MANA
 use skiff_api::meta;
 use skiff_gateway::table::{ConfigResult, invalid};
 
-use super::BackendPermissions;
 use super::audience::allowed_source_ranges;
+use super::{BackendPermissions, Purpose};
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::WatchedObjects;
@@ -131,6 +131,7 @@ impl AddressDirectory {
         to: SocketAddr,
         is_local: bool,
     ) -> ConfigResult<()> {
+        self.check_node_port_of_account(permissions, to, is_local)?;
         for (key, service) in self.check_address_owners(permissions, to, is_local)? {
             // The address belongs to this Service, whose hand-written endpoints may point anywhere.
             // The kernel forwards the connection to these endpoints, so check them too. A route
@@ -141,12 +142,60 @@ impl AddressDirectory {
                 from: from.cloned().collect(),
                 grants: permissions.grants.clone(),
                 purpose: permissions.purpose,
+                is_account: permissions.is_account,
             };
+            // The gateway's own Services, and Services that another namespace has granted, may
+            // have endpoints on the nodes.
+            let is_own_service = key.namespace == permissions.from[0].namespace
+                && service.exposure == GatewayExposure::None;
             for endpoint in &service.manual_endpoints {
+                if is_own_service {
+                    self.check_node_port_of_account(permissions, *endpoint, false)?;
+                }
                 self.check_address_owners(&indirect_permissions, *endpoint, false)?;
             }
         }
         Ok(())
+    }
+
+    /// Fails if an account wants to connect to a port that belongs to a node itself. The ports of
+    /// Services and pods pass this check, because `check_address_owners` decides about them.
+    ///
+    /// A Service's virtual IP does not count, because an account could list a node's address in the
+    /// `externalIPs` of its own Service.
+    fn check_node_port_of_account(
+        &self,
+        permissions: &BackendPermissions,
+        to: SocketAddr,
+        is_local: bool,
+    ) -> ConfigResult<()> {
+        if !permissions.is_account {
+            return Ok(());
+        }
+        let nodes =
+            Vec::from_iter(self.nodes.values().filter(|node| node.addresses.contains(&to.ip())));
+        if nodes.is_empty() && !is_local {
+            return Ok(());
+        }
+        let port = to.port();
+        let is_allowed = if matches!(port, 80 | 443) {
+            // These are the gateway's ports, where a login server may be published.
+            permissions.purpose == Purpose::Authentication
+        } else {
+            let is_service_port = self.services.iter().any(|(key, service)| {
+                let is_foreign = key.namespace != permissions.from[0].namespace;
+                service.node_ports.contains(&port) || (is_foreign && service.pods.contains(&to))
+            });
+            let mut host_ports = nodes.iter().flat_map(|node| &node.host_ports);
+            is_service_port || host_ports.any(|(host_port, _)| *host_port == port)
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        Err(invalid!(
+            "{to} is a port of a node, and the routes of an account must not connect to a node; \
+             use a Service that selects the server's pods"
+        ))
     }
 
     /// Finds the namespaces whose pods or Services are reachable at the address `to`. Fails unless

@@ -8,6 +8,9 @@
 //! The proxy runs the check (a `Fence`) before each connection. First, the module `directory` finds
 //! the namespace that the address belongs to. If that is another namespace, the route needs a
 //! ReferenceGrant. Addresses outside the cluster are always allowed.
+//!
+//! The gateway runs in the node's network, behind the node's firewall. So the routes of an account
+//! must also stay away from the nodes' own ports.
 
 pub(crate) mod audience;
 mod directory;
@@ -57,6 +60,8 @@ struct BackendPermissions {
     /// `self.from`. Each pair contains the ReferenceGrant's own namespace and its spec.
     grants: Vec<(String, Value)>,
     purpose: Purpose,
+    /// Whether the route, Ingress or policy belongs to an account.
+    is_account: bool,
 }
 
 impl NamespaceIsolation {
@@ -142,8 +147,8 @@ impl NamespaceIsolation {
 
     fn build_cross_namespace_check(&self, permissions: BackendPermissions) -> Fence {
         let directory = self.0.clone();
-        let BackendPermissions { from, grants, purpose } = &permissions;
-        let id = format!("{from:?}{}{purpose:?}", json!(grants));
+        let BackendPermissions { from, grants, purpose, is_account } = &permissions;
+        let id = format!("{from:?}{}{purpose:?}{is_account}", json!(grants));
         Fence::new(&id, move |address| {
             // Node ports are also reachable at local addresses that the Node object does not list.
             let is_local = is_local_address(address.ip());
@@ -166,7 +171,10 @@ impl BackendPermissions {
             .filter(|grant| grant["spec"]["from"].list().iter().any(applies))
             .map(|grant| (meta::namespace(grant).to_owned(), grant["spec"].clone()))
             .collect();
-        Self { from, grants, purpose }
+        let namespace = reader.get(&ObjectKey::new(Kind::Namespace, "", &reader.subject.namespace));
+        let is_account = namespace
+            .is_some_and(|namespace| meta::label(&namespace, skiff_api::account::LABEL).is_some());
+        Self { from, grants, purpose, is_account }
     }
 
     /// Returns whether a Service with this `exposure` may be used without a ReferenceGrant.
@@ -174,9 +182,12 @@ impl BackendPermissions {
     /// The routes behind a public Service are open to everybody anyway, and their access rules
     /// still apply. Forwarding to a Service with source ranges would admit other clients. But a
     /// login server is often published through the same Service as the routes that it protects.
+    ///
+    /// A forwarded request seems to come from a node, and so may pass another route's allowlist. An
+    /// account therefore always needs a grant for forwarding.
     fn allows_gateway(&self, exposure: GatewayExposure) -> bool {
         match self.purpose {
-            Purpose::Forwarding => exposure == GatewayExposure::Public,
+            Purpose::Forwarding => exposure == GatewayExposure::Public && !self.is_account,
             Purpose::Authentication => exposure != GatewayExposure::None,
         }
     }

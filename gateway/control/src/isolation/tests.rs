@@ -168,3 +168,54 @@ fn source_ranges_of_the_gateway_stop_forwarding_but_not_authentication() {
         assert_eq!(!warnings.contains("ReferenceGrant"), expected[1], "{fields}: {warnings}");
     }
 }
+
+const ACCOUNT: &str = "metadata: {labels: {skiff.dev/user: a}}";
+
+#[test]
+fn an_account_cannot_connect_to_the_own_ports_of_a_node() {
+    let mut cluster = Cluster::new();
+    #[rustfmt::skip]
+    let objects = [
+        (Kind::Node, "/n", "status: {addresses: [{address: 198.51.100.2}]}"),
+        (Kind::Service, "a/own", "spec: {selector: {a: b}, externalIPs: [198.51.100.2], ports: [{port: 9100, nodePort: 30000}]}"),
+        (Kind::Service, "a/hop", "spec: {clusterIPs: [10.96.0.3], ports: [{port: 80}]}"),
+        (Kind::Service, "b/db", "spec: {selector: {a: b}, ports: [{port: 80, nodePort: 30001}]}"),
+    ];
+    for (kind, path, yaml) in objects {
+        cluster.put(kind, path, yaml);
+    }
+    put_endpoint_slice(&mut cluster, "a/hop", "me", "198.51.100.2");
+    put_ingress_service(&mut cluster, "type: LoadBalancer");
+    // Each case has an address, the result for a normal namespace, and the result for an account.
+    let cases = [
+        ("198.51.100.2:2375", [true; 2], [false; 2]),
+        ("198.51.100.2:9100", [true; 2], [false; 2]),
+        ("10.96.0.3:80", [true; 2], [false; 2]),
+        ("198.51.100.2:443", [true; 2], [false, true]),
+        ("203.0.113.1:443", [true; 2], [false, true]),
+        ("198.51.100.2:30000", [true; 2], [true; 2]),
+        ("198.51.100.2:30001", [false; 2], [false; 2]),
+        ("203.0.113.9:2375", [true; 2], [true; 2]),
+    ];
+    for (address, expected, _) in cases {
+        assert_eq!(may_forward_and_authenticate(&cluster, address), expected, "{address}");
+    }
+    cluster.put(Kind::Namespace, "/a", ACCOUNT);
+    for (address, _, expected) in cases {
+        assert_eq!(may_forward_and_authenticate(&cluster, address), expected, "account, {address}");
+    }
+}
+
+#[test]
+fn a_namespace_that_becomes_an_account_gets_a_new_address_check() {
+    let mut cluster = Cluster::new();
+    cluster.put(Kind::Service, "a/web", "spec: {type: ExternalName, externalName: any.test}");
+    cluster.put_ingress("a/i", "", "/");
+    let before = backend_address_check(&cluster).unwrap();
+    cluster.put(Kind::Namespace, "/a", ACCOUNT);
+    let after = backend_address_check(&cluster).unwrap();
+    let node = "192.0.2.1:2375".parse().unwrap();
+    assert_eq!(before.check(node), Ok(()));
+    assert!(after.check(node).is_err());
+    assert_ne!(before.id(), after.id());
+}
