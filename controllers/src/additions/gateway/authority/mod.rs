@@ -9,12 +9,15 @@
 //! gateway gets only the finished certificates. The CA is created when the first host or the CA's
 //! ConfigMap appears, and it is never replaced.
 //!
+//! An account gets no certificate for a name that could belong to a site on the internet.
+//!
 //! A shard is deleted if it is unchanged and no route uses any of its hosts. The CA is never
 //! deleted.
 
+mod public_names;
 mod signer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -22,14 +25,15 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::Resource;
 use kube::api::{Patch, PatchParams, PostParams};
+use parking_lot::Mutex;
 use serde_json::json;
-use skiff_api::gateway::NAMESPACE;
 use skiff_api::gateway::authority::{
     NAME, PUBLIC_NAMESPACE, SHARDS, entry_of, shard_name, shard_of,
 };
+use skiff_api::gateway::{GROUP, NAMESPACE};
 
 use self::signer::Signer;
-use super::GatewayController;
+use super::{GatewayController, NETWORKING, users};
 use crate::framework::cache::Cache;
 use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::events::Severity;
@@ -43,13 +47,19 @@ pub(crate) struct IngressCaController {
     /// The controller waits this long after a change before it runs, so that one run handles many
     /// changes. The delay grows with the number of hosts, because each run then costs more.
     delay_ms: Arc<AtomicU64>,
+    /// The uid and the refused host of each object that already got the Event `PublicHost`.
+    reported: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl IngressCaController {
     /// Creates the controller and its work queue. The queue has only one key, because each pass
     /// handles all hosts.
     pub(crate) fn new(gateways: &Arc<GatewayController>) -> (Arc<Self>, Queue<&'static str>) {
-        let controller = Self { gateways: Arc::clone(gateways), delay_ms: Arc::default() };
+        let controller = Self {
+            gateways: Arc::clone(gateways),
+            delay_ms: Arc::default(),
+            reported: Mutex::default(),
+        };
         let queue = Queue::new();
         let caches = &gateways.context.caches;
         for (.., cache) in gateways.caches_with_resources() {
@@ -60,7 +70,65 @@ impl IngressCaController {
         controller.reconcile_when_cache_changes(&queue, &caches.ingress_ca, Secret::eq);
         controller.reconcile_when_cache_changes(&queue, &caches.host_certificates, Secret::eq);
         controller.reconcile_when_cache_changes(&queue, &caches.ingress_ca_map, ConfigMap::eq);
+        controller.reconcile_when_cache_changes(&queue, &caches.namespaces, |old, new| {
+            old.metadata.labels == new.metadata.labels
+        });
         (Arc::new(controller), queue)
+    }
+
+    /// Returns the hosts that get a certificate. Records an Event for each object of an account
+    /// that requests a public name.
+    fn permitted_hosts(&self) -> BTreeSet<String> {
+        let context = &self.gateways.context;
+        let mut hosts = self.gateways.certificate_hosts();
+        let objects_by_kind = [
+            (NETWORKING, "Ingress", self.gateways.served_ingresses()),
+            (GROUP, "Gateway", self.gateways.served_gateways()),
+            (GROUP, "ListenerSet", self.gateways.listener_sets.all()),
+        ];
+        let mut trusted_hosts = HashSet::new();
+        let mut reported = self.reported.lock();
+        let reported_before = std::mem::take(&mut *reported);
+        for (group, kind, objects) in &objects_by_kind {
+            for object in objects {
+                // A namespace that is not in the cache yet may be an account, so it is not trusted.
+                let key = Key::new("", meta::namespace(&object.metadata));
+                let Some(namespace) = context.caches.namespaces.get(&key) else { continue };
+                let mut requested = users::certificate_hosts(object);
+                if !skiff_api::account::is_account(&namespace.metadata) {
+                    trusted_hosts.extend(requested);
+                    continue;
+                }
+                let Some(host) = requested.find(|host| public_names::can_be_public(host)) else {
+                    continue;
+                };
+                let uid_and_host = (meta::uid(&object.metadata).to_owned(), host.to_owned());
+                if !reported_before.contains(&uid_and_host) {
+                    let api_version = format!("{group}/v1");
+                    let regarding = meta::reference_from_metadata(
+                        api_version.into(),
+                        (*kind).into(),
+                        &object.metadata,
+                    );
+                    let message = format!(
+                        "the ingress CA gives an account no certificate for {host}, because a site \
+                         on the internet could have this name; for HTTPS, use your own TLS Secret \
+                         or a name that ends in .test"
+                    );
+                    // This is no warning, because the object may have its own certificate.
+                    context.events.record(
+                        NAME,
+                        &regarding,
+                        Severity::Normal,
+                        "PublicHost",
+                        message,
+                    );
+                }
+                reported.insert(uid_and_host);
+            }
+        }
+        public_names::remove_untrusted(&mut hosts, &trusted_hosts);
+        hosts
     }
 
     fn reconcile_when_cache_changes<K: Resource + Clone + Send + Sync + 'static>(
@@ -158,7 +226,8 @@ impl Controller for IngressCaController {
     async fn pass(&self, _: &&'static str) -> Result<NextReconcile, Error> {
         self.gateways.wait_for_caches().await;
         let caches = &self.gateways.context.caches;
-        let hosts = self.gateways.certificate_hosts();
+        caches.namespaces.wait_until_synced().await;
+        let hosts = self.permitted_hosts();
         // Choose how long the controller waits after the next change: the more work one run takes,
         // the longer it waits. Ingresses are counted in addition to hosts. An Ingress that a
         // wildcard certificate covers adds no host, but each run must still read it.
