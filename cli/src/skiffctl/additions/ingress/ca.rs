@@ -24,7 +24,7 @@ const TRUST_INSTRUCTIONS: &str = "Save this CA with `skiffctl ingress ca > skiff
   macOS           sudo security add-trusted-cert -d -p ssl -k /Library/Keychains/System.keychain skiff-ingress.crt
   Windows         certutil -user -addstore Root skiff-ingress.crt
   Firefox, and Chrome on Linux: import it as an authority in the browser's certificate settings
-Warning: Skiff's own CA signs the host of any Ingress, so this cluster's users could pose as any site to a client that trusts it. To limit the names, see docs/reference/gateway.md#your-own-ca.";
+Warning: outside accounts, Skiff's own CA signs the host of any Ingress, so users there could pose as any site to a client that trusts it. To limit the names, see docs/reference/gateway.md#your-own-ca.";
 
 pub(super) async fn print_ca_certificate(session: &Session) -> anyhow::Result<()> {
     let pem = tokio::time::timeout(CA_TIMEOUT, wait_for_ca_certificate(session))
