@@ -14,8 +14,7 @@ use skiff_api::volume_transfer::Transfer;
 use skiff_client::{Api, chain};
 
 /// Checks a request to delete, resize or assign a volume before the agent acts on it. It compares
-/// the request with the objects in this node's own cluster. A server that is started with
-/// [`super::serve`] has no such verifier.
+/// the request with the objects in this node's own cluster.
 #[derive(Clone)]
 pub(super) struct VolumeRequestVerifier {
     pub(super) client: kube::Client,

@@ -5,7 +5,7 @@
 //! revision it has reached, and [`PolicyCache::catch_up`] can wait for a given revision. For an
 //! irrelevant event, the cache only has to look at the key.
 //!
-//! The same watch also reports the changes that can take access away ([`AccessChanges`]).
+//! The same watch also reports the changes that can take access away (`AccessChanges`).
 
 use std::{sync::Arc, time::Duration};
 

@@ -135,6 +135,12 @@ fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     commands.extend(LocalSets::plan_add(table, family));
     commands.extend(desired.local_sets.plan_fill(table));
     commands.extend(host_ports::plan_host_port_chains(family, &desired.forwards));
+
+    // This set comes last, because it is added to an existing table once the Nodes are known. The
+    // table then looks the same after a repair.
+    if let Some(peers) = &desired.tunnel_peers {
+        commands.extend(plan_rule_against_strangers(table, family, peers));
+    }
     commands
 }
 
@@ -221,15 +227,20 @@ fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
     // public address. Other nodes send them only to this node's InternalIP, so drop the rest.
     let to_other_address = [matches(ip(family, "daddr"), "!=", json!(desired.node_ip))];
     commands.extend(plan_vxlan_drop_chain(table, "tunnel-input", "input", to_other_address));
+    commands
+}
 
-    // The packet inside a VXLAN packet can have any pod's source address, so trust only nodes.
-    if let Some(peers) = &desired.tunnel_peers {
-        let set = json!({"name": TUNNEL_PEERS_SET, "type": family.nft_address()});
-        commands.push(table.command("add", "set", set));
-        commands.extend(plan_adding_node_ips_to_set(table, TUNNEL_PEERS_SET, peers));
-        let from_stranger = [matches(ip(family, "saddr"), "!=", format!("@{TUNNEL_PEERS_SET}"))];
-        commands.push(table.rule("add", "tunnel-input", &vxlan_drop_rule(from_stranger)));
-    }
+/// The packet inside a VXLAN packet can have any pod's source address, so only nodes are trusted.
+fn plan_rule_against_strangers(
+    table: Table<'_>,
+    family: Family,
+    peers: &BTreeSet<IpAddr>,
+) -> Vec<Value> {
+    let set = json!({"name": TUNNEL_PEERS_SET, "type": family.nft_address()});
+    let mut commands = vec![table.command("add", "set", set)];
+    commands.extend(plan_adding_node_ips_to_set(table, TUNNEL_PEERS_SET, peers));
+    let from_stranger = [matches(ip(family, "saddr"), "!=", format!("@{TUNNEL_PEERS_SET}"))];
+    commands.push(table.rule("add", "tunnel-input", &vxlan_drop_rule(from_stranger)));
     commands
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Skiff keeps no list of the credentials that it has issued. So a revocation either names one
 //! credential, or covers all credentials that a user got until a certain time. Each credential
-//! says when it was issued ([`credential`]).
+//! says when it was issued (`credential.rs`).
 //!
 //! The list of revocations only grows. Two copies of it can therefore be merged in any order, and
 //! no copy can undo a revocation. [`storage`] describes the two places that have a copy.
