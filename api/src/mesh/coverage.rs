@@ -122,7 +122,8 @@ impl AccessPolicy {
 
     fn check_pods(&self, namespace: &NamespaceContents) -> Result<Vec<String>, Gap> {
         let selectors = Vec::from_iter(self.selectors(namespace));
-        let is_selected = |object: &ObjectMeta| selectors.iter().any(|own| selects(own, object));
+        let is_selected =
+            |object: &ObjectMeta| selectors.iter().any(|selector| selects(selector, object));
         let mut has_member = namespace.templates.iter().any(|template| {
             let Some(metadata) = &template.metadata else { return false };
             let membership = namespace.members.membership(metadata, template.spec.as_ref());

@@ -52,14 +52,16 @@ impl BlockedRoutes {
         let policies = Cache::<NetworkPolicy>::new(CacheOptions::default());
         let is_outdated = Arc::new(AtomicBool::new(false));
         let request_check = {
-            let (queue, is_outdated) = (queue.clone(), Arc::clone(&is_outdated));
+            let queue = queue.clone();
+            let is_outdated = Arc::clone(&is_outdated);
             move || {
                 is_outdated.store(true, Relaxed);
                 queue.add_after(NAME, CHECK_DELAY);
             }
         };
         let request_check_if_isolated = {
-            let (request_check, policies) = (request_check.clone(), policies.clone());
+            let request_check = request_check.clone();
+            let policies = policies.clone();
             move |namespace: &str| {
                 if !policies.in_namespace(namespace).is_empty() {
                     request_check();

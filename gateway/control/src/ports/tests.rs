@@ -542,7 +542,8 @@ fn make_accounts(cluster: &mut Cluster, namespaces: &str) {
 /// words are annotations. `-` stands for no host, and the path `default` for a default backend.
 fn publish(cluster: &mut Cluster, path: &str, second: u8, description: &str) {
     let words = Vec::from_iter(description.split(' '));
-    let (host, prefix) = (words[1].trim_matches('-'), words[2]);
+    let host = words[1].trim_matches('-');
+    let prefix = words[2];
     if words[0] == "route" {
         let hosts = if host.is_empty() { String::new() } else { format!("'{host}'") };
         let rule = format!("matches: [{{path: {{value: {prefix}}}}}], {WEB_BACKEND}");
@@ -612,7 +613,8 @@ fn an_account_shares_no_host() {
 fn only_accounts_are_kept_from_sharing() {
     // Each case has the accounts, the setting `exclusive-hosts`, the two namespaces' objects, and
     // the object that gets a request for a.a.test/api.
-    let (site, api) = ("ingress a.a.test /", "ingress a.a.test /api");
+    let site = "ingress a.a.test /";
+    let api = "ingress a.a.test /api";
     for (accounts, setting, first, second, expected) in [
         ("", "", site, api, "b/second"),
         ("c", "", site, api, "b/second"),

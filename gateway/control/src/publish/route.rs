@@ -21,7 +21,8 @@ const MAX_ANCESTORS: usize = 16;
 impl WritePlanner<'_> {
     pub(super) fn route_status(&self, subject: ObjectForStatusUpdate<'_>) -> Option<Value> {
         let desired = self.model.gateway_api.routes.get(subject.key)?.iter().map(|parent| {
-            let (routes, refused_hosts) = (&self.model.gateway_api, &self.model.refused_hosts);
+            let routes = &self.model.gateway_api;
+            let refused_hosts = &self.model.refused_hosts;
             let host_conflict = routes.refusal_of_all_hosts(refused_hosts, subject.key, parent);
             let list = route_conditions(parent.refused.as_ref().or(host_conflict), &parent.rules);
             (subject.object["spec"]["parentRefs"][parent.index].clone(), list)

@@ -186,7 +186,8 @@ fn a_policy_keeps_out_every_client_even_without_its_service() {
         let assert_protects_db = |mesh: &TestMesh, when: &str| {
             for client in ["10.0.1.1", "10.0.0.9", "192.0.2.1"] {
                 let admitted = ["10.0.0.7:82", "10.0.0.8:82"].map(|server| {
-                    let (client, server) = (client.parse().unwrap(), server.parse().unwrap());
+                    let client = client.parse().unwrap();
+                    let server = server.parse().unwrap();
                     mesh.explainer().admit(client, server, None).unwrap().0
                 });
                 assert_eq!(admitted, [false, true], "{kind:?} {spec}, {when}, from {client}");

@@ -60,7 +60,8 @@ impl RefusedHosts {
 
     /// Refuses `request`, because the host belongs to the namespace of `owner`.
     pub(crate) fn add(&mut self, request: &HostRequest<'_>, owner: &HostRequest<'_>) {
-        let (host, owner_object) = (&request.host, owner.object);
+        let host = &request.host;
+        let owner_object = owner.object;
         let (outcome, advice) = match host.strip_prefix(':') {
             Some(port) => (format!("the port {port} is not served"), "choose another port"),
             None if host.is_empty() => (
