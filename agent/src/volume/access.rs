@@ -1,13 +1,15 @@
 //! Gives a container access to the volumes that drivers have set up. This file checks the volumes
-//! before the container starts, and adds raw block devices and supplementary groups to the
-//! container.
+//! before the container starts, and adds mount flags, raw block devices and supplementary groups to
+//! the container.
 
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::Container;
+use k8s_openapi::api::core::v1::{Container, Pod};
+use skiff_api::mount_options::READ_ONLY;
 
+use super::declared::claim_mount_at;
 use super::record::{Ready, Record};
-use super::{hanging, mounts, normalize_mount_path, run_blocking, subpath};
+use super::{hanging, mounts, normalize_mount_path, subpath};
 use crate::error::AgentStepError;
 use crate::runtime::{ContainerSpec, DeviceRequest, Mount, Propagation};
 
@@ -63,41 +65,31 @@ impl VolumesSetUpByDrivers {
         Ok(all)
     }
 
-    /// Makes flags such as `noexec` hold for the container's read-only mounts too.
-    ///
-    /// A container's mount inherits the flags of its source. But Docker clears them when it makes
-    /// the mount read-only. So Docker gets a source that is already read-only, and leaves it alone.
-    pub(crate) async fn keep_mount_flags(
+    /// Applies the mount flags of the pod's volumes, such as `noexec`, to the container's mounts.
+    /// `spec` must already have all of its mounts.
+    pub(crate) async fn apply_mount_flags(
         &self,
+        pod: &Pod,
         container: &Container,
         pod_dir: &Path,
         spec: &mut ContainerSpec,
-    ) -> std::io::Result<()> {
-        for (index, wanted) in container.volume_mounts.iter().flatten().enumerate() {
-            if !self.0.iter().any(|(name, ready)| *name == wanted.name && ready.has_mount_flags) {
-                continue;
-            }
-            let target = normalize_mount_path(&wanted.mount_path);
-            let mut read_only_mounts = spec.mounts.iter_mut().filter(|mount| mount.read_only);
-            let Some(mount) = read_only_mounts.find(|mount| mount.target == target) else {
+    ) -> Result<(), AgentStepError> {
+        let bind_dirs = pod_dir.join("subpaths");
+        for (index, mount) in spec.mounts.iter_mut().enumerate() {
+            let Some(volume) = volume_shown_by(mount, pod, container, &bind_dirs) else { continue };
+            let Some((_, ready)) = self.0.iter().find(|(name, _)| *name == volume) else {
                 continue;
             };
-            let source = PathBuf::from(&mount.source);
-            let bind_dir = pod_dir.join("subpaths").join(&wanted.name).join(&container.name);
-            let read_only_source = bind_dir.join(format!("{index}-read-only"));
-            mount.source = read_only_source.to_string_lossy().into_owned();
-            mount.read_only = false;
-            let is_private = mount.propagation == Propagation::Private;
-            run_blocking(move || {
-                subpath::bind_whole_volume(&source, &read_only_source)?;
-                if is_private {
-                    mounts::make_mounts_read_only(&read_only_source)
-                } else {
-                    // A private source would not receive the later mounts of the host.
-                    mounts::ensure_mount_flags(&read_only_source, &["ro"])
-                }
-            })
-            .await?;
+            if ready.is_block || ready.mount_flags.is_empty() {
+                continue;
+            }
+            let bind_dir = bind_dirs.join(&volume).join(&container.name);
+            let bind_target = bind_dir.join(format!("flags-{index}"));
+            let bound = bind_with_flags(mount, &ready.mount_flags, &bind_target).await;
+            bound.map_err(|error| {
+                let step = format!("cannot apply the mount options of volume {volume}");
+                AgentStepError::with_context(step, error)
+            })?;
         }
         Ok(())
     }
@@ -130,5 +122,113 @@ impl VolumesSetUpByDrivers {
                 }
             }
         }
+    }
+}
+
+/// Returns the name of the pod's volume whose files `mount` shows. The agent's own bind mounts of a
+/// volume, such as those for an image's `VOLUME`, are in `bind_dirs/VOLUME`.
+fn volume_shown_by(
+    mount: &Mount,
+    pod: &Pod,
+    container: &Container,
+    bind_dirs: &Path,
+) -> Option<String> {
+    if let Ok(relative_path) = Path::new(&mount.source).strip_prefix(bind_dirs) {
+        return relative_path.iter().next()?.to_str().map(str::to_owned);
+    }
+    let volume_mount = claim_mount_at(pod, container, Path::new(&mount.target))?;
+    Some(volume_mount.name.clone())
+}
+
+/// Replaces the source of `mount` with a bind mount at `bind_target` that has these flags.
+///
+/// Docker has no setting for such flags, but a container's mount inherits them from its source. The
+/// original source keeps its flags, because the host and other pods use it too.
+async fn bind_with_flags(
+    mount: &mut Mount,
+    flags: &[String],
+    bind_target: &Path,
+) -> std::io::Result<()> {
+    let mut flags = flags.to_vec();
+    flags.extend(mount.read_only.then(|| READ_ONLY.to_owned()));
+    // Docker would clear the other flags when it makes the mount read-only.
+    mount.read_only &= flags.iter().all(|flag| flag == READ_ONLY);
+
+    let source = PathBuf::from(&mount.source);
+    let is_private = mount.propagation == Propagation::Private;
+    let bind = move |bind_target: &Path| {
+        subpath::bind_whole_volume(&source, bind_target)?;
+        if is_private {
+            mounts::make_mounts_private(bind_target)?;
+        }
+        mounts::ensure_mount_flags(bind_target, &flags)
+    };
+    mounts::run_with_hang_timeout(bind_target, mounts::RESPONSE_TIMEOUT, bind).await?;
+    mount.source = bind_target.to_string_lossy().into_owned();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rustix::fs::{StatVfsMountFlags as Flags, statvfs};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_mount_belongs_to_the_volume_whose_files_it_shows() {
+        let volume_mounts =
+            json!([{"name": "v", "mountPath": "/db/"}, {"name": "e", "mountPath": "/db/e"}]);
+        let pod = crate::pod::testing::pod(json!({
+            "containers": [{"name": "c", "volumeMounts": volume_mounts}],
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "v"}}, {"name": "e"}],
+        }));
+        let container = &skiff_api::pod::spec(&pod).containers[0];
+        for (source, target, expected) in [
+            ("/disk", "/db", Some("v")),
+            ("/pod/subpaths/v/c/declared-0", "/db/data", Some("v")),
+            ("/pod/subpaths/other/c/declared-1", "/db/link", Some("other")),
+            ("/pod/volumes/e", "/db/e", None),
+            ("/pod/etc-hosts", "/etc/hosts", None),
+        ] {
+            let mount = Mount::without_propagation(Path::new(source), target.into(), false);
+            let volume = volume_shown_by(&mount, &pod, container, Path::new("/pod/subpaths"));
+            assert_eq!(volume.as_deref(), expected, "{target}");
+        }
+    }
+
+    #[tokio::test]
+    async fn flags_apply_to_files_and_to_inner_mounts() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volume");
+        let inner = volume.join("inner");
+        fs::create_dir_all(&inner).unwrap();
+        fs::write(volume.join("file"), "").unwrap();
+        mounts::ensure_tmpfs(&inner, "mode=755").unwrap();
+        let flags_of = |path: &Path| {
+            let stats = mounts::in_host_namespace(|| Ok(statvfs(path)?));
+            stats.unwrap().f_flag & (Flags::NOEXEC | Flags::RDONLY)
+        };
+
+        for (source, target) in [(volume.join("file"), "file"), (volume.clone(), "directory")] {
+            let mut mount = Mount::without_propagation(&source, "/data".into(), true);
+            let bind_target = dir.path().join(target);
+            // A restarted container gets the same bind mount again.
+            for mount in [&mut mount.clone(), &mut mount] {
+                bind_with_flags(mount, &["noexec".to_owned()], &bind_target).await.unwrap();
+            }
+            assert!(!mount.read_only && Path::new(&mount.source) == bind_target, "{mount:?}");
+        }
+        let restricted =
+            ["file", "directory", "directory/inner"].map(|path| flags_of(&dir.path().join(path)));
+        let flags_of_host = flags_of(&inner);
+        mounts::unmount_and_remove_tree(dir.path()).unwrap();
+        assert_eq!(restricted, [Flags::NOEXEC | Flags::RDONLY; 3]);
+        assert_eq!(flags_of_host, Flags::empty());
     }
 }

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -190,20 +190,18 @@ impl Drivers {
             record_storage_call("volume_mount", driver.plugin_name(), driver.set_up(&request))
                 .await?;
 
-        // Enforce the mount options here, so that they hold for every driver. For example, a shared
-        // volume is an NFS mount on other nodes, but a plain directory on its own node.
+        // The agent enforces the restricting options itself, so that they hold for every driver.
+        // For example, a shared volume is an NFS mount on other nodes, but a plain directory on its
+        // own node.
         mounted.read_only |= has_read_only_option;
-        let flags = if source.is_block() { Vec::new() } else { mount_options::flags(&options) };
-        let has_mount_flags = !flags.is_empty();
-        if has_mount_flags {
-            mounted.path = apply_mount_flags(&mounted.path, &place.dir, flags).await?;
-        }
+        let mut mount_flags = mount_options::flags(&options);
+        mount_flags.extend(has_read_only_option.then_some(mount_options::READ_ONLY));
         let ready = Ready {
             path: mounted.path.clone(),
             read_only: mounted.read_only || super::is_read_only_claim(volume),
             is_block: source.is_block(),
             is_mount: mounts::is_mounted(&mounted.path).await?,
-            has_mount_flags,
+            mount_flags: mount_flags.into_iter().map(str::to_owned).collect(),
             group: claimed.as_ref().and_then(supplementary_group_of),
             boot_id: boot_id(),
         };
@@ -376,31 +374,6 @@ fn plan_volume_set_up_record(
                 .into())
         }
     }
-}
-
-/// Gives the pod's mount of the volume at `path` flags such as `noexec`. Returns the path of that
-/// mount.
-///
-/// A driver can return a directory that the host and other pods use too. Such a directory is first
-/// bind-mounted at `pod_mount_point`, so that the flags affect nobody else.
-async fn apply_mount_flags(
-    path: &Path,
-    pod_mount_point: &Path,
-    flags: Vec<&'static str>,
-) -> Result<PathBuf, AgentStepError> {
-    let step = format!("cannot apply the mount options {}", flags.join(","));
-    let point = if path.starts_with(pod_mount_point) { path } else { pod_mount_point };
-    let source = path.to_owned();
-    let apply = move |point: &Path| {
-        if source != point {
-            mounts::check_no_inner_mounts(&source)?;
-        }
-        mounts::ensure_bind_mount(&source, point)?;
-        mounts::ensure_mount_flags(point, &flags)
-    };
-    let applied = mounts::run_with_hang_timeout(point, mounts::RESPONSE_TIMEOUT, apply).await;
-    applied.map_err(|error| AgentStepError::with_context(step, error))?;
-    Ok(point.to_owned())
 }
 
 /// Checks that the driver has really provided the mount or the block device. If a container used a

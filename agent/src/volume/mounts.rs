@@ -187,56 +187,32 @@ pub(super) fn make_mounts_read_only(dir: &Path) -> io::Result<()> {
     in_host_namespace(|| {
         let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
         mount(None::<&str>, dir, None::<&str>, private, None::<&str>)?;
-        for (point, options) in mounts_below(dir)? {
-            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            let flags = flags | flags_to_preserve(&options);
-            mount(None::<&str>, &point, None::<&str>, flags, None::<&str>)?;
-        }
-        Ok(())
+        remount_with_flags(dir, MsFlags::MS_RDONLY)
     })
 }
 
-/// Fails if something is mounted inside `dir`. [`ensure_bind_mount`] leaves such a mount out, so a
-/// pod would write to the disk beneath it. Must run in the host's mount namespace.
-pub(super) fn check_no_inner_mounts(dir: &Path) -> io::Result<()> {
-    let dir = dir.canonicalize()?;
-    match mounts_below(&dir)?.into_iter().find(|(point, _)| *point != dir) {
-        Some((point, _)) => Err(io::Error::other(format!(
-            "the volume contains the mount {}; give that mount its own PersistentVolume, or \
-             remove the options",
-            point.display()
-        ))),
+/// Adds flags such as `noexec` to all mounts at and below `point`. The flags apply only to these
+/// mounts, and to bind mounts that are later made from them. Must run in the host's mount
+/// namespace.
+pub(super) fn ensure_mount_flags(point: &Path, flags: &[String]) -> io::Result<()> {
+    remount_with_flags(point, flags_to_preserve(&flags.join(",")))?;
+
+    // A kernel ignores the flags that it does not know.
+    let mounts = mounts_below(point)?;
+    let applied = Vec::from_iter(mounts.iter().flat_map(|(_, options)| options.split(',')));
+    match flags.iter().find(|flag| !applied.contains(&flag.as_str())) {
+        Some(flag) => Err(io::Error::other(format!("the kernel does not support {flag}"))),
         None => Ok(()),
     }
 }
 
-/// Adds flags such as `noexec` to the mount at `point`, unless the mount already has them. The
-/// flags apply only to this mount, and to bind mounts that are later made from it.
-pub(super) fn ensure_mount_flags(point: &Path, flags: &[&str]) -> io::Result<()> {
-    let current_options = || {
-        let mut mounts = mounts_below(point)?;
-        // The mounts below `point` have longer paths. If mounts are stacked, the last one counts.
-        mounts.reverse();
-        let topmost = mounts.into_iter().min_by_key(|(path, _)| path.as_os_str().len());
-        topmost.map(|(_, options)| options).ok_or_else(|| io::Error::other("nothing is mounted"))
-    };
-    let missing_flag = |options: &str| {
-        flags.iter().find(|flag| !options.split(',').any(|option| option == **flag))
-    };
-    in_host_namespace(|| {
-        let options = current_options()?;
-        if missing_flag(&options).is_none() {
-            return Ok(());
-        }
-        let wanted = flags_to_preserve(&options) | flags_to_preserve(&flags.join(","));
-        let remount = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | wanted;
-        mount(None::<&str>, point, None::<&str>, remount, None::<&str>)?;
-        // A kernel ignores the flags that it does not know.
-        match missing_flag(&current_options()?) {
-            Some(flag) => Err(io::Error::other(format!("the kernel does not support {flag}"))),
-            None => Ok(()),
-        }
-    })
+fn remount_with_flags(dir: &Path, added_flags: MsFlags) -> io::Result<()> {
+    for (point, options) in mounts_below(dir)? {
+        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | added_flags;
+        let flags = flags | flags_to_preserve(&options);
+        mount(None::<&str>, &point, None::<&str>, flags, None::<&str>)?;
+    }
+    Ok(())
 }
 
 /// Converts a mount's existing options into flags. A remount must repeat these flags, because it

@@ -35,9 +35,10 @@ pub(super) struct Ready {
     pub(super) read_only: bool,
     pub(super) is_block: bool,
     pub(super) is_mount: bool,
-    /// Whether the volume's mount options contain a flag such as `noexec`.
+    /// The restrictions in the volume's mount options, such as `noexec` and `ro`. They are applied
+    /// to the mounts of each container, and not to `path`.
     #[serde(default)]
-    pub(super) has_mount_flags: bool,
+    pub(super) mount_flags: Vec<String>,
     /// A supplementary group for the pod's containers.
     pub(super) group: Option<u32>,
     pub(super) boot_id: String,

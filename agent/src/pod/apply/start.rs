@@ -193,7 +193,10 @@ async fn build_container_spec(
             .await
             .map_err(|error| container_creation_failure(format!("{error:#}")))?;
     spec.mounts.extend(declared_mounts);
-    volume_access.keep_mount_flags(desired, &pod_dir, &mut spec).await.map_err(config_error)?;
+    volume_access
+        .apply_mount_flags(pod, desired, &pod_dir, &mut spec)
+        .await
+        .map_err(config_error)?;
 
     // The container needs no shim of its own, because its sandbox already has one.
     if let Some(group) = shims::group_of(&start.sandbox.container) {

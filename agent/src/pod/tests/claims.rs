@@ -102,7 +102,7 @@ async fn the_mount_options_of_a_directory_reach_the_container() {
     // Each case has the mount options, and whether the container asks for a read-only mount. Then
     // come the flags of the mount's source, and whether Docker must make the mount read-only.
     let cases: [(&[&str], _, _, _); 4] = [
-        (&["ro"], false, Flags::empty(), true),
+        (&["ro"], false, Flags::RDONLY, true),
         (&["discard"], false, Flags::empty(), false),
         (&["noexec"], false, Flags::NOEXEC, false),
         (&["noexec"], true, Flags::NOEXEC | Flags::RDONLY, false),
@@ -126,6 +126,9 @@ async fn the_mount_options_of_a_directory_reach_the_container() {
         );
         assert_eq!(mount.read_only, docker_protects, "{options:?}");
         assert_eq!(flags_of(data.path()), flags_of_host, "the host's directory is unchanged");
+        // The agent knows by this link that the volume is in use.
+        let marker = node.config().pod_dir("uid-p").join("set-up/data");
+        assert_eq!(marker.read_link().unwrap(), data.path(), "{options:?}");
         clean_up(node, &["p"]).await;
     }
 }
