@@ -15,8 +15,10 @@ use super::mount_points::{
     is_mount_point, is_on_shared_mount, mounts_below, outermost_mount_points,
 };
 use super::mounts::{
-    RESPONSE_TIMEOUT, detach_and_remove_tree, in_host_namespace, run_with_hang_timeout, unmount,
+    RESPONSE_TIMEOUT, detach_and_remove_tree, in_host_namespace, make_mounts_read_only,
+    run_with_hang_timeout, unmount,
 };
+use super::subpath;
 use crate::error::AgentStepError;
 use crate::layout::Layout;
 use crate::runtime::{Mount, Propagation};
@@ -144,7 +146,7 @@ fn make_mount_shared(path: &Path) -> io::Result<()> {
 /// mounts that let a log collector read logs. `logs_dir` is the container runtime's log directory.
 pub(crate) async fn prepare_shared_mounts_and_log_access(
     mounts: &mut Vec<Mount>,
-    data_dir: &Path,
+    pod_dir: &Path,
     logs_dir: Option<PathBuf>,
 ) -> Result<(), AgentStepError> {
     for Mount { source, propagation, .. } in mounts.iter() {
@@ -157,13 +159,36 @@ pub(crate) async fn prepare_shared_mounts_and_log_access(
             })?;
         }
     }
-    let log_mounts = plan_log_mounts(mounts, &Layout::of(data_dir).log_dir(), logs_dir.as_deref());
-    // Add a mount only if its required directory exists. Docker cannot create a mount point inside
-    // a read-only mount. It also must not create one in the host's directories.
-    mounts.extend(
-        log_mounts.into_iter().filter(|(_, needed)| needed.is_dir()).map(|(mount, _)| mount),
-    );
+    let log_dir = Layout::of(super::data_dir_of(pod_dir)).log_dir();
+    for (mut mount, needed) in plan_log_mounts(mounts, &log_dir, logs_dir.as_deref()) {
+        // Add a mount only if its required directory exists. Docker cannot create a mount point
+        // inside a read-only mount. It also must not create one in the host's directories.
+        if !needed.is_dir() {
+            continue;
+        }
+        if logs_dir.as_ref() == Some(&needed) {
+            let source = bind_runtime_logs(needed, pod_dir).await?;
+            mount.source = source.to_string_lossy().into_owned();
+        }
+        mounts.push(mount);
+    }
     Ok(())
+}
+
+/// Mounts the runtime's log directory read-only in the pod's directory, and returns the mount
+/// point. The mounts inside the log directory are left out, because Docker would keep them
+/// writable. They are the `/dev/shm` of other containers.
+async fn bind_runtime_logs(logs_dir: PathBuf, pod_dir: &Path) -> Result<PathBuf, AgentStepError> {
+    // No volume has a dot in its name.
+    let target = pod_dir.join("subpaths/runtime.logs");
+    let step = format!("cannot mount the log directory {}", logs_dir.display());
+    let bind = move |target: &Path| {
+        subpath::bind_without_inner_mounts(&logs_dir, None, target)?;
+        make_mounts_read_only(target)
+    };
+    let bound = run_with_hang_timeout(&target, RESPONSE_TIMEOUT, bind).await;
+    bound.map_err(|error| AgentStepError::with_context(step, error))?;
+    Ok(target)
 }
 
 /// Returns the additional mounts that a log collector's container needs to find the logs.
@@ -226,6 +251,27 @@ mod tests {
             let more = more.iter().map(|(mount, _)| format!("{}:{}", mount.source, mount.target));
             assert_eq!(Vec::from_iter(more).join(" "), expected, "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_collector_gets_the_logs_without_the_mounts_among_them() {
+        if skiff_test_needs::skipped(skiff_test_needs::ROOT) {
+            return;
+        }
+        let root = tempfile::tempdir().unwrap();
+        let logs_dir = root.path().join("containers");
+        let shared_memory = logs_dir.join("shm");
+        fs::create_dir_all(&shared_memory).unwrap();
+        crate::volume::mounts::ensure_tmpfs(&shared_memory, "mode=777").unwrap();
+        let mut mounts =
+            vec![Mount::without_propagation(Path::new(DOCKER_LOGS), DOCKER_LOGS.into(), true)];
+
+        let pod_dir = root.path().join("pods/u");
+        prepare_shared_mounts_and_log_access(&mut mounts, &pod_dir, Some(logs_dir)).await.unwrap();
+        let file = Path::new(&mounts[1].source).join("shm/file");
+        let written = in_host_namespace(|| fs::write(file, ""));
+        crate::volume::mounts::unmount_and_remove_tree(root.path()).unwrap();
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::ReadOnlyFilesystem);
     }
 
     #[tokio::test]

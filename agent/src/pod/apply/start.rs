@@ -213,9 +213,9 @@ async fn apply_add_on_settings(
     desired: &Spec,
     spec: &mut ContainerSpec,
 ) -> Result<(), Failed> {
-    let data_dir = &ctx.config.data_dir;
+    let pod_dir = ctx.config.pod_dir(uid(pod));
     let logs_dir = ctx.runtime.logs_dir();
-    volume::for_add_ons::prepare_shared_mounts_and_log_access(&mut spec.mounts, data_dir, logs_dir)
+    volume::for_add_ons::prepare_shared_mounts_and_log_access(&mut spec.mounts, &pod_dir, logs_dir)
         .await
         .map_err(config_error)?;
     for add_on in ctx.add_ons() {
