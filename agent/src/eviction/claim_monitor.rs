@@ -5,8 +5,8 @@
 //! could fill the disk of a whole class. So the agent measures such volumes.
 //!
 //! A pod is evicted only if its claim is too large *and* has grown since the pod got it. So the
-//! user can start another pod that reads or deletes the files. The files are never touched. The
-//! replacement of an evicted pod waits for that clean-up (module `volume::overfilled`).
+//! user can start another pod that reads or deletes the files. The files are never touched. The new
+//! pods of controllers wait for that clean-up (module `volume::overfilled`).
 //!
 //! Left out: telling which of several pods has written. Each pod that can write to the claim is
 //! evicted.
@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, Pod};
 use kube::{Client, ResourceExt as _};
 use skiff_api::account::{is_account, unenforced_capacity};
 use skiff_api::messages::CLAIM_IS_FULL;
-use skiff_api::pod::{all_containers, is_terminal, uid};
+use skiff_api::pod::{is_terminal, uid};
 use skiff_client::{Api, chain};
 use skiff_files::progress::size;
 use tokio::sync::mpsc;
@@ -33,7 +33,7 @@ use super::limit_monitor::{MIN_PAUSE, pause_after};
 use crate::events::{Recorder, Severity};
 use crate::pod::workers::PodWorkers;
 use crate::volume::driver::UnlimitedClaim;
-use crate::volume::overfilled::measure_claim;
+use crate::volume::overfilled::{can_write, is_overfilled, measure_claim};
 
 /// The pause after a pod's first measurement. The pauses then double, up to the usual length. So a
 /// program that runs away from its start does not get much time to write.
@@ -42,10 +42,6 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 /// The timeout for one measurement. It is long, because a claim with very many files must not be
 /// exempt from the limit.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// A full claim may still grow by this much. Even a program that cleans up writes a little, such as
-/// a shell's history or a database's journal.
-const TOLERATED_GROWTH_BYTES: u64 = 256 << 10;
 
 /// Measures the claims of the accounts' pods on this node.
 pub(super) struct ClaimMonitor {
@@ -98,6 +94,7 @@ impl ClaimMonitor {
             let pause = pause_after(begun.elapsed(), shortest_pause);
             shortest_pause = shortest_pause.saturating_mul(2).min(MIN_PAUSE);
             if let Some(used_bytes) = used {
+                self.workers.drivers.claim_sizes.record(&claim, used_bytes);
                 self.judge(pod, &claim, &mut limit, used_bytes).await;
             }
             sleep(pause).await;
@@ -133,7 +130,6 @@ impl ClaimMonitor {
         );
         if limit.is_exceeded_by(used_bytes) {
             let message = format!("{state}, and it has grown. Its files are kept.");
-            self.workers.drivers.overfilled_claims.record_eviction(&pod, claim);
             self.offenders.send((pod, message)).await.ok();
         } else if is_first && used_bytes > limit.capacity_bytes {
             let message = format!("{state}. Delete files, because the pod is evicted if it grows.");
@@ -176,21 +172,12 @@ impl ClaimLimit {
     }
 
     fn is_exceeded_by(&self, used_bytes: u64) -> bool {
-        let growth = self.smallest_bytes.map_or(0, |smallest| used_bytes.saturating_sub(smallest));
-        used_bytes > self.capacity_bytes && growth > TOLERATED_GROWTH_BYTES
+        is_overfilled(used_bytes, self.smallest_bytes.unwrap_or(used_bytes), self.capacity_bytes)
     }
 
     fn record(&mut self, used_bytes: u64) {
         self.smallest_bytes = Some(used_bytes.min(self.smallest_bytes.unwrap_or(u64::MAX)));
     }
-}
-
-/// Whether a container of the pod mounts `volume` with write access.
-fn can_write(pod: &Pod, volume: &str) -> bool {
-    let containers = all_containers(pod);
-    let mut mounts =
-        containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
-    mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
 /// Returns the bytes in a claim, or `None` if its volume does not respond.

@@ -29,7 +29,7 @@ use super::driver::{
 };
 use super::nfs::NfsDriver;
 use super::on_node::{NodeLocalDriver, is_block_device};
-use super::overfilled::OverfilledClaims;
+use super::overfilled::ClaimSizes;
 use super::ownership::{FsGroupChangePolicy, apply_fs_group_by_policy};
 use super::record::{self, Ready, Record};
 use super::{Lookup, Prepared, VolumeError, Volumes, data_dir_of, marks, mounts};
@@ -51,7 +51,7 @@ pub(crate) struct Drivers {
     registered: Mutex<Vec<Arc<dyn Driver>>>,
     next_set_ups: Mutex<NextSetUpTimes>,
     unlimited_claims: watch::Sender<UnlimitedClaims>,
-    pub(crate) overfilled_claims: OverfilledClaims,
+    pub(crate) claim_sizes: ClaimSizes,
 }
 
 impl Default for Drivers {
@@ -61,7 +61,7 @@ impl Default for Drivers {
             registered: Mutex::new(registered),
             next_set_ups: Mutex::default(),
             unlimited_claims: watch::Sender::default(),
-            overfilled_claims: OverfilledClaims::default(),
+            claim_sizes: ClaimSizes::default(),
         }
     }
 }
@@ -210,7 +210,7 @@ impl Drivers {
         let unlimited =
             writable_claim.and_then(|claim| unlimited_claim(wanted, claim, &ready.path));
         if !is_intact && let Some(claim) = &unlimited {
-            self.overfilled_claims.check_new_pod(pod, claim).await?;
+            self.claim_sizes.check_new_pod(pod, &volume.name, claim).await?;
         }
         // A driver may be called regularly for an inline volume of the pod. Each call may write new
         // files, such as a renewed certificate. These files need the pod's `fsGroup` and SELinux

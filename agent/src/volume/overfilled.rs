@@ -1,12 +1,13 @@
-//! Keeps a controller's new pods away from a claim that one of its pods has overfilled.
+//! Keeps the new pods of controllers away from an account's claim that is overfilled.
 //!
-//! A controller replaces an evicted pod at once. Each replacement could write until its own
-//! eviction, so a runaway Deployment would still fill the disk. The replacement therefore waits
-//! until the claim is within its capacity again. Other pods can mount the claim to delete files.
+//! A controller replaces an evicted pod at once, and the pod of a short Job ends before the agent
+//! can evict it. Each new pod could write for a few seconds, so a runaway Deployment or CronJob
+//! would still fill the disk. Such a pod therefore waits until the claim is within its capacity
+//! again. A pod without a controller can mount the claim, so that the user can delete files.
 //!
-//! Left out: remembering this across a restart of the agent, which costs one more eviction.
+//! Left out: remembering the sizes across a restart of the agent, which lets one more pod write.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use skiff_api::messages::CLAIM_IS_FULL;
 use skiff_api::meta::controller_of;
+use skiff_api::pod::all_containers;
 
 use super::driver::UnlimitedClaim;
 use super::mounts::run_with_hang_timeout;
@@ -24,42 +26,64 @@ use crate::tree_size::TreeSize;
 /// The time that the set-up of a volume waits for a measurement.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The claims that have caused an eviction, by the name of the PersistentVolume and the UID of the
-/// evicted pod's controller.
-#[derive(Default)]
-pub(crate) struct OverfilledClaims(Mutex<HashSet<(String, String)>>);
+/// A full claim may still grow by this much. Even a program that cleans up writes a little, such as
+/// a shell's history or a database's journal.
+const TOLERATED_GROWTH_BYTES: u64 = 256 << 10;
 
-impl OverfilledClaims {
-    /// Notes that `pod` is evicted because of `claim`.
-    pub(crate) fn record_eviction(&self, pod: &Pod, claim: &UnlimitedClaim) {
-        self.0.lock().extend(key_of(pod, claim));
+/// The smallest size in bytes that was measured for each claim of an account, by the name of the
+/// PersistentVolume.
+#[derive(Default)]
+pub(crate) struct ClaimSizes(Mutex<HashMap<String, u64>>);
+
+impl ClaimSizes {
+    /// Notes a measurement of an account's claim.
+    pub(crate) fn record(&self, claim: &UnlimitedClaim, used_bytes: u64) {
+        let mut sizes = self.0.lock();
+        let smallest_bytes = sizes.entry(claim.volume.clone()).or_insert(used_bytes);
+        *smallest_bytes = used_bytes.min(*smallest_bytes);
     }
 
-    /// Fails if a pod of the same controller has overfilled `claim`, and it is still too large.
+    /// Fails if `pod` has a controller, and wants to write to a claim that earlier pods have
+    /// overfilled. `volume` is the name of the claim's volume in the pod.
     pub(super) async fn check_new_pod(
         &self,
         pod: &Pod,
+        volume: &str,
         claim: &UnlimitedClaim,
     ) -> Result<(), AgentStepError> {
-        let Some(key) = key_of(pod, claim).filter(|key| self.0.lock().contains(key)) else {
+        let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
+        if controller_of(owners).is_none() || !can_write(pod, volume) {
+            return Ok(());
+        }
+        let Some(smallest_bytes) = self.0.lock().get(&claim.volume).copied() else {
             return Ok(());
         };
-        if measure_claim(&claim.path, SET_UP_TIMEOUT).await? > claim.capacity_bytes {
+        let used_bytes = measure_claim(&claim.path, SET_UP_TIMEOUT).await?;
+        if is_overfilled(used_bytes, smallest_bytes, claim.capacity_bytes) {
             return Err(format!(
-                "the claim {:?} {CLAIM_IS_FULL}, so an earlier pod of this workload was evicted; \
-                 delete files with a separate pod, or request more storage in the claim",
+                "the claim {:?} {CLAIM_IS_FULL}, so no Deployment, Job or other workload may write \
+                 to it; delete files with a pod that you create directly, or request more storage \
+                 in the claim",
                 claim.name
             )
             .into());
         }
-        self.0.lock().remove(&key);
         Ok(())
     }
 }
 
-fn key_of(pod: &Pod, claim: &UnlimitedClaim) -> Option<(String, String)> {
-    let controller = controller_of(pod.metadata.owner_references.as_deref()?)?;
-    Some((claim.volume.clone(), controller.uid.clone()))
+/// Whether a claim holds more than its capacity, and has grown since it held `smallest_bytes`.
+pub(crate) fn is_overfilled(used_bytes: u64, smallest_bytes: u64, capacity_bytes: u64) -> bool {
+    let growth = used_bytes.saturating_sub(smallest_bytes);
+    used_bytes > capacity_bytes && growth > TOLERATED_GROWTH_BYTES
+}
+
+/// Whether a container of the pod mounts `volume` with write access.
+pub(crate) fn can_write(pod: &Pod, volume: &str) -> bool {
+    let containers = all_containers(pod);
+    let mut mounts =
+        containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == volume && mount.read_only != Some(true))
 }
 
 /// Returns the bytes in a volume. Fails after `limit`, because the volume may be on another node.
@@ -79,34 +103,46 @@ mod tests {
 
     use super::*;
 
-    fn pod_of(controller: &str) -> Pod {
-        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": controller,
-            "uid": controller, "controller": true});
-        serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap()
+    fn pod_with_claim(has_controller: bool, is_read_only: bool) -> Pod {
+        let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j",
+            "controller": has_controller});
+        let mount = json!({"name": "v", "mountPath": "/data", "readOnly": is_read_only});
+        let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}]});
+        let pod = json!({"metadata": {"ownerReferences": [owner]}, "spec": spec});
+        serde_json::from_value(pod).unwrap()
     }
 
     #[tokio::test]
-    async fn only_the_replacement_of_an_evicted_pod_waits_for_the_clean_up() {
+    async fn only_a_controllers_writer_waits_for_a_claim_that_has_grown_too_large() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("output");
-        std::fs::write(&file, vec![1; 1 << 20]).unwrap();
-        let claim = UnlimitedClaim {
-            name: "data".into(),
-            volume: "pvc-1".into(),
-            capacity_bytes: 64 << 10,
-            path: dir.path().to_owned(),
-        };
-        let overfilled = OverfilledClaims::default();
-        let runaway = pod_of("runaway");
-        overfilled.check_new_pod(&runaway, &claim).await.unwrap();
-
-        overfilled.record_eviction(&runaway, &claim);
-        let refusal = overfilled.check_new_pod(&runaway, &claim).await.unwrap_err().to_string();
-        assert!(refusal.contains(CLAIM_IS_FULL), "{refusal}");
-        overfilled.check_new_pod(&pod_of("clean-up"), &claim).await.unwrap();
-        overfilled.check_new_pod(&Pod::default(), &claim).await.unwrap();
-
-        std::fs::remove_file(file).unwrap();
-        overfilled.check_new_pod(&runaway, &claim).await.unwrap();
+        std::fs::write(dir.path().join("output"), vec![1; 1 << 20]).unwrap();
+        let writer = pod_with_claim(true, false);
+        let reader = pod_with_claim(true, true);
+        let cleaner = pod_with_claim(false, false);
+        // Each case has the pod, the earlier sizes in KiB, the capacity in KiB, and whether the pod
+        // may start. The claim holds 1024 KiB now.
+        let cases: [(&str, _, &[u64], u64, _); 7] = [
+            ("after a short Job", &writer, &[0], 64, false),
+            ("after an eviction", &writer, &[0, 1024], 64, false),
+            ("within the capacity", &writer, &[0], 4096, true),
+            ("too large, but not growing", &writer, &[1024], 64, true),
+            ("not of an account", &writer, &[], 64, true),
+            ("a reader", &reader, &[0], 64, true),
+            ("a pod without a controller", &cleaner, &[0], 64, true),
+        ];
+        for (name, pod, earlier_sizes, capacity, may_start) in cases {
+            let claim = UnlimitedClaim {
+                name: "data".into(),
+                volume: "pvc-1".into(),
+                capacity_bytes: capacity << 10,
+                path: dir.path().to_owned(),
+            };
+            let sizes = ClaimSizes::default();
+            for used in earlier_sizes {
+                sizes.record(&claim, used << 10);
+            }
+            let checked = sizes.check_new_pod(pod, "v", &claim).await;
+            assert_eq!(checked.is_ok(), may_start, "{name}");
+        }
     }
 }

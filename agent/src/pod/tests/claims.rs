@@ -9,6 +9,7 @@ use skiff_test_needs::{ROOT, skipped};
 use super::*;
 
 const CLEANER: &str = "/api/v1/namespaces/ns/pods/cleaner";
+const REPLACEMENT: &str = "/api/v1/namespaces/ns/pods/replacement";
 /// The agent measures a claim at least twice within this time.
 const TWO_MEASUREMENTS: Duration = Duration::from_secs(40);
 
@@ -82,6 +83,34 @@ async fn an_accounts_pod_is_evicted_only_while_its_full_claim_grows() {
     tokio::time::sleep(TWO_MEASUREMENTS).await;
     assert_eq!(node.api.get(CLEANER).unwrap()["status"]["phase"], "Running");
     clean_up(node, &["p", "cleaner"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deployments_new_pod_waits_until_the_full_claim_is_cleaned_up() {
+    let node = node_with_fake_runtime().await;
+    let path = run_writer(&node, json!({skiff_api::account::LABEL: "ns"})).await;
+    std::fs::write(path.join("output"), vec![1; 2 << 20]).unwrap();
+    tokio::time::sleep(TWO_MEASUREMENTS).await;
+    node.wait_for_phase("Failed").await;
+
+    let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web",
+        "controller": true});
+    let metadata = json!({"name": "replacement", "namespace": "ns", "uid": "uid-replacement",
+        "generation": 1, "ownerReferences": [owner]});
+    let mut spec = spec_with_claim(false);
+    spec["nodeName"] = json!("n1");
+    let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": spec});
+    node.api.put(REPLACEMENT, pod);
+    let is_refused = |_: &Value| {
+        let events = Value::from(node.api.objects_with_path_containing("/events"));
+        events.to_string().contains("so no Deployment")
+    };
+    let waiting = node.wait_for_object(REPLACEMENT, "the refusal", is_refused).await;
+    assert_ne!(waiting["status"]["phase"], "Running");
+
+    std::fs::remove_file(path.join("output")).unwrap();
+    node.wait_for_object(REPLACEMENT, "the start", |pod| pod["status"]["phase"] == "Running").await;
+    clean_up(node, &["p", "replacement"]).await;
 }
 
 #[tokio::test(start_paused = true)]
