@@ -3,6 +3,9 @@
 //! A browser can neither resolve that host name nor trust its certificate. So this proxy puts the
 //! host name into each request, and encrypts the request if the site uses TLS. It also rewrites
 //! redirects, so that they lead back to the loopback port.
+//!
+//! Requests for foreign host names are refused. Otherwise, a web page could read the lab's answers
+//! by making its own name resolve to the loopback address (DNS rebinding).
 
 use std::convert::Infallible;
 
@@ -25,15 +28,22 @@ pub(super) async fn serve(
     target: &Target,
     site: &Site,
 ) {
-    let answer = |request| async move {
-        Ok::<_, Infallible>(match relay_request(request, dialler, target, site).await {
-            Ok(response) => response.map(Either::Left),
-            Err(error) => {
-                let mut response = Response::new(Either::Right(format!("skiff lab: {error:#}\n")));
-                *response.status_mut() = StatusCode::BAD_GATEWAY;
-                response
-            }
-        })
+    let answer = |request: Request<Incoming>| async move {
+        let sent = request.headers().get(HOST).map_or(Ok("127.0.0.1"), |host| host.to_str());
+        let sent = sent.unwrap_or_default().to_owned();
+        let Some(host) = host_to_forward(&sent, &site.host) else {
+            let why = format!(
+                "this port does not serve the host {sent:?}; use 127.0.0.1, or NAME.localhost to \
+                 reach the host NAME in the lab"
+            );
+            return Ok(error_response(StatusCode::FORBIDDEN, &why));
+        };
+        Ok::<_, Infallible>(
+            match relay_request(request, &sent, host, dialler, target, site).await {
+                Ok(response) => response.map(Either::Left),
+                Err(error) => error_response(StatusCode::BAD_GATEWAY, &format!("{error:#}")),
+            },
+        )
     };
     // Ignore errors, because an error here only means that the client has disconnected.
     let _ = hyper::server::conn::http1::Builder::new()
@@ -43,14 +53,21 @@ pub(super) async fn serve(
         .await;
 }
 
+fn error_response(status: StatusCode, why: &str) -> Response<Either<Incoming, String>> {
+    let mut response = Response::new(Either::Right(format!("skiff lab: {why}\n")));
+    *response.status_mut() = status;
+    response
+}
+
+/// Sends the request to the gateway, with `host` in place of the `Host` header `sent`.
 async fn relay_request(
     mut request: Request<Incoming>,
+    sent: &str,
+    host: &str,
     dialler: &ServiceDialler,
     target: &Target,
     site: &Site,
 ) -> anyhow::Result<Response<Incoming>> {
-    let sent = request.headers().get(HOST).map_or(Ok("127.0.0.1"), |host| host.to_str())?;
-    let host = host_to_forward(sent, &site.host).to_owned();
     let outside = format!("http://{sent}");
     let inside = format!("{}://{host}", if site.tls { "https" } else { "http" });
     request.headers_mut().insert(HOST, host.parse()?);
@@ -61,7 +78,7 @@ async fn relay_request(
     let stream: Box<dyn Stream> = match site.tls {
         // Connect to the gateway with TLS, but do not verify its certificate. This is safe, because
         // the connection stays inside the test cluster on this computer.
-        true => Box::new(connect_tls(unchecked(), server_name(&host)?, stream).await?),
+        true => Box::new(connect_tls(unchecked(), server_name(host)?, stream).await?),
         false => Box::new(stream),
     };
     let client = hyper::upgrade::on(&mut request);
@@ -86,11 +103,12 @@ async fn relay_request(
 /// sent, and `site` is the host name of the Ingress or Gateway.
 ///
 /// If the client used a loopback name such as `127.0.0.1`, the result is `site`. If it used
-/// `NAME.localhost`, which browsers resolve to the loopback address, the result is `NAME`.
-fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> &'a str {
+/// `NAME.localhost`, which browsers resolve to the loopback address, the result is `NAME`. For a
+/// foreign name, the result is `None`.
+fn host_to_forward<'a>(sent: &'a str, site: &'a str) -> Option<&'a str> {
     match sent.rsplit_once(':').map_or(sent, |(name, _)| name) {
-        name if [site, "127.0.0.1", "localhost", "[::1]"].contains(&name) => site,
-        name => name.strip_suffix(".localhost").unwrap_or(name),
+        name if [site, "127.0.0.1", "localhost", "[::1]"].contains(&name) => Some(site),
+        name => name.strip_suffix(".localhost"),
     }
 }
 
@@ -108,12 +126,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_loopback_stands_for_the_site() {
-        let sent = ["127.0.0.1:9", "localhost", "b.test", "b.test.localhost:9"];
-        assert_eq!(
-            sent.map(|host| host_to_forward(host, "a.test")),
-            ["a.test", "a.test", "b.test", "b.test"]
-        );
+    fn only_loopback_names_and_the_site_are_forwarded() {
+        for (sent, expected) in [
+            ("127.0.0.1:9", Some("a.test")),
+            ("localhost", Some("a.test")),
+            ("a.test:9", Some("a.test")),
+            ("b.test.localhost:9", Some("b.test")),
+            ("page.example:9", None),
+            ("localhost.page.example", None),
+            ("", None),
+        ] {
+            assert_eq!(host_to_forward(sent, "a.test"), expected, "{sent}");
+        }
     }
 
     #[test]
