@@ -73,7 +73,10 @@ fn revoked_credentials_stay_locked_out() {
     shell.wait().unwrap();
 
     step("an account and all administrators are revoked without their files");
+    let dashboard = lab.lab(&words("open dashboard")).ok();
+    assert_eq!(lab.lab(&words("open dashboard")).ok(), dashboard);
     skiff_in(&lab, "kubeconfig revoke --user ann --admins").ok();
+    assert_ne!(lab.lab(&words("open dashboard")).ok(), dashboard);
     assert_refused(&ann);
     assert_refused(&desktop);
     list_nodes(&lab.kubeconfig()).unwrap();

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use skiff_apiserver::members::Member;
 use skiff_apiserver::pki::kubeconfig::{ADMIN, render};
 use skiff_client::failover::LoadBalancer;
-use skiff_lab::{Lab, Machine, netns};
+use skiff_lab::{Lab, Machine, netns, process};
 use tokio::time::timeout;
 
 use crate::skiff::access;
@@ -24,6 +24,9 @@ use crate::skiff::access;
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the running masters to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The file in the lab's directory with the credentials for the lab's own `skiffctl` processes.
+const INTERNAL_KUBECONFIG: &str = "internal.kubeconfig";
 
 /// Returns whether the Raft `member` runs on the lab's `machine`.
 pub(super) fn is_member_on_machine(member: &Member, machine: &Machine) -> bool {
@@ -74,11 +77,34 @@ pub(super) async fn wait_for_healthy_api(lab: &Lab) -> anyhow::Result<Client> {
 /// Builds a command that runs this binary as `skiffctl`, with the credentials of the lab's
 /// administrator.
 pub(super) fn admin_skiffctl_command(lab: &Lab) -> anyhow::Result<Command> {
-    let kubeconfig = lab.plan.dir.join("internal.kubeconfig");
+    close_dashboard_if_outdated(lab)?;
+    let kubeconfig = lab.plan.dir.join(INTERNAL_KUBECONFIG);
     write_admin_kubeconfig(lab, &kubeconfig, None)?;
     let mut command = Command::new(std::env::current_exe()?);
     command.arg0("skiffctl").arg("--kubeconfig").arg(kubeconfig);
     Ok(command)
+}
+
+/// Stops the lab's dashboard if the administrator's certificate has been replaced since its start.
+///
+/// The dashboard does not get the new certificate, because its address gives the same rights as the
+/// certificate. So a revocation must end that address too.
+pub(super) fn close_dashboard_if_outdated(lab: &Lab) -> anyhow::Result<()> {
+    if process::running(&lab.plan.dir.join("dashboard.pid")).is_none() {
+        return Ok(());
+    }
+    let admin = access::read_admin_credentials(&lab.plan.dir)?;
+    let in_use = access::read_kubeconfig_file(&lab.plan.dir.join(INTERNAL_KUBECONFIG));
+    if in_use.is_ok_and(|in_use| in_use.identity.certificate_pem == admin.identity.certificate_pem)
+    {
+        return Ok(());
+    }
+    lab.stop_on_host("dashboard")?;
+    eprintln!(
+        "skiff: closed the dashboard, because the administrator's certificate was replaced; \
+         `skiff lab open dashboard` prints a new address"
+    );
+    Ok(())
 }
 
 /// Writes a kubeconfig with the credentials of the lab's administrator, which only its owner may

@@ -245,6 +245,7 @@ async fn list_or_empty(client: &Client, path: &str) -> anyhow::Result<Vec<Value>
 /// log file is private, because it contains the URL with the access token.
 async fn open_dashboard(lab: &Lab, args: &OpenArgs) -> anyhow::Result<()> {
     let [log, pid_file] = ["dashboard.log", "dashboard.pid"].map(|file| lab.plan.dir.join(file));
+    masters::close_dashboard_if_outdated(lab)?;
     if process::running(&pid_file).is_none() || args.port.is_some() || args.namespace.is_some() {
         lab.stop_on_host("dashboard")?;
         skiff_files::replace(&log, b"", skiff_files::Access::Private)?;

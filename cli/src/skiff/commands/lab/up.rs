@@ -14,7 +14,9 @@ use skiff_lifecycle::ranges::Ranges;
 use tokio::time::timeout;
 
 use super::faults::join_machine_names;
-use super::masters::{is_healthy, is_member_on_machine, serving_master_names};
+use super::masters::{
+    close_dashboard_if_outdated, is_healthy, is_member_on_machine, serving_master_names,
+};
 use super::{front, guests, hollow, slow};
 use crate::ports::{FrontProxyClient, Request};
 use crate::skiff::args::RangeArgs;
@@ -360,7 +362,7 @@ async fn remove_stale_member(dir: &Path, master: &Machine) -> anyhow::Result<()>
 }
 
 /// Merges the administrator's credentials into the lab's kubeconfig. A failed merge is only a
-/// warning, because the lab works without that file.
+/// warning, because the lab works without that file. Closes a dashboard that has older credentials.
 pub(crate) fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
     let admin = access::read_admin_credentials(&lab.plan.dir)?;
     let path = lab.kubeconfig();
@@ -372,5 +374,5 @@ pub(crate) fn ensure_kubeconfig(lab: &Lab) -> anyhow::Result<()> {
         let fix = "move it away, and run `skiff lab up`";
         eprintln!("warning: cannot update {path}: {error}; {fix}");
     }
-    Ok(())
+    close_dashboard_if_outdated(lab)
 }
