@@ -3,6 +3,7 @@
 //! The lab's directory itself stays as it is. It may contain the user's files, and commands that
 //! run without root look there to tell the user how to get access.
 
+use skiff_files::lab_paths::SHARED_PATHS_FILE;
 use skiff_files::private::{close_data_dir, close_unless_link};
 
 use crate::lab::{Lab, LabError, SAVED_STATES_DIR, with_io_context};
@@ -26,7 +27,7 @@ impl Lab {
 
     /// Closes the files that are outside the data directories of the machines.
     pub(crate) fn close_logs_and_credentials(&self) -> Result<(), LabError> {
-        let names = LAB_WIDE_FILES.iter().chain(&[SAVED_STATES_DIR]);
+        let names = LAB_WIDE_FILES.iter().chain(&[SAVED_STATES_DIR, SHARED_PATHS_FILE]);
         let mut files = Vec::from_iter(names.map(|name| self.plan.dir.join(name)));
         for machine in &self.plan.machines {
             files.extend([self.log(machine), self.guest_kubeconfig(machine)]);

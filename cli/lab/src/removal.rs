@@ -15,7 +15,7 @@ use crate::plan::{Machine, Role};
 use crate::{netns, outside, switch};
 
 /// The files in the lab's directory that do not belong to a single machine.
-pub(crate) const LAB_WIDE_FILES: [&str; 11] = [
+pub(crate) const LAB_WIDE_FILES: [&str; 10] = [
     "revoked-accounts",
     "admin.kubeconfig",
     "internal.kubeconfig",
@@ -25,7 +25,6 @@ pub(crate) const LAB_WIDE_FILES: [&str; 11] = [
     outside::ROUTER_NAME,
     "ports.json",
     "frozen",
-    SHARED_PATHS_FILE,
     RESET_MARKER_FILE,
 ];
 /// The maximum number of nodes that are stopped or cleaned in parallel.
@@ -128,9 +127,11 @@ impl Lab {
             }
         }
         // Remove `lab.json` last, because this file tells a later attempt that there is still a lab
-        // to remove.
+        // to remove. Only the list of shared paths stays longer, because a lab without that list
+        // shares all of the computer's files.
         if results.iter().all(Result::is_ok) {
             results.push(remove_with_error_context(&dir.join("lab.json"), remove_tree));
+            results.push(remove_with_error_context(&dir.join(SHARED_PATHS_FILE), remove_tree));
             results.push(remove_with_error_context(dir, data_dir::remove_if_empty));
         }
         failure_messages(results)
