@@ -18,7 +18,9 @@ use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
 use crate::ports::{Accounts, HostPortAssignments, PortUnavailable, transport_protocol};
 use crate::services::Services;
-use crate::translation::{FrontendPortGroup, RefusedHosts, Warnings, key_of_exposing_service};
+use crate::translation::{
+    FrontendPortGroup, HostOwners, RefusedHosts, Warnings, key_of_exposing_service,
+};
 
 /// Maps each host port that is used on a node, such as `TCP/80`, to the pod that uses the port.
 pub(crate) type HostPorts = BTreeMap<String, String>;
@@ -118,11 +120,11 @@ impl GatewayModel {
         changed.map(|frontend| frontend.key.clone()).collect()
     }
 
-    /// Decides which namespaces may not use a host name, because the name belongs to an account or
-    /// because they are an account.
-    fn separate_accounts(&mut self, objects: &WatchedObjects) -> RefusedHosts {
+    /// Decides who owns each host name. Also decides which namespaces may not use a host name,
+    /// because the name belongs to an account or because they are an account.
+    fn separate_accounts(&mut self, objects: &WatchedObjects) -> (HostOwners, RefusedHosts) {
         if !self.accounts.are_separated() {
-            return RefusedHosts::default();
+            return Default::default();
         }
         let ingresses = FrontendPortGroup::ingress_key();
         let mut requests = self.ingresses.host_requests(&ingresses);
@@ -135,20 +137,14 @@ impl GatewayModel {
     /// may have new warnings.
     fn assemble_gateways_and_ingresses(&mut self, objects: &WatchedObjects) -> Vec<ObjectKey> {
         let old_warnings = std::mem::take(&mut self.warnings);
-        self.refused_hosts = self.separate_accounts(objects);
+        let (owners, refused_hosts) = self.separate_accounts(objects);
+        self.refused_hosts = refused_hosts;
         self.refused_hosts.add_warnings(&mut self.warnings);
-        let accounts = &self.accounts;
-        let are_kept_apart = |one: &ObjectKey, other: &ObjectKey| {
-            accounts.is_in_other_account(one, other) || accounts.is_in_other_account(other, one)
-        };
-        self.frontends = self.gateway_api.assemble_frontends(
-            &self.refused_hosts,
-            &are_kept_apart,
-            &mut self.warnings,
-        );
+        self.frontends =
+            self.gateway_api.assemble_frontends(&owners, &self.refused_hosts, &mut self.warnings);
         let old_conflicts = std::mem::take(&mut self.ingresses.conflicts);
         self.frontends.extend(self.ingresses.assemble_http_and_https_ports(
-            &self.accounts,
+            &owners,
             &self.refused_hosts,
             &mut self.host_port_assignments.holders,
         ));

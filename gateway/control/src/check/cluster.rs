@@ -21,10 +21,10 @@ use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, MissingReferences, PerObjectConfigCache};
 use crate::objects::WatchedObjects;
 use crate::policies::Policies;
-use crate::ports::{Accounts, PortAndHostAssignments};
+use crate::ports::PortAndHostAssignments;
 use crate::services::Services;
 use crate::settings::Settings;
-use crate::translation::RefusedHosts;
+use crate::translation::{HostOwners, RefusedHosts};
 
 pub(super) const DUPLICATE_MESSAGE: &str = "the input has several definitions of this object, and only the last is checked; check them \
      separately";
@@ -173,7 +173,7 @@ impl<'a> SimulatedCluster<'a> {
         });
         let routes = ingresses
             .assemble_http_and_https_ports(
-                &Accounts::default(),
+                &HostOwners::default(),
                 &RefusedHosts::default(),
                 &mut PortAndHostAssignments::default(),
             )

@@ -5,10 +5,11 @@
 //! or belong to another namespace.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves};
+use skiff_gateway::table::{self, Policy, Port, Protocol, Routes, Serves, StreamRoute};
 
 use super::GatewayApi;
 use super::gateway::Gateway;
@@ -16,7 +17,9 @@ use super::listener::{Listener, ProtocolFamily};
 use super::route::{ParentAttachment, RouteRules, pattern_covers_host};
 use crate::kind::{Kind, ObjectKey};
 use crate::problem::Problem;
-use crate::translation::{HostRequest, RefusedHosts, Subdomains, Warnings, describe_host};
+use crate::translation::{
+    HostOwners, HostRequest, RefusedHosts, Subdomains, Warnings, describe_host,
+};
 
 /// A route that is attached to a listener.
 pub(super) struct AttachedRoute<'a> {
@@ -29,11 +32,8 @@ pub(super) struct AttachedRoute<'a> {
 /// For each host, the oldest route of each namespace that uses the host. Older routes come first.
 type NamespacesByHost<'a> = BTreeMap<&'a str, Vec<&'a ObjectKey>>;
 
-/// Returns whether the namespaces of two objects must not receive each other's requests.
-pub(super) type AreKeptApart<'a> = &'a dyn Fn(&ObjectKey, &ObjectKey) -> bool;
-
-/// The hosts that have routes only at other listeners of a Gateway. Each host is paired with the
-/// only namespace whose less specific routes may serve it.
+/// The hosts that have no route at a listener, but at other listeners, Gateways or Ingresses. Each
+/// host is paired with the only namespace whose less specific routes may serve it.
 type ReservedHosts<'a> = Vec<(&'a str, Arc<str>)>;
 
 impl GatewayApi {
@@ -42,9 +42,14 @@ impl GatewayApi {
         let mut requests = Vec::new();
         for (object, parents) in self.routes.oldest_first() {
             for parent in parents {
+                // A Gateway often redirects its whole domain from HTTP to HTTPS. That must not keep
+                // accounts out of the domain.
+                let redirects_for_gateway =
+                    object.namespace == parent.gateway.namespace && only_redirects(&parent.rules);
                 for (listener, host) in self.listeners_and_hosts(parent) {
                     let name = requested_host(host, listener);
-                    let subdomains = if name == host { Subdomains::All } else { Subdomains::None };
+                    let reserves = name == host && !redirects_for_gateway;
+                    let subdomains = if reserves { Subdomains::All } else { Subdomains::None };
                     let frontend = &parent.gateway;
                     requests.push(HostRequest {
                         frontend,
@@ -101,6 +106,13 @@ pub(super) fn remove_refused_hosts(
     }
 }
 
+/// Returns whether a route is a valid HTTP route without a backend.
+fn only_redirects(rules: &RouteRules) -> bool {
+    rules.has_valid_rule
+        && rules.invalid.is_none()
+        && rules.http.iter().all(|rule| rule.backends.is_empty())
+}
+
 /// Returns what a route with this `host` serves at `listener`, in the form of a [`HostRequest`].
 fn requested_host(host: &str, listener: &Listener) -> String {
     match listener.family {
@@ -115,10 +127,9 @@ fn requested_host(host: &str, listener: &Listener) -> String {
 pub(super) fn build_ports(
     (gateway_key, gateway): (&ObjectKey, &Gateway),
     routes: &[Vec<AttachedRoute<'_>>],
-    are_kept_apart: AreKeptApart<'_>,
+    owners: &HostOwners,
     warnings: &mut Warnings,
 ) -> [Vec<Arc<Port>>; 2] {
-    let host_owners = find_host_owners(gateway, routes);
     let mut protocols = BTreeMap::new();
     let mut ports_with_valid_listener = HashSet::new();
     let mut listeners_with_routes = Vec::from_iter(gateway.listeners.iter().zip(routes));
@@ -155,8 +166,7 @@ pub(super) fn build_ports(
             let invalid = Some(problem.message.clone());
             vec![Arc::new(Policy { name: name.clone(), invalid, ..Policy::default() })]
         });
-        let mut reserved =
-            reserve_hosts(gateway_key, listener, routes, &host_owners, are_kept_apart);
+        let mut reserved = reserve_hosts(gateway_key, listener, routes, owners);
         reserved.retain(|(host, _)| !namespaces_by_host.contains_key(host));
         listeners.push(table::Listener {
             name,
@@ -205,7 +215,11 @@ fn build_listener_routes(
     if listener.kinds.contains(&Kind::TlsRoute) {
         let streams =
             by_host.filter_map(|(host, rules)| Some((host.clone(), rules.stream.clone()?)));
-        return Serves::Streams(streams.collect());
+        let mut streams = Vec::from_iter(streams);
+        // The default route is a placeholder that closes every connection.
+        let closed_hosts = find_closed_hosts(&streams, &reserved);
+        streams.extend(closed_hosts.into_iter().map(|host| (host, Arc::default())));
+        return Serves::Streams(streams);
     }
     let http_routes = by_host.flat_map(|(host, rules)| {
         // An invalid rule that only forwards requests is left out, so other rules of the same
@@ -231,38 +245,32 @@ fn build_listener_routes(
     Serves::Http(Arc::new(Routes::new(http_routes).owned(owners).owned(reserved)))
 }
 
-/// Returns the hosts of all listeners of a Gateway, each with one of the routes that serve it.
-fn find_host_owners<'a>(
-    gateway: &'a Gateway,
-    routes: &'a [Vec<AttachedRoute<'a>>],
-) -> BTreeMap<&'a str, &'a ObjectKey> {
-    let mut owners = BTreeMap::new();
-    // A single listener already knows the owners of its own hosts.
-    if gateway.listeners.len() == 1 {
-        return owners;
-    }
-    for (listener, routes) in gateway.listeners.iter().zip(routes) {
-        for route in routes {
-            for host in &route.hosts[..] {
-                owners.entry(more_specific_host(host, listener)).or_insert(route.key);
-            }
+/// Returns the `reserved` hosts whose connections would reach a TLS route of the wrong namespace.
+fn find_closed_hosts(
+    streams: &[(String, Arc<StreamRoute>)],
+    reserved: &[(&str, Arc<str>)],
+) -> Vec<String> {
+    let mut closed_hosts = Vec::new();
+    for (host, namespace) in reserved {
+        let covering = streams.iter().filter(|(pattern, _)| pattern_covers_host(pattern, host));
+        let most_specific = covering.min_by_key(|(pattern, _)| Reverse(pattern.len()));
+        if most_specific.is_some_and(|(_, route)| route.source.namespace != *namespace) {
+            closed_hosts.push((*host).to_owned());
         }
     }
-    owners
+    closed_hosts
 }
 
-/// A browser sends a host's cookies to every port, also where the host's owner has no route. This
-/// function finds the hosts whose requests would reach a wildcard or hostless route at `listener`,
-/// although that route must be kept apart from the owner. `routes` are the routes of `listener`.
+/// Finds the hosts whose requests would reach a wildcard or hostless route at `listener`, although
+/// that route must be kept apart from the host's owner. `routes` are the routes of `listener`.
 ///
-/// The Gateway's own namespace may still answer for such a host if it forwards nothing. That is the
-/// usual way to redirect all hosts from HTTP to HTTPS.
+/// The Gateway's own namespace may still serve such a host, unless that namespace is an account. It
+/// controls the listener anyway, and often redirects all hosts from HTTP to HTTPS.
 fn reserve_hosts<'a>(
     gateway: &ObjectKey,
     listener: &Listener,
     routes: &[AttachedRoute<'_>],
-    host_owners: &BTreeMap<&'a str, &'a ObjectKey>,
-    are_kept_apart: AreKeptApart<'_>,
+    owners: &'a HostOwners,
 ) -> ReservedHosts<'a> {
     let mut wide_routes = Vec::new();
     for route in routes {
@@ -270,22 +278,18 @@ fn reserve_hosts<'a>(
         wide_routes.extend(patterns.map(|pattern| (pattern.as_str(), route)));
     }
     let mut reserved = ReservedHosts::new();
-    for (&host, &owner) in host_owners {
-        if host == listener.hostname || !pattern_covers_host(&listener.hostname, host) {
+    for (host, owner) in &owners.by_host {
+        if *host == listener.hostname || !pattern_covers_host(&listener.hostname, host) {
             continue;
         }
         let covering = wide_routes.iter().filter(|(pattern, _)| pattern_covers_host(pattern, host));
         let covering = Vec::from_iter(covering.map(|(_, route)| *route));
-        if !covering.iter().any(|route| are_kept_apart(route.key, owner)) {
+        if !covering.iter().any(|route| owners.are_kept_apart(route.key, owner)) {
             continue;
         }
         let owner_has_route = covering.iter().any(|route| route.key.namespace == owner.namespace);
-        let gateway_forwards = covering
-            .iter()
-            .filter(|route| route.key.namespace == gateway.namespace)
-            .any(|route| route.rules.http.iter().any(|rule| !rule.backends.is_empty()));
-        let fallback = if owner_has_route || gateway_forwards { owner } else { gateway };
-        reserved.push((host, fallback.namespace.clone()));
+        let fallback = if owner_has_route || owners.is_account(gateway) { owner } else { gateway };
+        reserved.push((host.as_str(), fallback.namespace.clone()));
     }
     reserved
 }

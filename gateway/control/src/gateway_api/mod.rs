@@ -15,14 +15,16 @@ pub(super) mod rules;
 use std::collections::{BTreeSet, HashMap};
 
 use self::gateway::Gateway;
-use self::join::{AreKeptApart, AttachedRoute};
+use self::join::AttachedRoute;
 use self::listener::AllowedNamespaces;
 use self::route::ParentAttachment;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
 use crate::services::Services;
-use crate::translation::{FrontendPortGroup, RefusedHosts, TranslationContext, Warnings};
+use crate::translation::{
+    FrontendPortGroup, HostOwners, RefusedHosts, TranslationContext, Warnings,
+};
 
 /// The translated Gateways whose GatewayClass belongs to Skiff, and their routes.
 #[derive(Default)]
@@ -62,8 +64,8 @@ impl GatewayApi {
     /// that has a valid listener.
     pub(super) fn assemble_frontends(
         &mut self,
+        owners: &HostOwners,
         refused: &RefusedHosts,
-        are_kept_apart: AreKeptApart<'_>,
         warnings: &mut Warnings,
     ) -> Vec<FrontendPortGroup> {
         self.warn_of_unenforceable_restrictions(warnings);
@@ -103,7 +105,7 @@ impl GatewayApi {
             // host names remain reserved, so that no other Gateway or Ingress receives these
             // requests.
             let addresses = gateway.addresses.clone().unwrap_or_default();
-            let ports = join::build_ports((key, gateway), &routes, are_kept_apart, warnings);
+            let ports = join::build_ports((key, gateway), &routes, owners, warnings);
             let [open, closed] = ports.map(|ports| {
                 let oldest = key.clone();
                 let key = key.clone();

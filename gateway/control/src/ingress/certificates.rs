@@ -24,11 +24,10 @@ use super::translate::IngressPlan;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache, Reader};
-use crate::ports::Accounts;
 use crate::problem::Problem;
 use crate::references::certificate_in_secret;
 use crate::settings::{IngressDefaults, Settings};
-use crate::translation::TranslationContext;
+use crate::translation::{HostOwners, TranslationContext};
 
 /// A certificate, together with the Secret that it came from.
 pub(super) struct LoadedCertificate {
@@ -139,13 +138,14 @@ impl IngressTls {
         &mut self,
         plans: &[(&ObjectKey, &IngressPlan)],
         sites: &IngressesByHost<'_>,
-        accounts: &Accounts,
+        owners: &HostOwners,
         conflicts: &mut Conflicts,
     ) -> Option<Arc<ServerTls>> {
         let mut chosen = choose_certificates(plans, sites, conflicts);
         let is_foreign = |host: &str, loaded: &LoadedCertificate| {
             let owner = sites.get(host).map(Site::owner_ingress);
-            owner.is_some_and(|owner| accounts.is_in_other_account(&loaded.secret, owner))
+            owners.is_account(&loaded.secret)
+                && owner.is_some_and(|owner| owners.are_kept_apart(&loaded.secret, owner))
         };
         let hosts = sites.iter().map(|(host, _)| host);
         let uncovered = find_hosts_inheriting_unusable_certificate(hosts, &chosen, &is_foreign);

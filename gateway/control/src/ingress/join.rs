@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use skiff_api::reasons;
 use skiff_gateway::table::{
-    Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute,
+    Filter, Listener, PathMatch, Policy, Route, Routes, Serves, StreamRoute, host_patterns,
 };
 
 use super::paths::{IngressPath, IngressPathKind, describe_host_and_path, match_by_path};
@@ -23,6 +23,7 @@ use super::sites::{
 use crate::kind::ObjectKey;
 use crate::problem::{Effect, Problem};
 use crate::settings::IngressDefaults;
+use crate::translation::HostOwners;
 
 /// One path of an Ingress that is served on a host. `route` starts as the path's own route, and
 /// then gets the host-wide settings and any canary backend.
@@ -40,7 +41,11 @@ struct ServedPath<'a> {
 ///
 /// Each host gets at least one route, even if that route matches nothing. This keeps the host
 /// reserved for the Ingresses if they share a port with Gateways.
-pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflicts) -> Routes {
+pub(super) fn build_routes(
+    sites: &IngressesByHost<'_>,
+    owners: &HostOwners,
+    conflicts: &mut Conflicts,
+) -> Routes {
     let mut routes = Vec::new();
     let mut reserves = Vec::new();
     for (host, site) in sites.iter() {
@@ -75,6 +80,24 @@ pub(super) fn build_routes(sites: &IngressesByHost<'_>, conflicts: &mut Conflict
         reserves.iter().map(|(host, route)| (*host, route)),
     )
     .owned(owned.map(|(host, site)| (host, site.namespaces())))
+    .owned(reserve_hosts_of_gateways(sites, owners))
+}
+
+/// Finds the hosts that only Gateways serve, and whose requests would reach a wildcard or hostless
+/// Ingress that must be kept apart from the host's owner. Returns each host with that owner.
+fn reserve_hosts_of_gateways<'a>(
+    sites: &IngressesByHost<'_>,
+    owners: &'a HostOwners,
+) -> Vec<(&'a str, Vec<Arc<str>>)> {
+    let mut reserved = Vec::new();
+    for (host, owner) in owners.by_host.iter().filter(|(host, _)| sites.get(host).is_none()) {
+        let covering_sites = host_patterns(host).filter_map(|pattern| sites.get(pattern));
+        let mut members = covering_sites.flat_map(|site| &site.members);
+        if members.any(|member| owners.are_kept_apart(member.key, owner)) {
+            reserved.push((host.as_str(), vec![owner.namespace.clone()]));
+        }
+    }
+    reserved
 }
 
 /// Builds the listener for `ssl-passthrough` on a host, or returns `None` if the host has no

@@ -39,11 +39,11 @@ pub(crate) use self::translate::ingress_class_name;
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, PerObjectConfigCache};
 use crate::policies::Policies;
-use crate::ports::{Accounts, PortAndHostAssignments};
+use crate::ports::PortAndHostAssignments;
 use crate::problem::Problem;
 use crate::services::Services;
 use crate::translation::{
-    FrontendPortGroup, HostRequest, RefusedHosts, Subdomains, TranslationContext,
+    FrontendPortGroup, HostOwners, HostRequest, RefusedHosts, Subdomains, TranslationContext,
 };
 
 /// All Ingresses that Skiff serves.
@@ -113,7 +113,7 @@ impl Ingresses {
     /// and 443. Returns `None` if there is no Ingress and no Gateway shares the Ingresses' address.
     pub(super) fn assemble_http_and_https_ports(
         &mut self,
-        accounts: &Accounts,
+        owners: &HostOwners,
         refused: &RefusedHosts,
         holders: &mut PortAndHostAssignments,
     ) -> Option<FrontendPortGroup> {
@@ -123,7 +123,7 @@ impl Ingresses {
         let oldest =
             oldest.or_else(|| self.is_address_shared.then(FrontendPortGroup::ingress_key))?;
         let sites = sites::group_by_host(&plans, refused, holders, &mut self.conflicts);
-        let routes = Arc::new(join::build_routes(&sites, &mut self.conflicts));
+        let routes = Arc::new(join::build_routes(&sites, owners, &mut self.conflicts));
         let passthrough_listeners = Vec::from_iter(sites.iter().filter_map(|(host, site)| {
             join::passthrough_listener(host, site, &mut self.conflicts)
         }));
@@ -139,8 +139,7 @@ impl Ingresses {
         };
         let port = |number, protocol| Arc::new(Port::new(number, protocol));
         let mut ports = vec![port(80, Protocol::Http(listeners(None)))];
-        if let Some(tls) =
-            self.tls.assemble_server_tls(&plans, &sites, accounts, &mut self.conflicts)
+        if let Some(tls) = self.tls.assemble_server_tls(&plans, &sites, owners, &mut self.conflicts)
         {
             ports.push(port(
                 443,

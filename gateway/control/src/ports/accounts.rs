@@ -9,6 +9,9 @@
 //! cookies to every port. It is made before the routes are combined. So a refused namespace has no
 //! influence on the host through an alias, a canary, a default backend or a certificate.
 //!
+//! A wildcard such as `*.test` would give one account the hosts of the whole class. So the wildcard
+//! of an account must contain the account's name, as in `*.ann.test`.
+//!
 //! Two kinds of request have no host name: rules for all hosts, and routes of TCP and UDP ports.
 //! They compete only within one Gateway, or within the Ingresses.
 
@@ -22,7 +25,7 @@ use super::PortAndHostAssignments;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
-use crate::translation::{HostRequest, RefusedHosts, Subdomains};
+use crate::translation::{HostOwners, HostRequest, RefusedHosts, Subdomains};
 
 /// The namespaces that must not share a host name with any other namespace. The set is empty if the
 /// setting `exclusive-hosts` is `false`.
@@ -56,24 +59,30 @@ impl Accounts {
     }
 
     /// Returns whether `object` is in an account, and `other` is in a different namespace.
-    pub(crate) fn is_in_other_account(&self, object: &ObjectKey, other: &ObjectKey) -> bool {
+    fn is_in_other_account(&self, object: &ObjectKey, other: &ObjectKey) -> bool {
         object.namespace != other.namespace && self.0.contains(&object.namespace)
     }
 
-    /// Decides which of the `requests` are refused, and remembers the granted ones in `holders`.
+    /// Decides who owns each host and which of the `requests` are refused. Remembers the granted
+    /// requests in `holders`.
     pub(crate) fn assign_hosts(
         &self,
         objects: &WatchedObjects,
         requests: &[HostRequest<'_>],
         holders: &mut PortAndHostAssignments,
-    ) -> RefusedHosts {
+    ) -> (HostOwners, RefusedHosts) {
+        let mut refused = RefusedHosts::default();
         let mut contests = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
         for request in requests {
-            contests.entry(request.contest()).or_default().push(request);
+            if self.0.contains(&request.object.namespace) && request.is_wide_wildcard() {
+                refused.add_wide_wildcard(request);
+            } else {
+                contests.entry(request.contest()).or_default().push(request);
+            }
         }
+        let mut owners = HostOwners { by_host: BTreeMap::new(), accounts: self.0.clone() };
         let mut granted = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
         let mut contested = HashSet::new();
-        let mut refused = RefusedHosts::default();
         for (contest, mut candidates) in contests {
             // A more specific name would take requests away from a wildcard. So an account may not
             // add such a name below the wildcard of another namespace.
@@ -113,6 +122,9 @@ impl Accounts {
                 contested.insert(contest);
                 refused.add(request, owner);
             }
+            if !owner.is_nameless() && !owner.is_canary {
+                owners.by_host.insert(owner.host.clone(), owner.object.clone());
+            }
             granted.insert(contest, candidates);
         }
 
@@ -123,15 +135,27 @@ impl Accounts {
                 holders.assign_port_or_host(request.frontend, &item, contested.contains(contest));
             }
         }
-        refused
+        (owners, refused)
     }
 }
 
 impl HostRequest<'_> {
     fn contest(&self) -> Contest<'_> {
         let name = self.host.trim_start_matches('*');
-        let is_nameless = name.is_empty() || name.starts_with(':');
-        (name.len(), name, is_nameless.then_some(self.frontend))
+        (name.len(), name, self.is_nameless().then_some(self.frontend))
+    }
+
+    fn is_nameless(&self) -> bool {
+        self.host.is_empty() || self.host.starts_with(':')
+    }
+
+    /// Returns whether the request would reserve a domain that lacks the name of its namespace. The
+    /// top-level domain does not count, so that the account `test` cannot reserve `*.test`.
+    fn is_wide_wildcard(&self) -> bool {
+        let Some(domain) = self.host.strip_prefix("*.") else { return false };
+        let namespace: &str = &self.object.namespace;
+        let has_name = domain.rsplit('.').skip(1).any(|label| label == namespace);
+        self.subdomains != Subdomains::None && !has_name
     }
 
     /// Returns the entry that says in the frontend's record that this namespace has the host.

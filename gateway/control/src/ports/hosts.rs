@@ -217,7 +217,7 @@ impl<'a> HostClaims<'a> {
                 }
             }
             Serves::Streams(routes) => {
-                for (host, route) in routes {
+                for (host, route) in routes.iter().filter(|(_, route)| !route.is_placeholder()) {
                     add(host.trim_start_matches('*'), Some(&route.source), false);
                 }
             }

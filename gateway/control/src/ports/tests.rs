@@ -645,6 +645,28 @@ fn only_accounts_are_kept_from_sharing() {
     }
 }
 
+#[test]
+fn the_wildcard_of_an_account_needs_the_name_of_the_account() {
+    // Each case has the object of the account `b`, and whether that object serves x.b.test.
+    for (wildcard, is_served) in [
+        ("ingress *.b.test /", true),
+        ("route *.b.test /", true),
+        ("route *.test /", false),
+        ("route *.b /", false),
+        ("ingress *.school.test /", false),
+        ("ingress b.test / server-alias=*.school.test", false),
+    ] {
+        let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
+        make_accounts(cluster, "a b");
+        publish(cluster, "b/wide", 1, wildcard);
+        publish(cluster, "a/site", 2, "ingress a.school.test /");
+        assert_eq!(reached_route(cluster, "http://a.school.test/"), "a/site", "{wildcard}");
+        assert_eq!(reached_route(cluster, "http://c.school.test/"), "-", "{wildcard}");
+        assert_eq!(reached_route(cluster, "http://x.b.test/") == "b/wide", is_served, "{wildcard}");
+        assert_eq!(is_told_why(cluster, "b"), !is_served, "{wildcard}");
+    }
+}
+
 /// Creates the Gateway `a/gw` with the listeners `h` (port 80) and `other`. The route `c/site` for
 /// `c.test` is attached only to `other`.
 fn cluster_with_host_at_other_listener(accounts: &str) -> Cluster {
@@ -660,30 +682,73 @@ fn cluster_with_host_at_other_listener(accounts: &str) -> Cluster {
 
 #[test]
 fn the_host_of_an_account_is_reserved_at_every_listener() {
-    for (accounts, route, expected) in [
-        ("", "b/wide", "b/wide"),
-        ("d", "b/wide", "b/wide"),
-        ("b", "b/wide", "-"),
-        ("c", "b/wide", "-"),
-        ("c", "a/wide", "-"),
+    for (accounts, route, hosts, expected) in [
+        ("", "b/wide", "", "b/wide"),
+        ("d", "b/wide", "", "b/wide"),
+        ("b", "b/wide", "", "-"),
+        ("c", "b/wide", "", "-"),
+        ("c", "b/wide", "'*.test'", "-"),
+        ("c", "a/wide", "", "a/wide"),
+        ("a c", "a/wide", "", "-"),
     ] {
-        for hosts in ["", "'*.test'"] {
-            let cluster = &mut cluster_with_host_at_other_listener(accounts);
-            create_http_route(cluster, route, 2, hosts, WEB_BACKEND);
-            let case = format!("accounts {accounts}, {route}, {hosts}");
-            assert_eq!(reached_route(cluster, "http://c.test/"), expected, "{case}");
-            assert_eq!(reached_route(cluster, "http://free.test/"), route, "{case}");
+        let cluster = &mut cluster_with_host_at_other_listener(accounts);
+        create_http_route(cluster, route, 2, hosts, WEB_BACKEND);
+        let case = format!("accounts {accounts}, {route}, {hosts}");
+        assert_eq!(reached_route(cluster, "http://c.test/"), expected, "{case}");
+        assert_eq!(reached_route(cluster, "http://free.test/"), route, "{case}");
+    }
+}
+
+#[test]
+fn the_host_of_an_account_is_reserved_at_other_gateways_and_ingresses() {
+    let passthrough = "protocol: TLS, tls: {mode: Passthrough}";
+    // Each case has the kind of an object without a host, its listener, and a URL for that listener.
+    for (kind, listener, url) in [
+        (Kind::HttpRoute, "protocol: HTTP, port: 8081", "http://HOST:8081/"),
+        (Kind::TlsRoute, &*format!("{passthrough}, port: 443"), "https://HOST/"),
+        (Kind::TlsRoute, &*format!("{passthrough}, port: 8443"), "https://HOST:8443/"),
+        (Kind::Ingress, "protocol: HTTP, port: 8081", "http://HOST/"),
+    ] {
+        for (accounts, expected) in [("d", "b/wide"), ("b", "-"), ("c", "-")] {
+            let all = "allowedRoutes: {namespaces: {from: All}}";
+            let cluster =
+                &mut cluster_with_listeners(&format!("{{protocol: HTTP, port: 8080, {all}}}"));
+            make_accounts(cluster, accounts);
+            create_http_route(cluster, "c/site", 1, "c.test", WEB_BACKEND);
+            cluster.put_gateway("a/other", &format!("{{{listener}, {all}}}"));
+            if kind == Kind::Ingress {
+                create_ingress(cluster, "b/wide", 2, "");
+            } else {
+                let parents = "parentRefs: [{namespace: a, name: other}]";
+                let spec = format!("{parents}, rules: [{{{WEB_BACKEND}}}]");
+                create_at_second(cluster, kind, "b/wide", 2, &spec);
+            }
+            let reached = ["c.test", "free.test"]
+                .map(|host| reached_route(cluster, &url.replace("HOST", host)));
+            assert_eq!(reached, [expected, "b/wide"], "{kind:?} at {url}, accounts {accounts}");
         }
+    }
+}
+
+const REDIRECT: &str =
+    "filters: [{type: RequestRedirect, requestRedirect: {scheme: https, statusCode: 301}}]";
+
+#[test]
+fn the_redirect_of_a_gateway_reserves_no_domain() {
+    for (rule, is_refused) in [(REDIRECT, false), (WEB_BACKEND, true)] {
+        let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
+        make_accounts(cluster, "b");
+        create_http_route(cluster, "a/wide", 1, "'*.test'", rule);
+        publish(cluster, "b/site", 2, "route b.test /");
+        assert_eq!(is_told_why(cluster, "b"), is_refused, "{rule}");
     }
 }
 
 #[test]
 fn only_the_namespace_of_the_gateway_may_redirect_the_host_of_an_account() {
-    let redirect =
-        "filters: [{type: RequestRedirect, requestRedirect: {scheme: https, statusCode: 301}}]";
     for (route, status) in [("a/redirect", 301), ("b/redirect", 404)] {
         let cluster = &mut cluster_with_host_at_other_listener("b c");
-        create_http_route(cluster, route, 2, "", redirect);
+        create_http_route(cluster, route, 2, "", REDIRECT);
         let outcome = simulate_request(&cluster.node_table(), "http://c.test/");
         assert_eq!(outcome, RequestOutcome::Status(status), "{route}");
     }

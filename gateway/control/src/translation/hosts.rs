@@ -1,7 +1,8 @@
-//! The hosts that Ingresses and routes request, and the requests that the module `ports::accounts`
-//! has refused.
+//! The hosts that Ingresses and routes request, and the decisions of the module `ports::accounts`
+//! about these requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::{Warnings, describe_host};
 use crate::kind::ObjectKey;
@@ -23,11 +24,35 @@ pub(crate) struct HostRequest<'a> {
 /// The more specific names that a request for a wildcard reserves.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Subdomains {
-    /// The route does not name the wildcard, but only inherits it from its listener. Like a rule
-    /// without a host, such a route gets the hosts that nobody else serves.
+    /// The route only inherits the wildcard from its listener, or only redirects for its Gateway.
+    /// Like a rule without a host, such a route gets the hosts that nobody else serves.
     None,
     OneLabel,
     All,
+}
+
+/// The owners of the host names of all Ingresses and Gateways. Without accounts, it is empty.
+///
+/// A browser sends a host's cookies to every port, also where the host's owner has no route. There,
+/// a wildcard or a route without a host would get the requests. So the owners are needed to reserve
+/// each host at the other ports too.
+#[derive(Default)]
+pub(crate) struct HostOwners {
+    /// Each exact name or wildcard, with one of the objects that serve it.
+    pub(crate) by_host: BTreeMap<String, ObjectKey>,
+    pub(crate) accounts: BTreeSet<Arc<str>>,
+}
+
+impl HostOwners {
+    /// Returns whether the namespaces of two objects must not receive each other's requests.
+    pub(crate) fn are_kept_apart(&self, object: &ObjectKey, other: &ObjectKey) -> bool {
+        object.namespace != other.namespace && (self.is_account(object) || self.is_account(other))
+    }
+
+    /// Returns whether the namespace of `object` is an account.
+    pub(crate) fn is_account(&self, object: &ObjectKey) -> bool {
+        self.accounts.contains(&object.namespace)
+    }
 }
 
 /// The refused requests. For each object, the map has the refused hosts with their frontend, and
@@ -79,8 +104,26 @@ impl RefusedHosts {
              no host with another namespace; {advice}",
             request.object.kind.name()
         );
+        self.insert(request, message);
+    }
+
+    /// Refuses `request`, because it is an account's wildcard that lacks the account's name.
+    pub(crate) fn add_wide_wildcard(&mut self, request: &HostRequest<'_>) {
+        let message = format!(
+            "{} is not served for this {}: this wildcard could cover the hosts of others, and an \
+             account shares no host with another namespace; use exact host names, or a wildcard \
+             with the account's name, such as *.{}.{}",
+            request.host,
+            request.object.kind.name(),
+            request.object.namespace,
+            request.host.trim_start_matches("*."),
+        );
+        self.insert(request, message);
+    }
+
+    fn insert(&mut self, request: &HostRequest<'_>, message: String) {
         let problems = self.0.entry(request.object.clone()).or_default();
         let problem = Problem::for_ignored_part("HostConflict", message);
-        problems.insert((request.frontend.clone(), host.clone()), problem);
+        problems.insert((request.frontend.clone(), request.host.clone()), problem);
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, service_type};
 use skiff_gateway::table::Port;
 
-pub(crate) use self::hosts::{HostRequest, RefusedHosts, Subdomains};
+pub(crate) use self::hosts::{HostOwners, HostRequest, RefusedHosts, Subdomains};
 use crate::isolation::audience::{
     Audience, SOURCE_RANGES_ANNOTATION, allowed_source_ranges, parse_source_ranges,
 };

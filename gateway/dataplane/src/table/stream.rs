@@ -20,6 +20,12 @@ pub struct StreamRoute {
 }
 
 impl StreamRoute {
+    /// Returns whether this is the default route, which belongs to no object and has no backend. It
+    /// closes the connections for a host, so that they do not reach a less specific route.
+    pub fn is_placeholder(&self) -> bool {
+        self.source.kind.is_empty() && self.backends.is_empty()
+    }
+
     /// Returns this route with `policies` attached, so that a TCP or UDP port enforces their
     /// `allow` and `deny` lists. An invalid policy rejects every client.
     pub fn guarded(mut self: Arc<Self>, policies: &[Arc<Policy>]) -> Arc<Self> {

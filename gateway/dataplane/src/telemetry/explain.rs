@@ -99,8 +99,8 @@ impl Explanation {
         };
         self.add_explanation_step("Listener", format!("{}, port {}", listener.name, port.number));
         if let Serves::Streams(routes) = &listener.serves {
-            let Some((_, route)) = most_specific_for_host(routes, &request.host, |(host, _)| host)
-            else {
+            let found = most_specific_for_host(routes, &request.host, |(host, _)| host);
+            let Some((_, route)) = found.filter(|(_, route)| !route.is_placeholder()) else {
                 return Ok("no route matches; the connection is closed".into());
             };
             self.add_explanation_step("Route", route.source.to_string());
