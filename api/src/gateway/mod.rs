@@ -127,12 +127,17 @@ pub fn service_name(gateway: &str) -> String {
 }
 
 /// Returns the Service type that a Gateway, or the IngressClass `skiff`, requests in its
-/// annotation. The default is `NodePort`.
+/// annotation. The default is `NodePort`. A misspelled type counts as `ClusterIP`, so that the
+/// mistake publishes nothing.
 pub fn service_type(frontend: &Value) -> &str {
     let own = crate::meta::annotation(frontend, "skiff.dev/service-type");
     // Istio's manifests keep a Gateway inside the cluster with this annotation.
     let of_istio = crate::meta::annotation(frontend, "networking.istio.io/service-type");
-    own.or(of_istio.filter(|name| *name == "ClusterIP")).unwrap_or("NodePort")
+    match own.or(of_istio.filter(|name| *name == "ClusterIP")) {
+        None | Some("NodePort") => "NodePort",
+        Some("LoadBalancer") => "LoadBalancer",
+        Some(_) => "ClusterIP",
+    }
 }
 
 /// Hashes `text` into ten hex digits, for use in object names. The result is the same in every
@@ -158,6 +163,15 @@ mod tests {
             (Some("traefik"), vec![public], false),
         ] {
             assert_eq!(serves_ingress(class, &classes), expected, "{class:?} {classes:?}");
+        }
+    }
+
+    #[test]
+    fn a_misspelled_service_type_is_internal() {
+        for (requested, expected) in [("LoadBalancer", "LoadBalancer"), ("nodeport", "ClusterIP")] {
+            let annotations = serde_json::json!({"skiff.dev/service-type": requested});
+            let gateway = serde_json::json!({"metadata": {"annotations": annotations}});
+            assert_eq!(service_type(&gateway), expected);
         }
     }
 

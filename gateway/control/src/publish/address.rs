@@ -325,12 +325,7 @@ impl WritePlanner<'_> {
     fn desired_service(&self, frontend: &FrontendPortGroup) -> Value {
         let object = self.objects.value(&frontend.key);
         let ports = frontend.ports.iter().map(|port| json!({"name": port_name(port), "protocol": transport_protocol(port), "port": port.number}));
-        let requested_type = frontend.service_type(self.objects);
-        // The API server would refuse a misspelled type, and then not even pods could connect.
-        let service_type = match requested_type.as_str() {
-            known @ ("NodePort" | "LoadBalancer") => known,
-            _ => "ClusterIP",
-        };
+        let service_type = frontend.service_type(self.objects);
         let mut service = json!({"spec": {
             "type": service_type, "ipFamilyPolicy": "PreferDualStack",
             "ports": Value::from_iter(ports), "externalIPs": frontend.addresses,

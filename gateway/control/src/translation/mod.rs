@@ -95,9 +95,7 @@ impl FrontendPortGroup {
         let requested = requested.and_then(|all| all.get(SOURCE_RANGES_ANNOTATION)?.as_str());
         let service = objects.value(&key_of_exposing_service(&self.key));
         let ranges = allowed_source_ranges(&service).or_else(|| parse_source_ranges(requested?));
-        // A misspelled type counts as ClusterIP, so that the mistake publishes nothing.
-        let is_published = matches!(service_type(&frontend), "NodePort" | "LoadBalancer")
-            || !self.addresses.is_empty();
+        let is_published = service_type(&frontend) != "ClusterIP" || !self.addresses.is_empty();
         match ranges {
             _ if !is_published => Audience::ClusterAnd(Vec::new()),
             Some(ranges) => Audience::ClusterAnd(ranges),
