@@ -87,7 +87,7 @@ const COMPUTED_NAME_PARTS: [&str; 5] =
 /// The `skiff.dev/` keys that only Skiff's components use. The reference page does not list them.
 const INTERNAL: &str = "account-uid applied assignments-from boot-id bundled exported-volumes holds \
     host-ports inherited-objects issued local-volumes mesh-running pod-addresses \
-    pods-validated-since schedule-changed-at translates-istio versions volume";
+    pods-validated-since schedule-changed-at source-ranges translates-istio versions volume";
 
 /// The `skiff.dev/` keys of the annotations and labels that users set.
 const SET_BY_USERS: &str =

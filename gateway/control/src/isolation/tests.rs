@@ -169,6 +169,17 @@ fn source_ranges_of_the_gateway_stop_forwarding_but_not_authentication() {
     }
 }
 
+#[test]
+fn source_ranges_of_a_node_port_service_stop_forwarding() {
+    let mut cluster = Cluster::new();
+    let metadata = "labels: {app.kubernetes.io/managed-by: skiff-gateway}, \
+        annotations: {skiff.dev/source-ranges: 10.0.0.0/8}";
+    let spec = "type: NodePort, clusterIPs: [203.0.113.1], ports: [{port: 80}]";
+    let service = format!("{{metadata: {{{metadata}}}, spec: {{{spec}}}}}");
+    cluster.put(Kind::Service, "b/gw-skiff", &service);
+    assert_eq!(may_forward_and_authenticate(&cluster, "203.0.113.1:80"), [false, true]);
+}
+
 const ACCOUNT: &str = "metadata: {labels: {skiff.dev/user: a}}";
 
 #[test]

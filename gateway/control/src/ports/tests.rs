@@ -7,6 +7,8 @@ use skiff_client::Change;
 use skiff_gateway::table::{Protocol, Table};
 
 use crate::check::upgrade::find_problems;
+use crate::isolation::audience::{GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION};
+use crate::json::Json as _;
 use crate::kind::Kind;
 use crate::model::GatewayModel;
 use crate::objects::ObjectChanges;
@@ -510,6 +512,35 @@ fn every_port_of_a_gateway_admits_only_the_clients_of_its_service() {
             assert_eq!(translated.is_empty(), service.is_empty(), "new ranges need a new table");
             put_node(cluster);
             assert_eq!(admitted_clients(cluster), expected, "{service_type} {fields} {service}");
+        }
+    }
+}
+
+#[test]
+fn only_a_load_balancer_gets_the_source_range_annotation_of_kubernetes() {
+    let ranges = json!({SOURCE_RANGES_ANNOTATION: "198.51.100.0/24"});
+    for (service_type, expected_name) in [
+        ("LoadBalancer", SOURCE_RANGES_ANNOTATION),
+        ("NodePort", GATEWAY_RANGES_ANNOTATION),
+        ("ClusterIP", GATEWAY_RANGES_ANNOTATION),
+    ] {
+        for is_in_metadata in [false, true] {
+            let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
+            let mut gateway = cluster.objects.value(&key(Kind::Gateway, "a/gw"));
+            if is_in_metadata {
+                gateway["metadata"]["annotations"] = ranges.clone();
+            } else {
+                gateway["spec"]["infrastructure"] = json!({"annotations": ranges});
+            }
+            gateway["metadata"]["annotations"]["skiff.dev/service-type"] = json!(service_type);
+            cluster.put(Kind::Gateway, "a/gw", &gateway.to_string());
+            apply_leader_writes(cluster);
+
+            let service = cluster.objects.value(&key(Kind::Service, "a/gw-skiff"));
+            let mut names = Vec::from_iter(service["metadata"]["annotations"].entries());
+            names.retain(|(name, _)| name.ends_with("source-ranges"));
+            let names = Vec::from_iter(names.iter().map(|(name, _)| name.as_str()));
+            assert_eq!(names, [expected_name], "{service_type}, {is_in_metadata}");
         }
     }
 }

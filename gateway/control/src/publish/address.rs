@@ -21,7 +21,9 @@ use skiff_api::{messages, reasons};
 use skiff_gateway::table::Port;
 
 use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
-use crate::isolation::audience::Audience;
+use crate::isolation::audience::{
+    Audience, GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION, requested_source_ranges,
+};
 use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{SERVICE_LABEL, WatchedObjects};
@@ -141,7 +143,7 @@ impl Reachability {
         reach.nodes.dedup();
         reach.nodes.truncate(MAX_NODE_ADDRESSES);
         reach.warnings.extend(explain_lost_clients(objects, frontend));
-        if !frontend.wants_host_ports(objects) {
+        if !frontend.is_published_on_nodes(objects) {
             return reach;
         }
         // Warn about each unavailable port of the nodes, and suggest the Service's addresses
@@ -340,6 +342,17 @@ impl WritePlanner<'_> {
                 &["metadata", field],
                 object["spec"]["infrastructure"].get(field).cloned().unwrap_or(json!({})),
             );
+        }
+        if let Some(ranges) = requested_source_ranges(&object) {
+            let annotations = service.pointer_mut("/metadata/annotations");
+            if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
+                annotations.remove(SOURCE_RANGES_ANNOTATION);
+            }
+            let name = match service_type.as_str() {
+                "LoadBalancer" => SOURCE_RANGES_ANNOTATION,
+                _ => GATEWAY_RANGES_ANNOTATION,
+            };
+            service.put(&["metadata", "annotations", name], json!(ranges));
         }
         service.put(&["metadata", "labels", MANAGED_BY], json!(NAME));
         let mut owner = self.own_pod.owner.clone();

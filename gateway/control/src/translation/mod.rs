@@ -11,7 +11,7 @@ use skiff_gateway::table::Port;
 
 pub(crate) use self::hosts::{HostOwners, HostRequest, RefusedHosts, Subdomains};
 use crate::isolation::audience::{
-    Audience, SOURCE_RANGES_ANNOTATION, allowed_source_ranges, parse_source_ranges,
+    Audience, allowed_source_ranges, parse_source_ranges, requested_source_ranges,
 };
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
@@ -81,9 +81,12 @@ impl FrontendPortGroup {
     /// clients. Nor is it the case for a LoadBalancer Service, because a load balancer without an
     /// address pool needs the nodes' ports for itself.
     pub(crate) fn wants_host_ports(&self, objects: &WatchedObjects) -> bool {
-        self.addresses.is_empty()
-            && self.service_type(objects) == "NodePort"
-            && self.audience(objects) == Audience::Everyone
+        self.is_published_on_nodes(objects) && self.audience(objects) == Audience::Everyone
+    }
+
+    /// Returns whether clients from outside the cluster are meant to use the nodes' addresses.
+    pub(crate) fn is_published_on_nodes(&self, objects: &WatchedObjects) -> bool {
+        self.addresses.is_empty() && self.service_type(objects) == "NodePort"
     }
 
     /// Returns the clients that the type and the source ranges of the Service allow.
@@ -91,8 +94,7 @@ impl FrontendPortGroup {
         // A Gateway passes its annotations on to its Service. Read them at their origin too,
         // because the Service may not exist yet, or the API server may have refused them.
         let frontend = objects.value(&self.key);
-        let requested = frontend.pointer("/spec/infrastructure/annotations");
-        let requested = requested.and_then(|all| all.get(SOURCE_RANGES_ANNOTATION)?.as_str());
+        let requested = requested_source_ranges(&frontend);
         let service = objects.value(&key_of_exposing_service(&self.key));
         let ranges = allowed_source_ranges(&service).or_else(|| parse_source_ranges(requested?));
         let is_published = service_type(&frontend) != "ClusterIP" || !self.addresses.is_empty();
