@@ -546,6 +546,28 @@ fn only_a_load_balancer_gets_the_source_range_annotation_of_kubernetes() {
 }
 
 #[test]
+fn the_source_ranges_of_the_ingresses_outlive_the_last_ingress() {
+    for (ranges, is_kept) in [("", false), ("198.51.100.0/24", true)] {
+        let cluster = &mut cluster_with_listeners("");
+        create_ingress(cluster, "b/i", 1, "a.test");
+        let metadata = "labels: {app.kubernetes.io/managed-by: skiff-gateway}";
+        let service =
+            format!("{{metadata: {{{metadata}}}, spec: {{loadBalancerSourceRanges: [{ranges}]}}}}");
+        cluster.put(Kind::Service, "kube-system/skiff-ingress", &service);
+        let writes = cluster.planned_writes(Kind::IngressClass, "/skiff");
+        let PlannedWrite::Apply(_, applied) = &writes[0] else { panic!("{writes:?}") };
+        assert_eq!(applied["metadata"]["ownerReferences"].is_null(), is_kept, "{ranges}");
+
+        delete_object(cluster, Kind::Ingress, "b/i");
+        let writes = cluster.planned_writes(Kind::IngressClass, "/skiff");
+        let is_deleted = writes
+            .iter()
+            .any(|write| matches!(write, PlannedWrite::Delete(key) if key.kind == Kind::Service));
+        assert_eq!(is_deleted, !is_kept, "{ranges}");
+    }
+}
+
+#[test]
 fn internal_ingresses_stay_internal_if_a_public_gateway_shares_their_address() {
     let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
     put_node(cluster);

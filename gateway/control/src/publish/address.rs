@@ -22,7 +22,8 @@ use skiff_gateway::table::Port;
 
 use super::{GatewayPod, PlannedWrite, WritePlanner, node_of};
 use crate::isolation::audience::{
-    Audience, GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION, requested_source_ranges,
+    Audience, GATEWAY_RANGES_ANNOTATION, SOURCE_RANGES_ANNOTATION, allowed_source_ranges,
+    requested_source_ranges,
 };
 use crate::json::{Json as _, has_desired_fields};
 use crate::kind::{Kind, ObjectKey};
@@ -255,6 +256,7 @@ impl WritePlanner<'_> {
                 // Do not delete the Service of an invalid Gateway, so that the Gateway keeps its
                 // address.
                 None if is_skiff_gateway || service.is_none() => {}
+                None if self.must_keep_ingress_service(frontend) => {}
                 None => {
                     writes.extend(self.plan_ownership_record_deletions(&key));
                     writes.push(PlannedWrite::Delete(key));
@@ -281,6 +283,16 @@ impl WritePlanner<'_> {
             )
         }));
         writes
+    }
+
+    /// Returns whether `frontend` stands for the Ingresses, and a user has set source ranges only in
+    /// their Service. That Service must outlive the last Ingress, because a new Service would
+    /// publish the next Ingress to all clients.
+    fn must_keep_ingress_service(&self, frontend: &ObjectKey) -> bool {
+        let service = self.objects.value(&key_of_exposing_service(frontend));
+        frontend.kind != Kind::Gateway
+            && allowed_source_ranges(&service).is_some()
+            && requested_source_ranges(&self.objects.value(frontend)).is_none()
     }
 
     /// Returns the EndpointSlices of terminating gateway pods that are still needed. A node port
@@ -365,7 +377,9 @@ impl WritePlanner<'_> {
                 );
             }
         }
-        service.put(&["metadata", "ownerReferences"], json!([owner]));
+        if !self.must_keep_ingress_service(&frontend.key) {
+            service.put(&["metadata", "ownerReferences"], json!([owner]));
+        }
         service
     }
 
