@@ -43,6 +43,19 @@ spec:
       http: {paths: [{path: /app, backend: {serviceName: shop-v1, servicePort: http}}]}
 ";
 
+/// A route that is created while a NetworkPolicy already closes its backend.
+const LATE_ROUTE: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: late}
+spec: {gatewayClassName: skiff, listeners: [{name: http, protocol: HTTP, port: 8090}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: late}
+spec: {parentRefs: [{name: late}], rules: [{backendRefs: [{name: shop-v1, port: 80}]}]}
+";
+
 #[test]
 fn the_gateway_runs_while_it_is_needed() {
     need_root();
@@ -188,6 +201,14 @@ fn check_policies_apply_on_every_node(lab: &Lab) {
     let rule = message.split_once(advice).expect("the Event has the advice").1;
     let trace = run(skiffctl(&lab.kubeconfig(), &["trace", "ingress/shop"]), None).stdout;
     assert!(Vec::from_iter(trace.split_whitespace()).join(" ").contains(rule), "{trace}");
+    lab.kubectl_with(&["apply", "-f", "-"], LATE_ROUTE).ok();
+    wait_for_kubectl_output(
+        lab,
+        "get events --field-selector reason=BlockedByNetworkPolicy,involvedObject.name=late -o \
+         jsonpath={.items[*].involvedObject.kind}",
+        "HTTPRoute",
+    );
+    kubectl(lab, "delete gateway/late httproute/late");
     apply_policy(rule);
     for node in nodes {
         wait_for_curl_output(

@@ -2,10 +2,10 @@
 //!
 //! The gateway cannot do this itself, because it may read neither pods nor NetworkPolicies. The
 //! controller has no cache of the routes' backends. So it lists the routes, but only after a change
-//! in a namespace that has a NetworkPolicy.
+//! in a cluster that has a NetworkPolicy.
 //!
-//! Left out: a new Gateway API route to a Service whose pods and policies do not change. A watch of
-//! each kind of route would cost memory in every cluster. `skiffctl trace` explains such a route.
+//! A watch of each kind of route would cost memory in every cluster. So these watches start only
+//! when the gateway is used together with a NetworkPolicy.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -13,17 +13,20 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{IngressClass, NetworkPolicy};
-use kube::api::{DynamicObject, ListParams};
+use kube::api::ListParams;
+use kube::runtime::watcher::{self, Event};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skiff_api::gateway::{NAME, NAMESPACE, versions};
-use skiff_client::Api;
+use skiff_client::{Api, watch_any_version};
 use skiff_observability::blocked_routes::{self, BlockedRoute, Objects, REASON, ROUTE_RESOURCES};
+use tokio::sync::Notify;
 
-use crate::framework::cache::{Cache, CacheOptions};
+use crate::framework::cache::{Cache, CacheOptions, RECONNECT_DELAYS};
 use crate::framework::context::Context;
 use crate::framework::error::{ApiErrorContext, Error};
 use crate::framework::events::Severity::Warning;
@@ -38,50 +41,58 @@ pub(super) struct BlockedRoutes {
     pub(super) policies: Cache<NetworkPolicy>,
     /// Whether anything has changed since the last successful check.
     is_outdated: Arc<AtomicBool>,
+    queue: Queue<&'static str>,
+    /// Starts the watches in [`Self::watch_routes`].
+    start_watches: Notify,
     /// The uid of the route and the message of each Event whose problem still exists.
     reported: Mutex<HashSet<(String, String)>>,
 }
 
 impl BlockedRoutes {
     /// Creates the checker, and lets it wake the controller's `queue`.
-    pub(super) fn new(
-        context: &Context,
-        ingresses: &Cache<DynamicObject>,
-        queue: &Queue<&'static str>,
-    ) -> Self {
+    pub(super) fn new(context: &Context, queue: &Queue<&'static str>) -> Self {
         let policies = Cache::<NetworkPolicy>::new(CacheOptions::default());
         let is_outdated = Arc::new(AtomicBool::new(false));
-        let request_check = {
+        let on_change = {
             let queue = queue.clone();
             let is_outdated = Arc::clone(&is_outdated);
-            move || {
-                is_outdated.store(true, Relaxed);
-                queue.add_after(NAME, CHECK_DELAY);
-            }
+            move || request_check(&is_outdated, &queue)
         };
-        let request_check_if_isolated = {
-            let request_check = request_check.clone();
-            let policies = policies.clone();
-            move |namespace: &str| {
-                if !policies.in_namespace(namespace).is_empty() {
-                    request_check();
-                }
-            }
-        };
-        policies.subscribe(move |_, _| request_check());
-        let on_new_ingress = request_check_if_isolated.clone();
-        ingresses.subscribe(move |_, new| {
-            if let Some(ingress) = new {
-                on_new_ingress(meta::namespace(&ingress.metadata));
-            }
-        });
+        let on_policy_change = on_change.clone();
+        policies.subscribe(move |_, _| on_policy_change());
+        let known_policies = policies.clone();
         context.caches.slices.subscribe(move |old, new| {
             let has_pods = |slice: &&Arc<EndpointSlice>| !slice.endpoints.is_empty();
-            if let (None, Some(slice)) = (old.filter(has_pods), new.filter(has_pods)) {
-                request_check_if_isolated(meta::namespace(&slice.metadata));
+            if let (None, Some(slice)) = (old.filter(has_pods), new.filter(has_pods))
+                && !known_policies.in_namespace(meta::namespace(&slice.metadata)).is_empty()
+            {
+                on_change();
             }
         });
-        Self { policies, is_outdated, reported: Mutex::default() }
+        Self {
+            policies,
+            is_outdated,
+            queue: queue.clone(),
+            start_watches: Notify::new(),
+            reported: Mutex::default(),
+        }
+    }
+
+    /// Waits for the first check that finds a NetworkPolicy. From then on, requests a check
+    /// whenever an Ingress or a route is written. Never returns.
+    pub(super) async fn watch_routes(&self, context: &Context) {
+        self.start_watches.notified().await;
+        let watches = ROUTE_RESOURCES.map(|resource| {
+            let apis = apis_of_all_versions(context, resource);
+            watch_any_version(apis, watcher::Config::default(), RECONNECT_DELAYS)
+        });
+        let mut events = stream::select_all(watches);
+        // After an error, a watch waits and then starts again by itself.
+        while let Some(event) = events.next().await {
+            if matches!(event, Ok(Event::Apply(_) | Event::InitApply(_))) {
+                request_check(&self.is_outdated, &self.queue);
+            }
+        }
     }
 
     /// Records the missing Events, if anything has changed since the last call.
@@ -98,6 +109,7 @@ impl BlockedRoutes {
             self.reported.lock().clear();
             return Ok(());
         }
+        self.start_watches.notify_one();
         let routes = list_routes(context).await?;
         let classes = context.api::<IngressClass>().list(&ListParams::default()).await;
         let classes = classes.with_action_context(|| "list ingress classes".to_owned())?;
@@ -129,12 +141,24 @@ impl BlockedRoutes {
     }
 }
 
+fn request_check(is_outdated: &AtomicBool, queue: &Queue<&'static str>) {
+    is_outdated.store(true, Relaxed);
+    queue.add_after(NAME, CHECK_DELAY);
+}
+
+/// Returns a client for each version of an entry of [`ROUTE_RESOURCES`].
+fn apis_of_all_versions(
+    context: &Context,
+    (group, preferred, plural): (&'static str, &'static str, &'static str),
+) -> Vec<Api<Value>> {
+    let api = |version| Api::of_resource(context.client.clone(), group, version, plural, "");
+    versions(group, preferred).into_iter().map(api).collect()
+}
+
 async fn list_routes(context: &Context) -> Result<Vec<Value>, Error> {
     let mut routes = Vec::new();
-    for (group, preferred, plural) in ROUTE_RESOURCES {
-        let api = |version| Api::of_resource(context.client.clone(), group, version, plural, "");
-        let apis = Vec::from_iter(versions(group, preferred).into_iter().map(api));
-        let listed = Api::<Value>::list_any_version(apis).await;
+    for resource @ (_, _, plural) in ROUTE_RESOURCES {
+        let listed = Api::<Value>::list_any_version(apis_of_all_versions(context, resource)).await;
         routes.extend(listed.with_action_context(|| format!("list {plural}"))?);
     }
     Ok(routes)

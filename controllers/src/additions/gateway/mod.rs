@@ -103,7 +103,7 @@ impl GatewayController {
         });
         let controller = Self {
             context: context.clone(),
-            blocked_routes: BlockedRoutes::new(context, &ingresses, &queue),
+            blocked_routes: BlockedRoutes::new(context, &queue),
             ingresses,
             ingress_classes,
             warned: Mutex::default(),
@@ -141,7 +141,9 @@ impl GatewayController {
         });
         let policies = &self.blocked_routes.policies;
         let policy_feed = policies.run(&self.context.client, watcher::Config::default(), &cancel);
-        tokio::join!(futures::future::join_all(feeds), policy_feed);
+        let route_watches =
+            cancel.run_until_cancelled(self.blocked_routes.watch_routes(&self.context));
+        tokio::join!(futures::future::join_all(feeds), policy_feed, route_watches);
         Ok(())
     }
 
