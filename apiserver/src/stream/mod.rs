@@ -24,7 +24,6 @@ use axum::body::Body;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
-use skiff_api::{account, meta};
 use skiff_panics::{Work, guard};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -203,12 +202,8 @@ impl Streams {
         if proxied.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self.join_upgraded_connections(client, &mut proxied.response));
         }
-        // Through `kubectl proxy`, a page has the same origin as the API. So the scripts of a
-        // student's page could act as the teacher who views it. A sandbox has an origin of its own.
-        let namespace = self.objects.get_shared("", "namespaces", "", &info.namespace);
-        if namespace.is_some_and(|namespace| meta::label(&namespace, account::LABEL).is_some()) {
-            let sandbox = http::HeaderValue::from_static("sandbox allow-scripts allow-forms");
-            proxied.response.headers_mut().append(http::header::CONTENT_SECURITY_POLICY, sandbox);
+        if let Some(namespace) = self.objects.get_shared("", "namespaces", "", &info.namespace) {
+            proxy::sandbox_page_of_account(&namespace, proxied.response.headers_mut());
         }
         Ok(proxied.into_response(info, &uri, host.as_ref().and_then(|host| host.to_str().ok())))
     }

@@ -22,6 +22,7 @@ use rand::seq::IndexedRandom as _;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use skiff_api::untyped::text;
+use skiff_api::{account, meta};
 use skiff_http::Stream;
 use tokio::net::TcpStream;
 
@@ -249,6 +250,18 @@ impl ProxiedResponse {
             return response.map(|body| html_links::rewrite_body(body, prefix));
         }
         response
+    }
+}
+
+/// Makes browsers show a proxied page in a sandbox, if the page's `namespace` is an account.
+///
+/// Through `kubectl proxy`, a page has the same origin as the API. So the scripts of a student's
+/// page could act as the teacher who views it. A sandbox has an origin of its own.
+pub(super) fn sandbox_page_of_account(namespace: &Value, headers: &mut HeaderMap) {
+    if meta::label(namespace, account::LABEL).is_some() {
+        // A browser enforces every policy of a response, so the pod's own policy cannot lift this.
+        let sandbox = HeaderValue::from_static("sandbox allow-scripts allow-forms");
+        headers.append(header::CONTENT_SECURITY_POLICY, sandbox);
     }
 }
 
@@ -555,6 +568,30 @@ mod tests {
         ];
         for (ip, expected) in cases {
             assert_eq!(is_proxyable(ip.parse().unwrap()), expected, "{ip}");
+        }
+    }
+
+    #[test]
+    fn only_the_pages_of_accounts_get_a_sandbox() {
+        const SANDBOX: &str = "sandbox allow-scripts allow-forms";
+        const LAX: &str = "sandbox allow-scripts allow-same-origin";
+        // Each case has the namespace's label, the pod's own policies, and the client's policies.
+        let cases: [(&str, &[&str], &[&str]); 4] = [
+            ("team", &[], &[]),
+            ("team", &[LAX], &[LAX]),
+            (account::LABEL, &[], &[SANDBOX]),
+            (account::LABEL, &[LAX], &[LAX, SANDBOX]),
+        ];
+        for (label, of_pod, expected) in cases {
+            let namespace = json!({"metadata": {"labels": {label: "ann"}}});
+            let mut headers = HeaderMap::new();
+            for policy in of_pod {
+                headers.append(header::CONTENT_SECURITY_POLICY, policy.parse().unwrap());
+            }
+            sandbox_page_of_account(&namespace, &mut headers);
+            let values = headers.get_all(header::CONTENT_SECURITY_POLICY).into_iter();
+            let policies = Vec::from_iter(values.map(|value| value.to_str().unwrap()));
+            assert_eq!(policies, expected, "{label}");
         }
     }
 
