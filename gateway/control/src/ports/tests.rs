@@ -755,7 +755,7 @@ fn the_host_of_an_account_is_reserved_at_every_listener() {
 #[test]
 fn the_host_of_an_account_is_reserved_at_other_gateways_and_ingresses() {
     let passthrough = "protocol: TLS, tls: {mode: Passthrough}";
-    // Each case has the kind of an object without a host, its listener, and a URL for that listener.
+    // Each case has the kind of an object without a host, a listener, and the object's URL.
     for (kind, listener, url) in [
         (Kind::HttpRoute, "protocol: HTTP, port: 8081", "http://HOST:8081/"),
         (Kind::TlsRoute, &*format!("{passthrough}, port: 443"), "https://HOST/"),

@@ -285,8 +285,8 @@ impl WritePlanner<'_> {
         writes
     }
 
-    /// Returns whether `frontend` stands for the Ingresses, and a user has set source ranges only in
-    /// their Service. That Service must outlive the last Ingress, because a new Service would
+    /// Returns whether `frontend` stands for the Ingresses, and a user has set source ranges only
+    /// in their Service. That Service must outlive the last Ingress, because a new Service would
     /// publish the next Ingress to all clients.
     fn must_keep_ingress_service(&self, frontend: &ObjectKey) -> bool {
         let service = self.objects.value(&key_of_exposing_service(frontend));
