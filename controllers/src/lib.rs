@@ -52,6 +52,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use skiff_ip::Cidrs;
 
+pub use self::additions::gateway::authority::public_names::can_be_public;
+pub use self::additions::gateway::users::{certificate_hosts, strip_to_class_and_hosts};
 pub use self::election::{Election, Holder};
 pub use self::endpoints::MasterDns;
 pub use self::framework::countdown::Watched;

@@ -22,12 +22,12 @@ macro_rules! kinds {
         /// The order of the variants matters. The gateway writes a status only for `Gateway` and
         /// the kinds after it, and it writes the statuses in this order.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub(crate) enum Kind { $($kind),+ }
+        pub enum Kind { $(#[doc = $name] $kind),+ }
 
         impl Kind {
             /// All kinds that the gateway watches. The list omits the kinds that only the mesh
             /// watches.
-            pub(crate) const ALL: &[Self] = [$(Self::$kind),+].split_at(Self::Definition as usize).0;
+            pub const ALL: &[Self] = [$(Self::$kind),+].split_at(Self::Definition as usize).0;
 
             /// Returns the kind's name, API group, preferred version and plural resource name.
             pub(crate) fn names(self) -> [&'static str; 4] {
@@ -94,18 +94,14 @@ impl Kind {
     }
 
     /// Returns a client for the preferred API version of this kind.
-    pub(crate) fn api_client(self, client: &Client, namespace: &str) -> Api<Value> {
+    pub fn api_client(self, client: &Client, namespace: &str) -> Api<Value> {
         let [_, group, version, plural] = self.names();
         Api::of_resource(client.clone(), group, version, plural, namespace)
     }
 
     /// Returns a client for each API version that the kind's CRD may serve. The preferred version
     /// comes first.
-    pub(crate) fn api_clients_for_all_versions(
-        self,
-        client: &Client,
-        namespace: &str,
-    ) -> Vec<Api<Value>> {
+    pub fn api_clients_for_all_versions(self, client: &Client, namespace: &str) -> Vec<Api<Value>> {
         let [_, group, preferred, plural] = self.names();
         let api = |version| Api::of_resource(client.clone(), group, version, plural, namespace);
         // The CRDs of older Istio releases do not serve `v1`. Without a fallback to `v1beta1`,
@@ -135,14 +131,15 @@ impl Kind {
 
 /// Identifies an object by its kind, namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ObjectKey {
+pub struct ObjectKey {
     pub(crate) kind: Kind,
     pub(crate) namespace: Arc<str>,
     pub(crate) name: Arc<str>,
 }
 
 impl ObjectKey {
-    pub(crate) fn new(kind: Kind, namespace: &str, name: &str) -> Self {
+    /// Creates a key. The namespace of a cluster-wide object is empty.
+    pub fn new(kind: Kind, namespace: &str, name: &str) -> Self {
         Self { kind, namespace: namespace.into(), name: name.into() }
     }
 

@@ -28,14 +28,14 @@ pub(crate) type HostPorts = BTreeMap<String, String>;
 /// The proxy configuration that the gateway has computed from all Ingresses, Gateway API objects,
 /// Services and policies. The routing table is built from it.
 #[derive(Default)]
-pub(crate) struct GatewayModel {
+pub struct GatewayModel {
     services: Services,
     pub(crate) policies: Policies,
     pub(crate) ingresses: Ingresses,
     pub(crate) gateway_api: GatewayApi,
     /// The groups of ports that accept traffic, oldest first. Each Gateway has one group, and all
     /// Ingresses together have another.
-    pub(crate) frontends: Vec<FrontendPortGroup>,
+    pub frontends: Vec<FrontendPortGroup>,
     pub(crate) host_port_assignments: HostPortAssignments,
     /// The clients that may connect to each of the `frontends`.
     audiences: BTreeMap<ObjectKey, Audience>,
@@ -70,7 +70,7 @@ pub(crate) struct PortSockets {
 impl GatewayModel {
     /// Translates the changed objects, and returns the objects that have a new result. If there are
     /// none, the routing table does not change. `now` is the time in seconds since 1970.
-    pub(crate) fn update(
+    pub fn update(
         &mut self,
         objects: &WatchedObjects,
         changes: &ObjectChanges,

@@ -23,21 +23,22 @@ pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// The cache of all watched objects. It also collects the keys of the objects that have changed
 /// since the proxy configuration was last updated.
 #[derive(Default)]
-pub(crate) struct WatchedObjects {
+pub struct WatchedObjects {
     all: BTreeMap<ObjectKey, CachedObject>,
     /// An index of EndpointSlices by Service. Each pair contains the keys of a Service and of one
     /// of its slices.
     slices: BTreeSet<(ObjectKey, ObjectKey)>,
     /// The kinds whose first list is complete.
     listed: HashSet<Kind>,
-    pub(crate) changes: ObjectChanges,
+    /// The objects that have changed since the last update of the configuration.
+    pub changes: ObjectChanges,
     pub(crate) settings: Settings,
     pub(crate) issued: HostCertificates,
 }
 
 /// The keys of the objects that were created, changed or deleted.
 #[derive(Default)]
-pub(crate) struct ObjectChanges {
+pub struct ObjectChanges {
     /// All objects that have changed since the configuration was last updated, even if only their
     /// `status` has changed.
     pub(crate) touched: BTreeSet<ObjectKey>,
@@ -87,7 +88,7 @@ impl CachedObject {
 
 impl WatchedObjects {
     /// Updates the cache with one event from the watch of `kind`.
-    pub(crate) fn apply_event(&mut self, kind: Kind, change: Change<Value, ObjectKey>) {
+    pub fn apply_event(&mut self, kind: Kind, change: Change<Value, ObjectKey>) {
         match change {
             Change::Listing => {}
             // The status of a Node is large, so keep only the node's addresses, zone and spec.
@@ -138,7 +139,7 @@ impl WatchedObjects {
     }
 
     /// Returns an object without its status, or `null` if the object does not exist.
-    pub(crate) fn value(&self, key: &ObjectKey) -> Value {
+    pub fn value(&self, key: &ObjectKey) -> Value {
         self.get(key).map(CachedObject::value).unwrap_or_default()
     }
 
@@ -154,7 +155,8 @@ impl WatchedObjects {
             .take_while(move |(key, _)| key.has_kind_and_namespace(kind, namespace))
     }
 
-    pub(crate) fn keys(&self, kind: Kind) -> impl Iterator<Item = ObjectKey> {
+    /// Iterates over the keys of all objects of a kind.
+    pub fn keys(&self, kind: Kind) -> impl Iterator<Item = ObjectKey> {
         self.list(kind, "").map(|(key, _)| key.clone())
     }
 

@@ -11,12 +11,12 @@
 //! Events about NetworkPolicies that keep the gateway out.
 
 mod addresses;
-mod authority;
+pub(crate) mod authority;
 mod blocked_routes;
 mod class;
 mod host_ports;
 mod pods;
-mod users;
+pub(crate) mod users;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

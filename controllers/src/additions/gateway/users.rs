@@ -24,7 +24,7 @@ pub(super) fn class_name_or_parent_gateway(user: &DynamicObject) -> Option<&str>
 
 /// Returns the host names of an Ingress, Gateway or ListenerSet that get a certificate from the
 /// ingress CA. The argument must be in the compact form that `strip_to_class_and_hosts` produces.
-pub(super) fn certificate_hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
+pub fn certificate_hosts(user: &DynamicObject) -> impl Iterator<Item = &str> {
     text(&user.data[1]).split_whitespace()
 }
 
@@ -46,9 +46,9 @@ pub(super) fn hosts_not_covered_by_wildcards(
     uncovered.map(|&(_, host)| host.to_owned()).collect()
 }
 
-/// Reduces the object to the data that [`class_name_or_parent_gateway`] and [`certificate_hosts`]
+/// Reduces the object to the data that `class_name_or_parent_gateway` and [`certificate_hosts`]
 /// read, so that the cache needs less memory.
-pub(super) fn strip_to_class_and_hosts(object: &mut DynamicObject) {
+pub fn strip_to_class_and_hosts(object: &mut DynamicObject) {
     let spec = &object.data["spec"];
     let metadata = &object.metadata;
     let parent = spec.get("parentRef").map(|parent_ref| {

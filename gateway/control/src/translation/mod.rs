@@ -53,16 +53,17 @@ pub(crate) type Warnings = BTreeMap<ObjectKey, Vec<Problem>>;
 
 /// A group of ports that share one address. A frontend contains either the ports of one Gateway, or
 /// the ports of all Ingresses.
-pub(crate) struct FrontendPortGroup {
+pub struct FrontendPortGroup {
     /// The key of the Gateway that these ports belong to. For the ports of the Ingresses, it is the
     /// key from `ingress_key`.
-    pub(crate) key: ObjectKey,
+    pub key: ObjectKey,
     /// The creation time of this object counts as the age of this group of ports. If several groups
     /// want the same free port of the nodes, the oldest group gets it.
     pub(crate) oldest: ObjectKey,
-    pub(crate) ports: Vec<Arc<Port>>,
+    /// The ports, with their listeners and routes.
+    pub ports: Vec<Arc<Port>>,
     /// The IP addresses that the user has requested for this group of ports.
-    pub(crate) addresses: Vec<IpAddr>,
+    pub addresses: Vec<IpAddr>,
 }
 
 impl FrontendPortGroup {
@@ -80,7 +81,7 @@ impl FrontendPortGroup {
     /// reach them. That is not the case if the user has requested IP addresses, or has limited the
     /// clients. Nor is it the case for a LoadBalancer Service, because a load balancer without an
     /// address pool needs the nodes' ports for itself.
-    pub(crate) fn wants_host_ports(&self, objects: &WatchedObjects) -> bool {
+    pub fn wants_host_ports(&self, objects: &WatchedObjects) -> bool {
         self.is_published_on_nodes(objects) && self.audience(objects) == Audience::Everyone
     }
 
@@ -108,7 +109,7 @@ impl FrontendPortGroup {
 
 /// Clients reach a Gateway or the Ingresses through a Service. Returns the key of this Service.
 /// `frontend` is the key of the Gateway, or of Skiff's IngressClass.
-pub(crate) fn key_of_exposing_service(frontend: &ObjectKey) -> ObjectKey {
+pub fn key_of_exposing_service(frontend: &ObjectKey) -> ObjectKey {
     match frontend.kind {
         Kind::Gateway => {
             ObjectKey::new(Kind::Service, &frontend.namespace, &service_name(&frontend.name))

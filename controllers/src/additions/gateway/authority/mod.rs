@@ -14,7 +14,7 @@
 //! A shard is deleted if it is unchanged and no route uses any of its hosts. The CA is never
 //! deleted.
 
-mod public_names;
+pub(crate) mod public_names;
 mod signer;
 
 use std::collections::{BTreeSet, HashSet};

@@ -17,7 +17,7 @@ pub(super) fn remove_untrusted(hosts: &mut BTreeSet<String>, trusted_hosts: &Has
 }
 
 /// Returns whether a site on the internet could have this host name, or match this wildcard.
-pub(super) fn can_be_public(host: &str) -> bool {
+pub fn can_be_public(host: &str) -> bool {
     let is_in_domain = |domain: &str| {
         host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
