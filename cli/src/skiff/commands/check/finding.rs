@@ -44,6 +44,12 @@ impl Finding {
         Self { level: Level::Warning, cure, ..Self::ok(subject, message) }
     }
 
+    /// Turns a message of the form `PROBLEM; FIX` into a warning.
+    pub(super) fn with_fix(subject: String, text: &str) -> Self {
+        let (problem, fix) = text.split_once("; ").unwrap_or((text, "correct the object"));
+        Self::warning(subject, problem, fix)
+    }
+
     pub(super) fn error(
         subject: impl Into<String>,
         message: impl Into<String>,

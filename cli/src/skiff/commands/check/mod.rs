@@ -202,7 +202,7 @@ async fn check_local_cluster(args: &CheckArgs) -> (Option<ClusterState>, Vec<Fin
         let state = read_cluster_state(args, group).await?;
         let mut findings = cluster::findings(&state);
         let client = access::admin_client(&args.master.data_dir)?;
-        findings.extend(upgrade::findings(&client).await?);
+        findings.extend(upgrade::findings(&client, &state.nodes).await?);
         anyhow::Ok((Some(state), findings))
     };
     let why = match timeout(CLUSTER_TIMEOUT, check).await {

@@ -24,6 +24,7 @@ use skiff_apiserver::pki::merge::{Entries, Login};
 use skiff_lifecycle::advertised;
 
 use crate::skiff::{access, cluster_dir};
+pub(crate) use revoke::is_agent_upgraded;
 
 /// A server name that is in the certificate of every master. No node can get a certificate for this
 /// name.

@@ -3,21 +3,34 @@
 //! A user runs the new `skiff check` on a master before the upgrade. So these checks only read
 //! objects, and must work with the API server of the previous release. Every affected object gets
 //! its own finding with a fix, however many there are.
+//!
+//! After the upgrade, a restriction that works as intended is no problem. So only the findings
+//! about objects that do not work remain.
 
+mod blocked;
 mod gateways;
 mod nodes;
 mod policies;
+mod routing;
+mod stage;
 mod workloads;
 
+use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 
 use super::finding::Finding;
+use stage::Stage;
 
 /// Lists the affected objects of the whole cluster.
-pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
+pub(super) async fn findings(client: &Client, all_nodes: &[Node]) -> anyhow::Result<Vec<Finding>> {
+    let stage = Stage::detect(client, all_nodes).await;
     let mut findings = gateways::findings(client).await?;
+    if stage == Stage::BeforeUpgrade {
+        findings.extend(routing::findings(client).await?);
+    }
+    findings.extend(blocked::findings(client, all_nodes).await?);
     findings.extend(policies::findings(client).await?);
-    findings.extend(workloads::findings(client).await?);
+    findings.extend(workloads::findings(client, stage).await?);
     findings.extend(nodes::findings(client).await?);
     Ok(findings)
 }

@@ -26,7 +26,8 @@ pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
     let closed = skiff_gateway_control::closed_objects(async |group, versions, plural| {
         list_if_served(client, group, &versions, plural).await
     });
-    findings.extend(closed.await?.into_iter().map(|(object, text)| with_fix(object, &text)));
+    findings
+        .extend(closed.await?.into_iter().map(|(object, text)| Finding::with_fix(object, &text)));
     Ok(findings)
 }
 
@@ -161,7 +162,7 @@ impl Cluster {
     fn unenforced_policies(&self) -> impl Iterator<Item = Finding> {
         self.policies.iter().filter_map(|policy| {
             let gap = policy.check(self.namespaces.get(policy.namespace())?).err()?;
-            Some(with_fix(policy.to_string(), &format!("is not enforced, because {gap}")))
+            Some(Finding::with_fix(policy.to_string(), &format!("is not enforced, because {gap}")))
         })
     }
 
@@ -180,18 +181,15 @@ impl Cluster {
                     && let Err(gap) = policy.check_pod(namespace, pod)
                 {
                     let text = format!("cannot create pods, because {policy} applies and {gap}");
-                    findings.push(with_fix(format!("{kind} {name}/{}", pod.name_any()), &text));
+                    findings.push(Finding::with_fix(
+                        format!("{kind} {name}/{}", pod.name_any()),
+                        &text,
+                    ));
                 }
             }
         }
         findings
     }
-}
-
-/// Turns a message of the form `PROBLEM; FIX` into a warning.
-fn with_fix(subject: String, text: &str) -> Finding {
-    let (problem, fix) = text.split_once("; ").unwrap_or((text, ""));
-    Finding::warning(subject, problem, fix)
 }
 
 /// Lists the objects of a resource in the first version that is served. If its CRD is not
@@ -202,14 +200,10 @@ async fn list_if_served(
     versions: &[&str],
     plural: &str,
 ) -> kube::Result<Vec<Value>> {
-    for version in versions {
-        let api = Api::of_resource(client.clone(), group, version, plural, "");
-        match api.list(&ListParams::default()).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => {}
-            listed => return listed,
-        }
-    }
-    Ok(Vec::new())
+    let api =
+        |version: &&str| Api::<Value>::of_resource(client.clone(), group, version, plural, "");
+    let apis = Vec::from_iter(versions.iter().map(api));
+    Api::list_any_version(apis).await
 }
 
 #[cfg(test)]

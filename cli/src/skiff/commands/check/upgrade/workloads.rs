@@ -22,10 +22,11 @@ use skiff_api::{meta, mount_options};
 use skiff_client::Api;
 use skiff_files::progress::size;
 
+use super::stage::Stage;
 use crate::claim_usage::{self, ClaimUsage};
 use crate::skiff::commands::check::finding::Finding;
 
-pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
+pub(super) async fn findings(client: &Client, stage: Stage) -> anyhow::Result<Vec<Finding>> {
     let namespaces = list::<Namespace>(client).await?;
     let accounts = namespaces.iter().filter(|namespace| account::is_account(&namespace.metadata));
     let accounts = BTreeSet::from_iter(accounts.map(Namespace::name_any));
@@ -34,16 +35,22 @@ pub(super) async fn findings(client: &Client) -> anyhow::Result<Vec<Finding>> {
 
     let mut findings = Vec::from_iter(namespaces.iter().flat_map(check_namespace));
     for (subject, pod) in list_pods_and_templates(client).await? {
-        findings.extend(check_confinement(&subject, &pod));
+        if stage == Stage::BeforeUpgrade {
+            findings.extend(check_confinement(&subject, &pod));
+        }
         findings.extend(check_secrets(&subject, &pod, &service_accounts));
         findings.extend(check_nfs(&subject, &pod, &accounts));
     }
     let services = list(client).await?;
     findings.extend(services.iter().filter_map(|service| check_service(service, &accounts)));
-    findings.extend(list(client).await?.iter().filter_map(check_quota));
     findings.extend(classes.iter().filter_map(check_class));
-    findings.extend(list(client).await?.iter().flat_map(|volume| check_volume(volume, &classes)));
-    findings.extend(claim_usage::measure(client, &accounts).await?.iter().filter_map(check_claim));
+    let volumes = list::<PersistentVolume>(client).await?;
+    findings.extend(volumes.iter().flat_map(|volume| check_volume(volume, &classes, stage)));
+    if stage == Stage::BeforeUpgrade {
+        findings.extend(list(client).await?.iter().filter_map(check_quota));
+        let claims = claim_usage::measure(client, &accounts).await?;
+        findings.extend(claims.iter().filter_map(check_claim));
+    }
     Ok(findings)
 }
 
@@ -198,14 +205,15 @@ fn check_class(class: &StorageClass) -> Option<Finding> {
     Some(Finding::warning(subject(class), message, "remove the option from mountOptions"))
 }
 
-fn check_volume(volume: &PersistentVolume, classes: &[StorageClass]) -> Vec<Finding> {
+fn check_volume(volume: &PersistentVolume, classes: &[StorageClass], stage: Stage) -> Vec<Finding> {
     let Some(spec) = &volume.spec else { return Vec::new() };
     let options = mount_options::of_volume(volume);
     let mut findings = Vec::new();
     let mut warn = |message: String, fix: &str| {
         findings.push(Finding::warning(subject(volume), message, fix));
     };
-    if volume.annotations().contains_key(mount_options::ANNOTATION) {
+    let is_before_upgrade = stage == Stage::BeforeUpgrade;
+    if is_before_upgrade && volume.annotations().contains_key(mount_options::ANNOTATION) {
         let message = format!("the annotation {} takes effect", mount_options::ANNOTATION);
         warn(message, "move the options that you need to mountOptions, and remove the annotation");
     }
@@ -215,12 +223,13 @@ fn check_volume(volume: &PersistentVolume, classes: &[StorageClass]) -> Vec<Find
         spec.local.as_ref().is_some_and(|local| !local.path.starts_with("/dev/"));
     let is_directory = is_local_directory || spec.host_path.is_some();
     let restrictions = restricting_options(&options);
+    let are_new = is_before_upgrade && !restrictions.is_empty();
     if let Some(option) =
         mount_options::unsupported_for_directory(&options).filter(|_| is_directory)
     {
         let message = format!("the mount option {option} keeps pods from mounting this directory");
         warn(message, "remove the option from mountOptions");
-    } else if !restrictions.is_empty() && (is_directory || skiff_api::volume::is_shared(volume)) {
+    } else if are_new && (is_directory || skiff_api::volume::is_shared(volume)) {
         let message = format!("the mount options {restrictions} take effect on the volume's node");
         warn(message, "remove the options from mountOptions if the pods cannot work with them");
     }
@@ -341,7 +350,22 @@ mod tests {
         ];
         for (spec, expected) in cases {
             let volume = object(json!({"metadata": {"name": "v"}, "spec": spec}));
-            assert_messages(check_volume(&volume, &classes), expected);
+            assert_messages(check_volume(&volume, &classes, Stage::BeforeUpgrade), expected);
+        }
+    }
+
+    #[test]
+    fn after_the_upgrade_only_mount_options_that_do_not_work_are_reported() {
+        let cases: [(_, _, &[&str]); 3] = [
+            (json!({}), json!(["ro"]), &[]),
+            (json!({mount_options::ANNOTATION: "ro"}), json!([]), &[]),
+            (json!({}), json!(["uid=5"]), &["uid=5"]),
+        ];
+        for (annotations, options, expected) in cases {
+            let metadata = json!({"name": "v", "annotations": annotations});
+            let spec = json!({"local": {"path": "/a"}, "mountOptions": options});
+            let volume = object(json!({"metadata": metadata, "spec": spec}));
+            assert_messages(check_volume(&volume, &[], Stage::Upgraded), expected);
         }
     }
 

@@ -86,7 +86,7 @@ pub(super) async fn find_outdated_nodes(client: &Client) -> kube::Result<Vec<Str
 }
 
 /// Returns `None` if the agent does not answer.
-async fn is_agent_upgraded(client: &Client, node: &str) -> Option<bool> {
+pub(crate) async fn is_agent_upgraded(client: &Client, node: &str) -> Option<bool> {
     let path = format!("/api/v1/nodes/{node}/proxy/checksRevocations");
     let request = http::Request::get(path).body(Vec::new().into()).ok()?;
     let response = timeout(AGENT_TIMEOUT, client.send(request)).await.ok()?.ok()?;

@@ -22,6 +22,7 @@ use skiff_lifecycle::access::ACCOUNTS;
 use crate::console::print_advice;
 use crate::skiff::commands::{lab, user};
 use crate::skiff::{access, revocations};
+pub(crate) use machines::is_agent_upgraded;
 use node::StolenNode;
 
 #[derive(Debug, Args)]
