@@ -61,6 +61,12 @@ fn escape_sequences_are_printed_as_text_except_in_output_for_programs() {
     assert_eq!(stdout(&["config", "current-context"]), b"a^[]0;title^G\n");
     assert_eq!(stdout(&["config", "view", "-o", "jsonpath={.current-context}"]), name.as_bytes());
 
+    let reversed = "a\u{202e}b";
+    let text = skiffctl_as(reversed, &json!({}), &["config", "current-context"]).stdout;
+    assert_eq!(text, b"a\\u202eb\n");
+    let yaml = skiffctl_as(reversed, &json!({}), &["config", "view"]).stdout;
+    assert!(String::from_utf8(yaml).unwrap().contains(reversed));
+
     let mut skiff = Command::new(env!("CARGO_BIN_EXE_skiff"));
     let failed = skiff.env_clear().args(["user", "list", "--data-dir", name]).output().unwrap();
     let error = String::from_utf8(failed.stderr).unwrap();

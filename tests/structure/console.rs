@@ -12,6 +12,7 @@ const RAW_OUTPUT: &[(&str, &str)] = &[
     ("cli/src/skiff/log/json.rs", "prints the log as JSON"),
     ("cli/src/skiff/mod.rs", "prints a completion script, and a log with escaped fields"),
     ("cli/src/skiffctl/additions/volume/archive.rs", "prints an archive, but not to a terminal"),
+    ("cli/src/skiffctl/advanced/kustomize/mod.rs", "prints manifests as YAML"),
     ("cli/src/skiffctl/basic/get.rs", "prints the response of `get --raw`"),
     ("cli/src/skiffctl/other/config/mod.rs", "prints the result of the user's template"),
     ("cli/src/skiffctl/shared/backlog.rs", "prints a container's output"),

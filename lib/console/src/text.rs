@@ -3,6 +3,7 @@
 //! A terminal executes the escape sequences in what it prints. They can hide lines, change the
 //! window's title or fill the clipboard. Objects, Events and errors contain other users' text, so
 //! all control characters are printed as visible text. Skiff's own colours are added afterwards.
+//! The controls of the writing direction count too, because they can reorder the rest of a line.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal};
@@ -10,10 +11,10 @@ use std::io::{self, IsTerminal};
 /// Replaces control characters with visible text, such as `^[` for the escape character. Line
 /// breaks and tabs are kept.
 ///
-/// JSON and YAML keep their meaning. JSON allows some control characters in a string, but these are
-/// replaced with JSON's own escapes, such as `\u009b`.
+/// JSON keeps its meaning. It allows some control characters in a string, but these are replaced
+/// with JSON's own escapes, such as `\u009b`. YAML reads such an escape only inside double quotes,
+/// so YAML must not pass through this function if a program reads it.
 pub fn escape_controls(text: &str) -> Cow<'_, str> {
-    let needs_escaping = |c: char| c.is_control() && c != '\n' && c != '\t';
     if !text.contains(needs_escaping) {
         return text.into();
     }
@@ -23,6 +24,15 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
         _ => c.to_string(),
     };
     text.chars().map(show).collect()
+}
+
+fn needs_escaping(character: char) -> bool {
+    match character {
+        '\n' | '\t' => false,
+        // Unicode's bidirectional embeddings, overrides and isolates.
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => true,
+        _ => character.is_control(),
+    }
 }
 
 /// How a terminal shows a piece of text.
@@ -85,6 +95,7 @@ mod tests {
     fn control_characters_become_text() {
         assert_eq!(escape_controls("a\tb ü\n"), "a\tb ü\n");
         assert_eq!(escape_controls("\x1b[31m\r\x08\x7f\u{9b}"), r"^[[31m^M^H\u007f\u009b");
+        assert_eq!(escape_controls("a\u{202e}b\u{2066}"), r"a\u202eb\u2066");
     }
 
     #[test]

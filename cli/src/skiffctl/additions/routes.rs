@@ -16,7 +16,7 @@ use skiff_gateway::telemetry::{ConsumerStats, Explanation, Question, RouteStats,
 
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
-use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::output::{align_columns, escape_controls, print_yaml};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopRoutesArgs {
@@ -173,7 +173,7 @@ pub(crate) async fn print_route_explanation(
 ) -> anyhow::Result<()> {
     let explanations = ask_gateway_how_it_routes_request(session, question).await?;
     match output {
-        Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&explanations)?)?),
+        Some("yaml") => print_yaml(&serde_json::to_value(&explanations)?)?,
         Some(_) => println!("{:#}", serde_json::to_value(&explanations)?),
         None => print!(
             "{}",

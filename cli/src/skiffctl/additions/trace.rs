@@ -19,7 +19,7 @@ use crate::skiffctl::FAILED;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::errors::is_unknown_path;
-use crate::skiffctl::shared::output::escape_controls;
+use crate::skiffctl::shared::output::{escape_controls, print_yaml};
 
 /// The delay before `trace --watch` reconnects after its stream has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -161,7 +161,8 @@ impl TracePrinter {
     fn print(&mut self, diagnosis: &Diagnosis) -> anyhow::Result<()> {
         match self.output.as_deref() {
             Some("yaml") => {
-                print!("---\n{}", skiff_yaml::write(&serde_json::to_value(diagnosis)?)?)
+                println!("---");
+                print_yaml(&serde_json::to_value(diagnosis)?)?;
             }
             Some(_) => println!("{}", serde_json::to_string(diagnosis)?),
             None => print!("{}", self.render_changed_trace_steps(diagnosis)),

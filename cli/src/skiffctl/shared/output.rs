@@ -157,6 +157,12 @@ impl Format {
     }
 }
 
+/// Prints a YAML document unchanged, because a program may read it.
+pub(crate) fn print_yaml(document: &Value) -> anyhow::Result<()> {
+    write_raw(skiff_yaml::write(document)?);
+    Ok(())
+}
+
 /// Formats JSON like `kubectl`: sorted, and indented by four spaces.
 pub(crate) fn json_text(mut value: Value) -> anyhow::Result<String> {
     value.sort_all_objects();

@@ -5,6 +5,7 @@
 use skiff_observability::slow::{Progress, SCHEDULER, Step};
 
 use super::step_diff;
+use crate::console::escape_controls;
 
 /// The width of the screen, in columns.
 const SCREEN_WIDTH: usize = 80;
@@ -172,7 +173,7 @@ impl ActionPrintOptions {
     /// Shortens a line to `width` columns. Also replaces control characters by spaces, because
     /// objects may contain text from other users.
     fn clip(self, line: &str, width: usize) -> String {
-        let line = line.replace(char::is_control, " ");
+        let line = escape_controls(&line.replace(char::is_control, " ")).into_owned();
         if self.is_full || line.chars().count() <= width {
             return line;
         }

@@ -12,7 +12,7 @@ use skiff_observability::mesh::{Name, Security};
 use crate::skiffctl::shared::connect::{Session, warn};
 use crate::skiffctl::shared::discover::percent_encode;
 use crate::skiffctl::shared::duration;
-use crate::skiffctl::shared::output::{align_columns, escape_controls};
+use crate::skiffctl::shared::output::{align_columns, escape_controls, print_yaml};
 
 pub(super) const VERSION_MISMATCH: &str = "cannot parse the server's response; update skiffctl";
 
@@ -131,7 +131,7 @@ async fn print_traffic_table(
     let selected_namespace = if args.all_namespaces { "" } else { &session.namespace };
     match args.output.as_deref() {
         Some("json") => println!("{:#}", serde_json::to_value(&rows)?),
-        Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&rows)?)?),
+        Some("yaml") => print_yaml(&serde_json::to_value(&rows)?)?,
         _ if rows.is_empty() => {
             let of_target =
                 args.target.as_ref().map(|target| format!(" of {target}")).unwrap_or_default();

@@ -13,7 +13,7 @@ use skiff_observability::trace::State;
 use super::{routes, suggest};
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
-use crate::skiffctl::shared::output::align_columns;
+use crate::skiffctl::shared::output::{align_columns, print_yaml};
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// The maximum number of rejected nodes that the table shows. `-o json` prints all nodes.
@@ -64,7 +64,7 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
             fetch_scheduling_explanation(session, &pod_name_for_target(session, &target).await?)
                 .await?;
         match format.as_str() {
-            "yaml" => print!("{}", skiff_yaml::write(&answer)?),
+            "yaml" => print_yaml(&answer)?,
             _ => println!("{}", serde_json::to_string_pretty(&answer)?),
         }
         return Ok(());

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::LAST_APPLIED;
 use crate::skiffctl::shared::connect::Session;
+use crate::skiffctl::shared::output::print_yaml;
 use crate::skiffctl::shared::select::SelectArgs;
 use crate::skiffctl::shared::target;
 
@@ -35,7 +36,7 @@ pub(super) async fn run(session: &Session, action: &ApplySubcommand) -> anyhow::
         })?;
         match output.as_str() {
             "json" => println!("{manifest:#}"),
-            _ => print!("{}", skiff_yaml::write(&manifest)?),
+            _ => print_yaml(&manifest)?,
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ use crate::skiffctl::args::GlobalArgs;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::kubeconfig::kubeconfig_paths;
 use crate::skiffctl::shared::manifest;
-use crate::skiffctl::shared::output::{Format, align_columns, json_text, to_base64};
+use crate::skiffctl::shared::output::{Format, align_columns, json_text, print_yaml, to_base64};
 use crate::skiffctl::shared::write::remove_field;
 
 /// The arguments of `skiffctl config`.
@@ -561,7 +561,7 @@ fn print_merged_kubeconfig(
         }
     }
     match output {
-        "yaml" => print!("{}", skiff_yaml::write(&merged)?),
+        "yaml" => print_yaml(&merged)?,
         "json" => print!("{}", json_text(merged)?),
         other => match Format::parse(other)? {
             Format::JsonPath(template) => crate::console::write_raw(template.render(&merged)),

@@ -23,6 +23,7 @@ use self::resolve::{ResolvedDestination, address_in_hosts_file};
 use crate::skiffctl::additions::mesh::why as in_mesh;
 use crate::skiffctl::shared::connect::Session;
 use crate::skiffctl::shared::errors;
+use crate::skiffctl::shared::output::print_yaml;
 use crate::skiffctl::shared::target::{self, PodPurpose};
 
 /// The destination of a connection, which the user writes as `HOST:PORT[/PROTOCOL]`.
@@ -72,7 +73,7 @@ pub(crate) async fn run(
     let explainer = ConnectionExplainer::read_from_cluster(session, client, request).await?;
     let answer = explainer.explain_connection(&pod, &destination).await?;
     match output {
-        Some("yaml") => print!("{}", skiff_yaml::write(&serde_json::to_value(&answer)?)?),
+        Some("yaml") => print_yaml(&serde_json::to_value(&answer)?)?,
         Some(_) => println!("{}", serde_json::to_string_pretty(&answer)?),
         None => {
             print!("{}", skiff_advice::complete(&answer.render_as_text(&explainer.client.name, to)))
