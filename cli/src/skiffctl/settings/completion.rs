@@ -321,9 +321,16 @@ async fn fetch_shell_completions(
             )
             .await?;
             let prefix = if *has_type_prefix { format!("{type_name}/") } else { String::new() };
-            found.iter().map(|found| plain(format!("{prefix}{}", found.name()))).collect()
+            let safe = found.iter().filter(|found| is_plain_shell_word(found.name()));
+            safe.map(|found| plain(format!("{prefix}{}", found.name()))).collect()
         }
     })
+}
+
+/// Returns whether a shell takes `name` literally. Another user can create a Role with a name such
+/// as `$(command)`, and bash runs that command when it gets the name as a completion.
+fn is_plain_shell_word(name: &str) -> bool {
+    name.chars().all(|character| character.is_alphanumeric() || "-_.:@+=,".contains(character))
 }
 
 #[cfg(test)]
@@ -336,6 +343,16 @@ mod tests {
         let mut words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let current = words.pop().unwrap();
         PartialCommandLine::parse(&root, &words).plan_completion(&current)
+    }
+
+    #[test]
+    fn names_with_shell_syntax_are_not_offered() {
+        for name in ["web-1", "system:node", "ann@example.com", "zoë"] {
+            assert!(is_plain_shell_word(name), "{name}");
+        }
+        for name in ["$(id)", "`id`", "a;id", "a b", "a\nb", "<(id)", "*"] {
+            assert!(!is_plain_shell_word(name), "{name}");
+        }
     }
 
     #[test]
