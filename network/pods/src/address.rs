@@ -65,6 +65,11 @@ impl AddressPool {
         self.assigned.get(key).copied()
     }
 
+    /// Returns the address of each pod, by the key of the pod's veth pair.
+    pub(super) fn assigned(&self) -> &BTreeMap<String, IpAddr> {
+        &self.assigned
+    }
+
     /// Releases the address of the pod with this key, so that the address can be assigned again.
     /// Does nothing if the pod has no address.
     pub(super) fn release(&mut self, key: &str) {

@@ -16,7 +16,9 @@
 //! - the VXLAN tunnel, and an interface for additional addresses of the node (`tunnel`)
 //! - the routes with protocol number 115 (`routes` and `cluster_route`)
 //! - the UDP port on which nodes test whether they need the tunnel (`probe`)
-//! - the nftables tables `skiff-network` (`rules`)
+//! - the nftables tables `skiff-network` (`rules`), which also drop forged packets (`senders`), keep
+//!   strangers away from pods (`strangers`), and keep accounts away from a cloud's credentials
+//!   (`metadata`)
 //! - the rules with the comment `skiff` in the host's own firewall (`firewall`)
 //!
 //! If other software removes one of these objects, the module `reconcile` restores it. Addresses,
@@ -40,13 +42,16 @@ mod delete_batch;
 pub mod features;
 pub mod firewall;
 mod host_ports;
+mod metadata;
 mod netlink;
 mod nodes;
 mod probe;
 mod reconcile;
 mod routes;
 mod rules;
+mod senders;
 mod stack;
+mod strangers;
 mod sysctl;
 #[cfg(test)]
 mod tests;
@@ -234,6 +239,11 @@ impl PodNetwork {
         // fails, the pod keeps the addresses for the next attempt. Only `detach` releases them.
         let pod_ips = self.assign_addresses(&pair.key)?;
 
+        // Load the rules that check the pod's packets, before the pod can send any packet.
+        for stack in &self.stacks {
+            stack.ensure_pods_in_table().await?;
+        }
+
         // Create a veth pair between the pod's sandbox and the node, with a route on each side.
         let (namespace, namespace_file) = PodNamespace::open(sandbox_pid)?;
         ensure_veth_pair(&self.netlink, &pair, pod_uid, namespace_file, pod_ips, self.mtu).await?;
@@ -266,8 +276,17 @@ impl PodNetwork {
         // Release the addresses last, so that no other pod gets an address that is still in use.
         for stack in &self.stacks {
             stack.pool.lock().release(&pair.key);
+            stack.account_pods.lock().remove(&pair.key);
         }
         Ok(())
+    }
+
+    /// Records that the pod belongs to an account. From the next [`Self::attach`] until
+    /// [`Self::detach`], the pod cannot reach a cloud's metadata service.
+    pub fn mark_as_account_pod(&self, pod_uid: &str) {
+        for stack in &self.stacks {
+            stack.account_pods.lock().insert(VethPair::for_pod(pod_uid).key);
+        }
     }
 
     /// Returns whether the pod has an address outside the node's podCIDR. This happens if the pod

@@ -48,6 +48,7 @@ use super::nodes::NodeCache;
 use super::probe::{PROBE_PORT, PeerToProbe, Prober, address_to_probe};
 use super::routes::{NextHop, Peer, apply_route_step, plan_next_hops, plan_routes};
 use super::rules::{ensure_node_sets, load_table};
+use super::senders::RoutedSenders;
 use super::stack::IpFamilyStack;
 use super::tunnel::{ensure_host_address, ensure_tunnel};
 use super::veth::{VethPair, ensure_veth_pair, repair_veth_pair};
@@ -183,9 +184,11 @@ impl PodNetwork {
     ) -> Result<(), NetworkError> {
         // Subscribe to the kernel's notifications about routes and nftables, and watch the Nodes.
         let socket_error = |source| NetworkError::Socket { source };
+        // A route to any network matters, because an administrator may route it to a pod.
+        let all_addresses = |family: Family| IpNet::new_assert(family.unspecified(), 0);
         let interest = Interest {
             protocol: route::POD_PROTOCOL,
-            networks: self.config.cluster_cidr.iter().collect(),
+            networks: self.config.cluster_cidr.families().map(all_addresses).collect(),
             comes_and_goes: |name| VethPair::key_in_interface_name(name).is_some(),
         };
         let mut route_notices = RouteNotices::subscribe(interest).map_err(socket_error)?;
@@ -347,11 +350,12 @@ impl PodNetwork {
         let has_node_ip = local_addresses.iter().any(|address| address.net.addr() == node_ip);
         self.ensure_fallback_node_address(stack, has_node_ip, local_addresses).await?;
 
-        // Copy the node's current addresses into the nftables sets that the rules for host ports
-        // use. An error here, such as a table that is missing for a moment, must not delay the
-        // routes. So the error is returned only at the end of this function.
+        // Copy the node's current addresses and the host's routes into the nftables table. An error
+        // here, such as a table that is missing for a moment, must not delay the routes. So the
+        // error is returned only at the end of this function.
         let routes = list_all_routes(&self.netlink, stack.family).await?;
         let address_sets_result = stack.ensure_local_address_sets(LocalSets::of(&routes)).await;
+        let senders_result = stack.ensure_routed_senders(RoutedSenders::of(&routes)).await;
 
         // Update the routes to other nodes only if this node's address is on an interface that is
         // up. Otherwise no other node can be reached. When the address or the interface returns,
@@ -363,6 +367,7 @@ impl PodNetwork {
         }
 
         address_sets_result?;
+        senders_result?;
         Ok(has_repaired)
     }
 
@@ -415,6 +420,14 @@ impl PodNetwork {
         let mut desired =
             self.desired_next_hops(family, node_cache, local_addresses, &observed, prober).await;
         remove_conflicts_with_host_routes(&mut desired, &host_routes, &observed, applied_next_hops);
+
+        // Tell nftables which nodes pods can reach without masquerading, and which machines are
+        // nodes. Do this first, so that a new node can connect even if the tunnel fails.
+        let direct_node_ips = self.directly_reachable_node_ips(family, node_cache, &desired);
+        let all_node_ips = node_cache.node_ips(family);
+        let node_sets_result =
+            ensure_node_sets(&mut *stack.table.lock().await, direct_node_ips, all_node_ips).await;
+
         let tunnel = self.ensure_tunnel_if_needed(&desired, local_addresses).await?;
         let steps = plan_routes(&desired, &observed, applied_next_hops, stack.cluster_cidr);
         let has_changes = !steps.is_empty();
@@ -427,15 +440,9 @@ impl PodNetwork {
             steps_result = steps_result.and(result);
         }
 
-        // Tell nftables which nodes pods can reach without masquerading, and which machines may
-        // send packets into the tunnel.
-        let direct_node_ips = self.directly_reachable_node_ips(family, node_cache, &desired);
-        let has_tunnel_packets = family == self.config.node_ips.family();
-        let tunnel_peers = has_tunnel_packets.then(|| node_cache.node_ips(family));
-        ensure_node_sets(&mut *stack.table.lock().await, direct_node_ips, tunnel_peers).await?;
-
         // If all route changes have succeeded, remember their next hops for the next update of the
         // routes.
+        node_sets_result?;
         steps_result?;
         applied_next_hops.retain(|net, _| Family::of(*net) != family);
         applied_next_hops.extend(desired);

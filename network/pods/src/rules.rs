@@ -8,7 +8,7 @@
 //! ```text
 //! table ip skiff-network {
 //!     set nodes { type ipv4_addr; elements = { 192.168.56.10, … } }
-//!     set tunnel-peers { type ipv4_addr; elements = { 192.168.56.10, 192.168.57.10, … } }
+//!     set all-nodes { type ipv4_addr; elements = { 192.168.56.10, 192.168.57.10, … } }
 //!     chain postrouting {
 //!         type nat hook postrouting priority srcnat; policy accept;
 //!         ip saddr 10.244.1.0/24 ip daddr != 10.244.0.0/16 ip daddr != @nodes oifname != "skiff*" masquerade fully-random
@@ -29,10 +29,11 @@
 //!     chain tunnel-input {
 //!         type filter hook input priority filter; policy accept;
 //!         udp dport 8472 @th,96,24 115 ip daddr != NODE_IP drop
-//!         udp dport 8472 @th,96,24 115 ip saddr != @tunnel-peers drop
+//!         udp dport 8472 @th,96,24 115 ip saddr != @all-nodes drop
 //!     }
 //!     chain saved { return comment "net.ipv4.ip_forward=0" }
 //!     # and the chains of host ports, see `host_ports`, with the sets of local addresses
+//!     # and the chains of `senders`, `metadata` and `strangers`
 //! }
 //! ```
 //!
@@ -69,31 +70,33 @@ use skiff_hostnet::nft::expr::{
 };
 use skiff_hostnet::nft::{self, Hook, NftError, Rule, Table, objects};
 use skiff_hostnet::setting::Setting;
-use skiff_ip::Family;
+use skiff_ip::{Family, Ips};
 
 use super::TABLE;
 use super::host_ports::{self, HostPortsByPod};
+use super::metadata::plan_metadata_guard;
 use super::probe::{PROBE_PORT, address_to_probe};
+use super::senders::{ACCOUNT_LINKS_SET, Senders};
+use super::strangers::{self, ALL_NODES_SET, all_nodes};
 use super::tunnel::{TUNNEL_ID, TUNNEL_INTERFACE, TUNNEL_PORT};
-
-/// The name of the set with the addresses that may send packets into the tunnel.
-const TUNNEL_PEERS_SET: &str = "tunnel-peers";
+use super::veth::VethPair;
 
 /// All input data for building the pod network's nftables table of one IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredTable {
-    /// The node's InternalIP of the primary IP family, even if this table is for the other family.
-    pub(super) node_ip: IpAddr,
+    /// The node's InternalIPs.
+    pub(super) node_ips: Ips,
     /// The address range for the pods of this node.
     pub(super) pod_cidr: IpNet,
     /// The address range for all pods of the cluster.
     pub(super) cluster_cidr: IpNet,
     /// The addresses of the nodes that pods reach without masquerading (the nftables set `nodes`).
     pub(super) direct_node_ips: BTreeSet<IpAddr>,
-    /// The addresses of all nodes, which may send packets into the tunnel. This is `None` until the
-    /// Nodes have been read for the first time since the machine booted, and so before the tunnel
-    /// exists. The table for the secondary IP family always has `None`.
-    pub(super) tunnel_peers: Option<BTreeSet<IpAddr>>,
+    /// The addresses of all nodes, which may connect to pods and send packets into the tunnel. This
+    /// is `None` until the Nodes have been read for the first time since the machine booted.
+    pub(super) all_node_ips: Option<BTreeSet<IpAddr>>,
+    /// The pods and containers of this machine.
+    pub(super) senders: Senders,
     /// This machine's own addresses. Host ports are open on these addresses.
     pub(super) local_sets: LocalSets,
     /// The values that the kernel settings had before Skiff changed them.
@@ -118,11 +121,13 @@ fn plan_table(desired: &DesiredTable) -> Vec<Value> {
 
     // Nodes send each other connectivity tests and VXLAN packets only in the IP family (IPv4 or
     // IPv6) of their first InternalIP. So only that family's table needs rules for these packets.
-    if Family::of(desired.node_ip) == family {
+    if desired.node_ips.family() == family {
         commands.extend(plan_connectivity_probe_redirect(table, desired));
         commands.extend(plan_rules_against_forged_vxlan(desired));
     }
     commands.extend(plan_mss_clamp(table));
+    commands.extend(desired.senders.plan_add(table, family));
+    commands.extend(plan_metadata_guard(table, family));
 
     // Store the original kernel settings as comments, so that a teardown can restore them.
     for setting in &desired.original_settings {
@@ -136,10 +141,10 @@ fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     commands.extend(desired.local_sets.plan_fill(table));
     commands.extend(host_ports::plan_host_port_chains(family, &desired.forwards));
 
-    // This set comes last, because it is added to an existing table once the Nodes are known. The
-    // table then looks the same after a repair.
-    if let Some(peers) = &desired.tunnel_peers {
-        commands.extend(plan_rule_against_strangers(table, family, peers));
+    // These rules come last, because they are added to an existing table once the Nodes are known.
+    // The table then looks the same after a repair.
+    if let Some(all_node_ips) = &desired.all_node_ips {
+        commands.extend(plan_rules_against_strangers(table, desired, all_node_ips));
     }
     commands
 }
@@ -182,7 +187,7 @@ fn plan_connectivity_probe_redirect(table: Table<'_>, desired: &DesiredTable) ->
     let redirect = vec![
         matches(ip(family, "daddr"), "==", address_to_probe(desired.pod_cidr).to_string()),
         matches(header("udp", "dport"), "==", PROBE_PORT),
-        dnat((desired.node_ip, PROBE_PORT).into()),
+        dnat((desired.node_ips.primary(), PROBE_PORT).into()),
     ];
     let hook = Hook { kind: "nat", hook: "prerouting", priority: -100 };
     [table.add_chain("probe", Some(hook)), table.rule("add", "probe", &redirect.into())]
@@ -204,7 +209,8 @@ fn plan_mss_clamp(table: Table<'_>) -> [Value; 2] {
 /// Returns the commands that add the chains `tunnel-guard` and `tunnel-input`, which drop VXLAN
 /// packets that may be forged.
 fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
-    let family = Family::of(desired.node_ip);
+    let node_ip = desired.node_ips.primary();
+    let family = Family::of(node_ip);
     let table = Table::of(family, TABLE);
     let mut commands = Vec::new();
 
@@ -225,22 +231,31 @@ fn plan_rules_against_forged_vxlan(desired: &DesiredTable) -> Vec<Value> {
 
     // The kernel would unpack VXLAN packets that arrive at any address of the host, even at a
     // public address. Other nodes send them only to this node's InternalIP, so drop the rest.
-    let to_other_address = [matches(ip(family, "daddr"), "!=", json!(desired.node_ip))];
+    let to_other_address = [matches(ip(family, "daddr"), "!=", json!(node_ip))];
     commands.extend(plan_vxlan_drop_chain(table, "tunnel-input", "input", to_other_address));
     commands
 }
 
-/// The packet inside a VXLAN packet can have any pod's source address, so only nodes are trusted.
-fn plan_rule_against_strangers(
+/// Returns the commands that add the set of all nodes, and the rules that keep other machines away
+/// from pods, cluster IPs and the tunnel.
+fn plan_rules_against_strangers(
     table: Table<'_>,
-    family: Family,
-    peers: &BTreeSet<IpAddr>,
+    desired: &DesiredTable,
+    all_node_ips: &BTreeSet<IpAddr>,
 ) -> Vec<Value> {
-    let set = json!({"name": TUNNEL_PEERS_SET, "type": family.nft_address()});
+    let family = Family::of(desired.pod_cidr);
+    let set = json!({"name": ALL_NODES_SET, "type": family.nft_address()});
     let mut commands = vec![table.command("add", "set", set)];
-    commands.extend(plan_adding_node_ips_to_set(table, TUNNEL_PEERS_SET, peers));
-    let from_stranger = [matches(ip(family, "saddr"), "!=", format!("@{TUNNEL_PEERS_SET}"))];
-    commands.push(table.rule("add", "tunnel-input", &vxlan_drop_rule(from_stranger)));
+    commands.extend(plan_adding_node_ips_to_set(table, ALL_NODES_SET, all_node_ips));
+
+    let node_ip = desired.node_ips.get(family);
+    commands.extend(strangers::plan_chains(table, desired.cluster_cidr, node_ip));
+
+    // The packet inside a VXLAN packet can have any pod's source address, so trust only nodes.
+    if desired.node_ips.family() == family {
+        let from_stranger = [matches(ip(family, "saddr"), "!=", all_nodes())];
+        commands.push(table.rule("add", "tunnel-input", &vxlan_drop_rule(from_stranger)));
+    }
     commands
 }
 
@@ -275,28 +290,46 @@ fn vxlan_drop_rule(conditions: impl IntoIterator<Item = Value>) -> Rule {
 pub(super) async fn ensure_node_sets(
     loaded: &mut DesiredTable,
     direct_node_ips: BTreeSet<IpAddr>,
-    tunnel_peers: Option<BTreeSet<IpAddr>>,
+    all_node_ips: BTreeSet<IpAddr>,
 ) -> Result<(), NftError> {
-    if loaded.direct_node_ips == direct_node_ips && loaded.tunnel_peers == tunnel_peers {
+    let all_node_ips = Some(all_node_ips);
+    if loaded.direct_node_ips == direct_node_ips && loaded.all_node_ips == all_node_ips {
         return Ok(());
     }
-    let desired = DesiredTable { direct_node_ips, tunnel_peers, ..loaded.clone() };
-    if desired.tunnel_peers.is_some() == loaded.tunnel_peers.is_some() {
+    let desired = DesiredTable { direct_node_ips, all_node_ips, ..loaded.clone() };
+    if loaded.all_node_ips.is_some() {
         nft::apply(plan_node_set_update(&desired)).await?;
     } else {
-        // The rule for the tunnel's peers must be added too.
+        // The rules against strangers must be added too.
         load_table(&desired).await?;
     }
     *loaded = desired;
     Ok(())
 }
 
+/// Changes the pods and containers in the table, both in the kernel and in `loaded`, which
+/// describes the kernel's table.
+pub(super) async fn ensure_senders(
+    loaded: &mut DesiredTable,
+    senders: Senders,
+) -> Result<(), NftError> {
+    let table = Table::of(Family::of(loaded.pod_cidr), TABLE);
+    let changes = senders.plan_changes(table, &loaded.senders);
+    if nft::apply(changes).await.is_err() {
+        // Other software may have removed the table, so create it again with all its rules.
+        let desired = DesiredTable { senders: senders.clone(), ..loaded.clone() };
+        load_table(&desired).await?;
+    }
+    loaded.senders = senders;
+    Ok(())
+}
+
 /// Returns the nftables commands that replace the addresses in the sets of nodes.
 fn plan_node_set_update(desired: &DesiredTable) -> Vec<Value> {
     let table = Table::of(Family::of(desired.pod_cidr), TABLE);
-    let tunnel_peers = desired.tunnel_peers.as_ref().map(|peers| (TUNNEL_PEERS_SET, peers));
+    let all_node_ips = desired.all_node_ips.as_ref().map(|ips| (ALL_NODES_SET, ips));
     let mut commands = Vec::new();
-    for (set, nodes) in [("nodes", &desired.direct_node_ips)].into_iter().chain(tunnel_peers) {
+    for (set, nodes) in [("nodes", &desired.direct_node_ips)].into_iter().chain(all_node_ips) {
         commands.push(table.named("flush", "set", set));
         commands.extend(plan_adding_node_ips_to_set(table, set, nodes));
     }
@@ -316,12 +349,24 @@ fn plan_adding_node_ips_to_set(
     Some(table.elements("add", set, elements))
 }
 
-/// Reads the set of the tunnel's peers from a JSON listing of the pod network's nftables table.
-pub(super) fn parse_tunnel_peers(listing: &Value) -> Option<BTreeSet<IpAddr>> {
+/// Reads the addresses of all nodes from a JSON listing of the pod network's nftables table.
+pub(super) fn parse_all_node_ips(listing: &Value) -> Option<BTreeSet<IpAddr>> {
+    let addresses = parse_set(listing, ALL_NODES_SET)?;
+    Some(addresses.into_iter().filter_map(|address| address.parse().ok()).collect())
+}
+
+/// Reads the keys of the accounts' pods from a JSON listing of the pod network's nftables table.
+pub(super) fn parse_account_pods(listing: &Value) -> BTreeSet<String> {
+    let links = parse_set(listing, ACCOUNT_LINKS_SET).unwrap_or_default();
+    links.into_iter().filter_map(VethPair::key_in_interface_name).map(str::to_owned).collect()
+}
+
+/// Returns the elements of the set `name` in `listing`, or `None` if there is no such set.
+fn parse_set<'a>(listing: &'a Value, name: &str) -> Option<Vec<&'a str>> {
     let mut sets = objects(listing).filter_map(|object| object.get("set"));
-    let set = sets.find(|set| set["name"] == TUNNEL_PEERS_SET)?;
-    let elements = set.get("elem")?.as_array()?;
-    Some(elements.iter().filter_map(|address| address.as_str()?.parse().ok()).collect())
+    let set = sets.find(|set| set["name"] == name)?;
+    let elements = set.get("elem").and_then(Value::as_array).into_iter().flatten();
+    Some(elements.filter_map(Value::as_str).collect())
 }
 
 /// Reads the original kernel settings from a JSON listing of the pod network's nftables table. The
@@ -349,11 +394,13 @@ mod tests {
     }
 
     #[test]
-    fn the_peers_of_the_tunnel_are_read_back() {
+    fn the_addresses_of_all_nodes_are_read_back() {
         let nodes = json!({"set": {"name": "nodes", "elem": ["192.0.2.1"]}});
-        let peers = json!({"set": {"name": TUNNEL_PEERS_SET, "elem": ["192.0.2.2"]}});
-        let read = |sets| parse_tunnel_peers(&nft_listing_of(sets));
-        assert_eq!(read(json!([nodes, peers])), Some([IpAddr::from([192, 0, 2, 2])].into()));
+        let all = json!({"set": {"name": ALL_NODES_SET, "elem": ["192.0.2.2"]}});
+        let empty = json!({"set": {"name": ALL_NODES_SET}});
+        let read = |sets| parse_all_node_ips(&nft_listing_of(sets));
+        assert_eq!(read(json!([nodes, all])), Some([IpAddr::from([192, 0, 2, 2])].into()));
+        assert_eq!(read(json!([nodes, empty])), Some(BTreeSet::new()));
         assert_eq!(read(json!([nodes])), None);
     }
 

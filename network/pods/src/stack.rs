@@ -8,12 +8,13 @@
 //! The agent may restart while pods are running. So the setup first reads the addresses and host
 //! ports of existing pods from the kernel, and keeps them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
+use netlink_packet_route::route::RouteMessage;
 use parking_lot::Mutex;
 use rtnetlink::Handle;
 use serde_json::Value;
@@ -34,7 +35,11 @@ use super::host_ports::{
     valid_udp_destinations,
 };
 use super::netlink::{list_all_routes, list_links, list_pod_network_routes};
-use super::rules::{DesiredTable, load_table, parse_sysctls_saved_in_nft_table};
+use super::rules::{
+    DesiredTable, ensure_senders, load_table, parse_account_pods, parse_all_node_ips,
+    parse_sysctls_saved_in_nft_table,
+};
+use super::senders::{RoutedSenders, Senders};
 use super::veth::{VethPair, addresses_in_alias};
 use super::{Config, HostPort, NetworkError, sysctl};
 
@@ -53,6 +58,8 @@ pub(super) struct IpFamilyStack {
     /// The addresses of this node's pods. The lock is held only to read or change an entry, and
     /// never across an `await`.
     pub(super) pool: Mutex<AddressPool>,
+    /// The keys of the pods that belong to accounts. The lock is never held across an `await`.
+    pub(super) account_pods: Mutex<BTreeSet<String>>,
     /// The content of the pod network's nftables table. The lock is held while the kernel's table
     /// is changed, so that only one change runs at a time.
     pub(super) table: tokio::sync::Mutex<DesiredTable>,
@@ -86,9 +93,8 @@ impl IpFamilyStack {
 
         // Load the nftables table, and turn on packet forwarding.
         let routes = list_all_routes(handle, family).await?;
-        let local_sets = LocalSets::of(&routes);
         let table =
-            ensure_nftables_table_and_sysctls(config, pod_cidr, cluster_cidr, &adopted, local_sets)
+            ensure_nftables_table_and_sysctls(config, pod_cidr, cluster_cidr, &adopted, &routes)
                 .await?;
 
         Ok(Self {
@@ -97,6 +103,7 @@ impl IpFamilyStack {
             cluster_cidr,
             has_conflicting_peers,
             pool: Mutex::new(AddressPool::new(pod_cidr, adopted)),
+            account_pods: Mutex::new(table.senders.account_pods.clone()),
             table: tokio::sync::Mutex::new(table),
         })
     }
@@ -133,6 +140,26 @@ impl IpFamilyStack {
         delete_stale_udp_flows(self.family, &table.forwards, table.forwards.values().flatten())
             .await;
         Ok(())
+    }
+
+    /// Copies the pods that have an address into the nftables table. If several pods start at the
+    /// same time, one run of `nft` adds them all.
+    pub(super) async fn ensure_pods_in_table(&self) -> Result<(), NetworkError> {
+        let mut table = self.table.lock().await;
+        let pod_ips = self.pool.lock().assigned().clone();
+        let account_pods = self.account_pods.lock().clone();
+        let senders = Senders { pod_ips, account_pods, routed: table.senders.routed.clone() };
+        Ok(ensure_senders(&mut table, senders).await?)
+    }
+
+    /// Updates the networks behind pods and Docker's bridges in the nftables table.
+    pub(super) async fn ensure_routed_senders(
+        &self,
+        routed: RoutedSenders,
+    ) -> Result<(), NetworkError> {
+        let mut table = self.table.lock().await;
+        let senders = Senders { routed, ..table.senders.clone() };
+        Ok(ensure_senders(&mut table, senders).await?)
     }
 
     /// Replaces the host ports of one pod. `key` is the hash of the pod's UID. Does nothing if the
@@ -189,13 +216,13 @@ impl IpFamilyStack {
 /// the content of the table.
 ///
 /// `adopted` lists the pods that were already running before the agent restarted. These pods keep
-/// their host ports.
+/// their host ports. `routes` contains all routes of the IP family.
 async fn ensure_nftables_table_and_sysctls(
     config: &Config,
     pod_cidr: IpNet,
     cluster_cidr: IpNet,
     adopted: &BTreeMap<String, IpAddr>,
-    local_sets: LocalSets,
+    routes: &[RouteMessage],
 ) -> Result<DesiredTable, NetworkError> {
     let family = Family::of(pod_cidr);
     let desired_settings = sysctl::desired_settings(family);
@@ -219,16 +246,22 @@ async fn ensure_nftables_table_and_sysctls(
         pod_forwards.sort();
     }
 
+    // The pods of accounts stay restricted, even if no master answers.
+    let mut account_pods = old_listing.as_ref().map(parse_account_pods).unwrap_or_default();
+    account_pods.retain(|key| adopted.contains_key(key));
+    let routed = RoutedSenders::of(routes);
+
     // Load the pod network's nftables table. Its set of node addresses starts with this node alone.
     // The other nodes are added when their Node objects have been read.
     let table = DesiredTable {
-        node_ip: config.node_ips.primary(),
+        node_ips: config.node_ips,
         pod_cidr,
         cluster_cidr,
         direct_node_ips: config.node_ips.get(family).into_iter().collect(),
-        // Keep the tunnel working, and closed to strangers, while no master answers.
-        tunnel_peers: old_listing.as_ref().and_then(super::rules::parse_tunnel_peers),
-        local_sets,
+        // Keep the pods open to nodes, and closed to strangers, while no master answers.
+        all_node_ips: old_listing.as_ref().and_then(parse_all_node_ips),
+        senders: Senders { pod_ips: adopted.clone(), account_pods, routed },
+        local_sets: LocalSets::of(routes),
         original_settings,
         forwards,
     };

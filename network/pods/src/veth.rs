@@ -79,7 +79,7 @@ impl VethPair {
     /// bytes of the pod UID's hash.
     fn from_key_bytes(bytes: [u8; 5]) -> Self {
         let key: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let name = format!("skiff{key}");
+        let name = Self::name_for_key(&key);
 
         // The two MAC addresses differ only in the first byte. Both 0x0a and 0x0e mean that the
         // address is a locally administered unicast address.
@@ -101,6 +101,11 @@ impl VethPair {
         // three bytes, which are zero.
         let [_, _, _, bytes @ ..] = number.to_be_bytes();
         Some(Self::from_key_bytes(bytes))
+    }
+
+    /// Returns the name of the node's interface for the veth pair with this key.
+    pub(super) fn name_for_key(key: &str) -> String {
+        format!("skiff{key}")
     }
 
     /// Extracts the hash of a pod's UID from the name of the pod's interface. For

@@ -84,13 +84,12 @@ impl Gate {
     /// Passes the IP addresses of a newly connected pod to the NetworkPolicy code. This node's
     /// rules then include the addresses before they appear in the pod's status.
     ///
-    /// The node drops a pod's packets if their source address is not known to belong to that pod.
-    /// So this method returns only after the kernel's rules allow the new addresses.
+    /// This method waits for the kernel's rules, so that the other pods of this node accept the
+    /// pod's first packets.
     pub async fn attached(&self, pod: &core::Pod, addresses: &[IpAddr]) {
         let Some(mut pod) = read_pod_ignoring_status(pod) else { return };
         pod.addresses = addresses.into();
-        // Wait for the rules to be updated, but ignore a failure. The pod's allowed source
-        // addresses are updated even if the NetworkPolicy rules cannot be loaded.
+        // Ignore a failure, because the pod's own policies are already in force.
         let _ = self.attach_and_wait_for_rules(pod, 0).await;
     }
 

@@ -16,6 +16,9 @@
 //! `skiffctl trace` evaluates single rules with [`Rule`], [`Peers`] and [`Selector`], which do no
 //! I/O.
 //!
+//! The rules identify a peer by its address. They rely on the pod network, which drops packets
+//! whose source address a pod has forged.
+//!
 //! Left out: pods in the host's network, whose traffic counts as traffic of their node. The gateway
 //! is the only such pod that a policy can select, and only as a client.
 

@@ -1,17 +1,14 @@
 //! The main loop that enforces NetworkPolicies on this node.
 //!
 //! The loop loads each batch of changes in one nftables transaction, and then lets the waiting pods
-//! start. It also tracks the routes to pods, and restores the table if another process removes it.
+//! start. It also restores the table if another process removes it.
 
 use std::io;
 use std::time::Duration;
 
-use futures::FutureExt;
-use ipnet::IpNet;
 use kube::Client;
 use skiff_client::chain;
-use skiff_hostnet::notices::{Interest, RouteNotices, TableNotices, Touched};
-use skiff_ip::Family;
+use skiff_hostnet::notices::{TableNotices, Touched};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -47,7 +44,6 @@ pub fn start(
         table: Table::new(node),
         waiters: Vec::new(),
         table_notices: None,
-        route_notices: None,
         next_repair: Instant::now(),
         not_before: None,
         failures_tx,
@@ -55,7 +51,7 @@ pub fn start(
     };
     let task = async move {
         if let Err(error) = enforcer.run(requests_rx, cancel).await {
-            error!(%error, "cannot watch for changes to nftables tables and routes");
+            error!(%error, "cannot watch for changes to nftables tables");
         }
     };
     (Gate { client, requests_tx, failures_rx }, task)
@@ -69,9 +65,6 @@ struct PolicyEnforcer {
     /// Notifications about changes to nftables tables. They are needed even if there are no
     /// policies, because loading a saved ruleset may bring back an old policy table.
     table_notices: Option<TableNotices>,
-    /// Notifications about route changes. They are subscribed to only while the policy table is
-    /// loaded.
-    route_notices: Option<RouteNotices>,
     next_repair: Instant,
     /// The earliest time at which the NetworkPolicy rules may be loaded again, or `None` for no
     /// delay. The time is set after a failed load, and after another program has changed the rules.
@@ -92,7 +85,6 @@ impl PolicyEnforcer {
         let mut requests = Vec::new();
         loop {
             let notice = async { Some(self.table_notices.as_mut()?.changed().await) };
-            let rerouted = async { Some(self.route_notices.as_mut()?.changed().await) };
             let due = self.not_before.unwrap_or_else(Instant::now);
             // All futures in this `select!` are cancel-safe. The nftables rules are loaded after
             // the `select!`, so loading them is never interrupted.
@@ -103,17 +95,11 @@ impl PolicyEnforcer {
                     requests.drain(..).for_each(|request| self.handle_pod_attachment_change(request));
                 }
                 Some(touched) = notice => self.handle_external_nftables_change(touched?).await?,
-                Some(changed) = rerouted => {
-                    changed?;
-                    self.drain_route_notices();
-                }
                 () = sleep_until(due), if self.not_before.is_some() => self.not_before = None,
             }
             self.waiters.retain(|waiter| !waiter.loaded_tx.is_closed());
             if self.watches.are_all_synced() && self.not_before.is_none() {
                 self.load_rules_and_notify_waiting_pods().await?;
-            } else {
-                self.table.sync_allowed_sources().await;
             }
         }
     }
@@ -121,24 +107,11 @@ impl PolicyEnforcer {
     fn handle_pod_attachment_change(&mut self, request: PodAttachmentChange) {
         match request {
             PodAttachmentChange::Attach(pod, waiter) => {
-                // Read the routes again, because the pod's route may be new even if its addresses
-                // are not.
-                self.table.mark_routes_changed();
                 self.view.attach_local_pod(pod);
                 self.waiters.extend(waiter);
             }
             PodAttachmentChange::Detach(uid) => self.view.detach_local_pod(&uid),
         }
-    }
-
-    /// Reads all queued route notifications at once, so that a burst of route changes causes only
-    /// one pass.
-    fn drain_route_notices(&mut self) {
-        while let Some(Ok(())) =
-            self.route_notices.as_mut().and_then(|notices| notices.changed().now_or_never())
-        {
-        }
-        self.table.mark_routes_changed();
     }
 
     async fn handle_external_nftables_change(&mut self, touched: Touched) -> io::Result<()> {
@@ -186,12 +159,6 @@ impl PolicyEnforcer {
         if self.table_notices.is_none() {
             self.table_notices = Some(TableNotices::subscribe(TABLE_NAME)?);
         }
-        if !self.view.has_policies() {
-            self.route_notices = None;
-        } else if self.route_notices.is_none() {
-            self.route_notices =
-                Some(RouteNotices::subscribe(notification_filter_for_all_routes())?);
-        }
         let loaded = self.table.sync(&mut self.view).await.map_err(|err| chain(&err));
         if let Err(error) = &loaded {
             warn!(
@@ -199,7 +166,6 @@ impl PolicyEnforcer {
                 "cannot load the rules for NetworkPolicies, will retry with a complete reload"
             );
             self.not_before = Some(skiff_clock::after(Instant::now(), RETRY_DELAY));
-            self.table.sync_allowed_sources().await;
         }
         self.publish_failure_state(loaded.as_ref().err());
         for waiter in
@@ -210,14 +176,4 @@ impl PolicyEnforcer {
         }
         Ok(())
     }
-}
-
-/// Returns a filter for route notifications that selects all routes, because any route may lead to
-/// a pod.
-///
-/// Newly added routes are not reported if their protocol number equals the filter's `protocol`. So
-/// that field is 0, which no route has.
-fn notification_filter_for_all_routes() -> Interest {
-    let networks = Family::ALL.map(|family| IpNet::new_assert(family.unspecified(), 0)).into();
-    Interest { protocol: 0, networks, comes_and_goes: |_| true }
 }

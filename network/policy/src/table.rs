@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use skiff_hostnet::nft::{self, NftError};
 
 use crate::reload;
-use crate::rules::source::AllowedSources;
 use crate::rules::{
     BASE_TABLE_SCRIPT, DELETE_TABLE_SCRIPT, Node, PodGroupCache, Ruleset, TABLE, TABLE_NAME, cache,
     plan_ruleset,
@@ -22,11 +21,6 @@ pub struct Table {
     node: Node,
     groups: PodGroupCache,
     observed: ObservedPolicyTable,
-    /// The source addresses that the table in the kernel currently allows each pod to use.
-    sources: AllowedSources,
-    /// Whether the routes to pods may have changed since they were last read. These routes
-    /// determine which source addresses each pod may use.
-    routes_changed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -43,13 +37,7 @@ impl Table {
     /// Creates the manager without changing the kernel. Rules from an earlier agent still apply
     /// until the first call of `sync`.
     pub fn new(node: Node) -> Self {
-        Self {
-            node,
-            groups: PodGroupCache::default(),
-            observed: ObservedPolicyTable::Unknown,
-            sources: AllowedSources::default(),
-            routes_changed: false,
-        }
+        Self { node, groups: PodGroupCache::default(), observed: ObservedPolicyTable::Unknown }
     }
 
     /// Updates the rules in the kernel so that they match `view`. If this fails, the earlier rules
@@ -69,9 +57,8 @@ impl Table {
         let is_affected = self.groups.invalidate_affected_groups(view, &changes)
             || changes.policies
             || local_pods_changed;
-        self.routes_changed |= local_pods_changed;
         let is_full_load = !matches!(self.observed, ObservedPolicyTable::Loaded(_));
-        let (mut script, desired) = match std::mem::take(&mut self.observed) {
+        let (script, desired) = match std::mem::take(&mut self.observed) {
             ObservedPolicyTable::Loaded(observed) if !is_affected => (String::new(), observed),
             ObservedPolicyTable::Loaded(observed) => {
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
@@ -85,8 +72,6 @@ impl Table {
                 (plan_ruleset_changes(cache, &desired, &observed), desired)
             }
             _ => {
-                self.sources = AllowedSources::default();
-                self.routes_changed = true;
                 let desired = plan_ruleset(view, &self.node, &mut self.groups);
                 (
                     plan_ruleset_changes(
@@ -98,48 +83,19 @@ impl Table {
                 )
             }
         };
-        if self.routes_changed {
-            let sources = AllowedSources::observe().await?;
-            script += &sources.plan_changes_from(&self.sources);
-            self.sources = sources;
-        }
         if is_full_load {
             reload::load_table(&script, &desired).await?;
         } else {
             nft::apply_script(&script).await?;
         }
         self.observed = ObservedPolicyTable::Loaded(desired);
-        self.routes_changed = false;
         Ok(())
-    }
-
-    /// Updates only the source addresses that pods may use, in the table that the kernel currently
-    /// has.
-    ///
-    /// This is needed while the policies cannot be loaded. Otherwise the existing table would drop
-    /// all packets of new pods, because their source addresses would look forged.
-    pub(crate) async fn sync_allowed_sources(&mut self) {
-        if std::mem::take(&mut self.routes_changed)
-            && !matches!(self.observed, ObservedPolicyTable::Absent)
-        {
-            self.force_full_reload();
-            if let Ok(sources) = AllowedSources::observe().await {
-                // Ignore errors. The script fails if there is no table, or if the table comes from
-                // an older Skiff release that had no sets of source addresses.
-                let _ = nft::apply_script(&sources.plan_replacing_allowed_sources()).await;
-            }
-        }
     }
 
     /// Checks that the kernel supports all nftables features that the policy table needs, without
     /// changing anything.
     pub(crate) async fn check_kernel_support(&self) -> Result<(), NftError> {
         nft::check_script(&[DELETE_TABLE_SCRIPT, &plan_table_without_policies()].concat()).await
-    }
-
-    /// Makes the next sync read the routes to the pods again.
-    pub(crate) fn mark_routes_changed(&mut self) {
-        self.routes_changed = true;
     }
 
     /// Makes the next call of [`Self::sync`] load the whole nftables table for NetworkPolicies,

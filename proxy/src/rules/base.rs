@@ -336,6 +336,9 @@ pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpA
 
 /// Returns the rules for incoming packets. A connection from outside the cluster to a cluster IP is
 /// marked for masquerading. The rules then jump to the chain `dispatch`.
+///
+/// The pod network relies on this mark too. It drops a marked connection unless the client is a
+/// node or a container of this machine.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let mark_outside_clients = vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),

@@ -82,6 +82,27 @@ fn try_all_connections(world: &TestCluster) -> Result<usize, String> {
     Ok(count)
 }
 
+/// Checks that a machine outside the cluster reaches no pod address and no cluster IP, although it
+/// has a route through node-1.
+pub(crate) fn assert_closed_to_strangers(world: &TestCluster) {
+    let networks = world.pod_networks().unwrap();
+    let _servers = probe::start_servers(world.pods().map(|pod| pod.name).zip(&networks));
+    let service_ips = cluster_ips(&world.get("service a").unwrap());
+    let pod_addresses = networks[0].addresses.iter().map(|ip| SocketAddr::new(*ip, PORT));
+    let service_addresses = service_ips.iter().map(|ip| SocketAddr::new(*ip, 80));
+
+    let node_ips = world.machine_named("node-1").ips();
+    let stranger = world.machine_network(OUTSIDE_MACHINE);
+    for address in pod_addresses.chain(service_addresses) {
+        let node_ip = node_ips.iter().find(|ip| ip.is_ipv4() == address.is_ipv4()).unwrap();
+        let route = format!("{} via {node_ip}", address.ip());
+        world.sh(OUTSIDE_MACHINE, &format!("ip route add {route}"));
+        let answer = stranger.run(|| probe::query_tcp(address)).map_err(|error| error.kind());
+        assert_eq!(answer, Err(std::io::ErrorKind::TimedOut), "{address}");
+        world.sh(OUTSIDE_MACHINE, &format!("ip route del {route}"));
+    }
+}
+
 /// Connects from each other pod to a port of pod `a` on which no server listens. Returns for each
 /// attempt whether the connection was refused. If a NetworkPolicy forbids the connection, the
 /// client gets no response at all, and the result is `false`.

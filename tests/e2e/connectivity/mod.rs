@@ -33,6 +33,7 @@ fn three_nodes_with_ipv6_first() {
 fn check_three_node_lab(cluster_cidr: &str) {
     let mut world = TestCluster::start_lab(cluster_cidr);
     matrix::wait_until_all_connect(&world, "routed");
+    matrix::assert_closed_to_strangers(&world);
     services::check_service_fields(&world);
     faults::move_behind_a_router(&mut world);
     matrix::wait_until_all_connect(&world, "another address, and VXLAN");

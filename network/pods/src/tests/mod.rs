@@ -3,6 +3,7 @@
 //!
 //! The tests need root, `ip` and `nft`. Without them, a test prints a message and passes.
 
+mod guards;
 mod guest;
 mod harness;
 

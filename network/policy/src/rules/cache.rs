@@ -6,9 +6,6 @@
 //! to a set if it is allowed. Each further packet costs only one look-up, even if it belongs to a
 //! new connection.
 //!
-//! A packet with a forged source address arrives on a different interface, so it is not found in
-//! the cache.
-//!
 //! ```text
 //! ct direction original iifname . oifname . ip saddr . ip daddr . tcp dport @cache-ip-tcp accept
 //! ct direction reply oifname . iifname . ip daddr . ip saddr . tcp sport @cache-ip-tcp accept

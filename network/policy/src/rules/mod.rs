@@ -29,7 +29,6 @@ pub(crate) mod cache;
 mod gateway;
 mod groups;
 mod jumps;
-pub(crate) mod source;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Tests the cache of allowed flows. Cached packets must be counted, forged packets must be
-//! dropped, and a flow must stop when it is no longer allowed.
+//! Tests the cache of allowed flows. Cached packets must be counted, and a flow must stop when it
+//! is no longer allowed.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::network::{Namespace, host_addresses, test_node};
 const PORT: u16 = 7;
 const SERVER: usize = 0;
 const FRIEND: usize = 1;
-const FORGER: usize = 2;
+const OTHER: usize = 2;
 
 #[tokio::test]
-async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
+async fn cached_flows_are_counted_and_admit_no_forbidden_packet() {
     if skipped(ROOT) {
         return;
     }
@@ -44,26 +44,19 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         table.sync(&mut view).await.unwrap();
 
         let address = |host| (host_addresses(host)[family], PORT);
-        let bind = |namespace: usize, host| {
-            hosts[namespace].enter();
+        let bind = |host: usize| {
+            hosts[host].enter();
             let socket = UdpSocket::bind(address(host)).unwrap();
             socket.set_read_timeout(Some(scaled(Duration::from_secs(10)))).unwrap();
             socket
         };
-        let flag = ["", "nodad"][family];
-        hosts[FORGER].ip(&format!("address add {} dev eth0 {flag}\n", address(FRIEND).0));
-        let [server, friend, forged, forger] =
-            [(SERVER, SERVER), (FRIEND, FRIEND), (FORGER, FRIEND), (FORGER, FORGER)]
-                .map(|(namespace, host)| bind(namespace, host));
+        let [server, friend, other] = [SERVER, FRIEND, OTHER].map(bind);
         let receive = |socket: &UdpSocket| {
             let mut byte = [0];
             socket.recv(&mut byte).unwrap();
             byte
         };
-        // A forged packet is sent in every round, so both before and after the flow is in the
-        // cache.
         for _ in 0..5 {
-            forged.send_to(b"!", address(SERVER)).unwrap();
             friend.send_to(b"q", address(SERVER)).unwrap();
             assert_eq!(&receive(&server), b"q");
             server.send_to(b"a", address(FRIEND)).unwrap();
@@ -82,10 +75,10 @@ async fn cached_flows_are_counted_and_admit_no_forged_or_forbidden_packet() {
         // Swap the labels of two pods. This changes only the members of an nftables set, not the
         // chains.
         view.put(Kind::Pod, &pod(name, FRIEND, false));
-        view.put(Kind::Pod, &pod(name, FORGER, true));
+        view.put(Kind::Pod, &pod(name, OTHER, true));
         table.sync(&mut view).await.unwrap();
         friend.send_to(b"!", address(SERVER)).unwrap();
-        forger.send_to(b"q", address(SERVER)).unwrap();
+        other.send_to(b"q", address(SERVER)).unwrap();
         assert_eq!(&receive(&server), b"q");
     }
 }

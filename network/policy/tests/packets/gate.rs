@@ -1,7 +1,7 @@
 //! Tests the main loop and the gate for new pods, with a fake API server whose watches are delayed.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -36,8 +36,7 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     for batch in 0..20 {
         let namespace = format!("batch-{batch}");
         let hosts = batch * 50 + 1..=batch * 50 + 50;
-        // Connect the pods in advance, so that the check for forged source addresses already knows
-        // them. Then only the policies decide whether a packet passes.
+        // Connect the pods in advance, so that they can send as soon as the gate opens.
         let sandboxes = Vec::from_iter(hosts.clone().map(|host| {
             let sandbox = Namespace::new();
             router.connect(&format!("skiff{host}"), &sandbox, &[host]);
@@ -69,49 +68,6 @@ async fn no_first_packet_of_a_thousand_pods_slips_out() {
     assert_eq!(denied.count(), 1000);
     skiff_policy::teardown().await.unwrap();
     assert!(skiff_policy::counters().await.unwrap().is_empty());
-}
-
-#[tokio::test]
-async fn a_pod_sends_only_from_the_addresses_that_are_routed_to_it() {
-    if skipped(ROOT) {
-        return;
-    }
-    let router = Namespace::router();
-    let sandbox = Namespace::new();
-    let outside = Namespace::new();
-    router.connect("uplink", &outside, &[0]);
-    let server = UdpSocket::bind(("::", ALLOWED_PORT)).unwrap();
-    server.set_read_timeout(Some(scaled(Duration::from_millis(100)))).unwrap();
-    let arrives = |from: IpAddr| {
-        sandbox.enter();
-        let to = host_addresses(0)[usize::from(from.is_ipv6())];
-        UdpSocket::bind((from, 0)).unwrap().send_to(b"x", (to, ALLOWED_PORT)).unwrap();
-        router.enter();
-        server.recv(&mut [0]).is_ok()
-    };
-    router.enter();
-    let (api, gate) = FakeApiServer::start(false);
-    let pod = pod("a", 1);
-    api.add_egress_policy("a");
-    gate.before_attach(&pod).await.unwrap();
-    router.connect("skiff1", &sandbox, &[1]);
-    assert_eq!(host_addresses(1).map(arrives), [false; 2], "an unknown interface");
-    gate.attached(&pod, &host_addresses(1)).await;
-    assert_eq!(host_addresses(1).map(arrives), [true; 2], "the first packets");
-
-    // Route the network 10.8.0.0/24 to the pod, but route one address in it to another interface.
-    let [client, other] = [[10, 8, 0, 1], [10, 8, 0, 2]].map(IpAddr::from);
-    sandbox.ip("address add 10.8.0.1 dev eth0\naddress add 10.8.0.2 dev eth0\n");
-    assert!(!arrives(client));
-    router.ip("route add 10.8.0.2 dev uplink\nroute add 10.8.0.0/24 dev skiff1\n");
-    let follows = async {
-        while !arrives(client) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(scaled(Duration::from_secs(10)), follows).await.unwrap();
-    assert!(!arrives(other));
-    crate::network::assert_rules_load_at_boot();
 }
 
 #[tokio::test]

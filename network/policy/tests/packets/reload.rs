@@ -82,12 +82,13 @@ async fn a_restart_removes_old_pods_and_undoes_the_changes_of_other_programs() {
         "flush map TABLE ingress-pods",
         "add table TABLE { flags dormant; }",
         "insert rule TABLE forward accept",
-        "add element TABLE senders-ip { \"skiff0\" . 192.0.2.99 }",
+        "add set TABLE stale { type ipv4_addr; }",
         "add chain TABLE forward { type filter hook forward priority 10; policy drop; }",
         "flush table TABLE; delete chain TABLE forward; add chain TABLE forward",
         "flush table TABLE; delete chain TABLE deny; \
          add chain TABLE deny { type filter hook input priority 0; }",
-        "flush table TABLE; delete set TABLE senders-ip; add set TABLE senders-ip { type mark; }",
+        "flush table TABLE; delete set TABLE cache-ip-tcp; \
+         add set TABLE cache-ip-tcp { type mark; }",
     ] {
         nft(&change.replace("TABLE", "inet skiff-policy"));
         assert_eq!(content(&start_agent(2).await), content(&first), "{change}");
