@@ -13,6 +13,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use crate::account_pods::AccountPods;
+use crate::add_on::AddOn;
 use crate::cgroup::HostCgroups;
 use crate::config::{Config, ContainerOptions};
 use crate::devices::facts::Facts;
@@ -389,6 +391,8 @@ impl<'a> Agent<'a> {
     fn start_network(&mut self, network: Arc<PodNetwork>) -> skiff_policy::Gate {
         let Self { config, client, node, tasks, .. } = self;
         self.network_tx.send_replace(None);
+        let account_pods: Arc<dyn AddOn> =
+            Arc::new(AccountPods { client: client.clone(), network: network.clone() });
         tasks.spawn("routes", maintain_pod_network(network, client.clone(), tasks.token()));
         let protected_node = skiff_policy::Node {
             name: config.node_name.clone(),
@@ -404,7 +408,7 @@ impl<'a> Agent<'a> {
         tasks.spawn("status of network policies", reporting);
         let mesh = Mesh::new(config, client.clone());
         let workers = self.workers.clone();
-        workers.add_ons.get_or_init(|| vec![mesh.clone()]);
+        workers.add_ons.get_or_init(|| vec![account_pods, mesh.clone()]);
         tasks.spawn_cancellable("mesh", mesh.run(move || workers.wake_all()));
         policies
     }

@@ -30,6 +30,7 @@
 // cannot panic.
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+mod account_pods;
 mod add_on;
 pub mod address;
 mod agent;
