@@ -59,6 +59,7 @@ impl ClusterChangeKinds {
             | Refusal::NodeName
             | Refusal::Taint { .. }
             | Refusal::NodeAffinity
+            | Refusal::NoNetworkRules
             | Refusal::TooSmall(_)
             | Refusal::SpreadLabel => Self::NODE,
             Refusal::HostPort

@@ -22,6 +22,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 use crate::affinity::Term;
 use crate::budgets::Budgets;
 use crate::images::{ImageShares, NodeCountsByImage};
+use crate::network_policies::NetworkPolicyNames;
 pub use crate::node_info::{NodeInfo, Properties};
 pub use crate::pod_info::{Labels, PodInfo};
 use crate::resource_claims::ResourceClaims;
@@ -55,6 +56,10 @@ pub struct Cluster {
     pub(crate) services: ServiceSelectors,
     /// The labels of each namespace, by the namespace's name.
     namespaces: HashMap<String, Labels>,
+    /// The names of all NetworkPolicies. They are watched only if a node runs a kubelet.
+    pub(crate) network_policies: NetworkPolicyNames,
+    /// The namespaces that have a NetworkPolicy or belong to an account.
+    restricted_namespaces: Arc<BTreeSet<String>>,
     /// The claims, volumes and StorageClasses.
     volumes: Volumes,
     /// The names of the existing ResourceClaims and ResourceClaimTemplates.
@@ -271,7 +276,11 @@ impl Cluster {
     /// Inserts a new node at `index` of the sorted list of nodes.
     fn insert_node(&mut self, index: usize, properties: Properties) {
         self.images.add_node(&properties);
-        let mut node = NodeInfo { properties: Arc::new(properties), ..NodeInfo::default() };
+        let mut node = NodeInfo {
+            properties: Arc::new(properties),
+            restricted_namespaces: self.restricted_namespaces.clone(),
+            ..NodeInfo::default()
+        };
 
         // Pending pods may have been nominated for this node before the node was in the cache. Add
         // them to the node now.
@@ -437,6 +446,29 @@ impl Cluster {
             self.versions.record_cluster_wide_change();
         }
         labels_changed
+    }
+
+    /// Finds the namespaces whose pods must not run on a node with a kubelet. Returns `true` if
+    /// they have changed.
+    pub(crate) fn update_restricted_namespaces(&mut self) -> bool {
+        let Some(mut restricted) = self.network_policies.namespaces() else { return false };
+        for (name, labels) in &self.namespaces {
+            if labels.contains_key(skiff_api::account::LABEL) {
+                restricted.insert(name.clone());
+            }
+        }
+        if *self.restricted_namespaces == restricted {
+            return false;
+        }
+
+        self.restricted_namespaces = Arc::new(restricted);
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            node.restricted_namespaces = self.restricted_namespaces.clone();
+            if node.properties.runs_kubelet {
+                self.versions.mark_node_changed(index);
+            }
+        }
+        true
     }
 
     /// Removes a namespace from the cache.

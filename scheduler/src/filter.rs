@@ -26,10 +26,16 @@ use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::resources::Resources;
 
-/// The rules that check a node for a pod, in the order in which Kubernetes applies them. Each rule
-/// returns `None` if the node passes.
-const RULES: [fn(&PodInfo, &NodeInfo) -> Option<Refusal>; 5] =
-    [check_cordon, check_node_name, check_taints, check_node_affinity, check_host_ports];
+/// The rules that check a node for a pod, in the order in which Kubernetes applies them. Only
+/// Skiff has the last rule. Each rule returns `None` if the node passes.
+const RULES: [fn(&PodInfo, &NodeInfo) -> Option<Refusal>; 6] = [
+    check_cordon,
+    check_node_name,
+    check_taints,
+    check_node_affinity,
+    check_host_ports,
+    check_network_rules,
+];
 
 /// The key of the taint that a pod must tolerate to be placed on a cordoned node
 /// (`kubectl cordon`).
@@ -79,6 +85,9 @@ pub enum Refusal {
     /// One of the pod's claims has no available volume on the node, and no volume can be
     /// provisioned there.
     NoVolume,
+    /// The node runs Kubernetes' kubelet, and the pod's namespace has a NetworkPolicy or belongs to
+    /// an account.
+    NoNetworkRules,
 }
 
 /// The refusal for a node that would exceed a CSI driver's volume limit.
@@ -120,6 +129,9 @@ impl fmt::Display for Refusal {
             }
             Self::VolumeElsewhere => "node(s) didn't match PersistentVolume's node affinity",
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",
+            Self::NoNetworkRules => {
+                "node(s) can't enforce the network rules of the pod's namespace"
+            }
         })
     }
 }
@@ -142,6 +154,7 @@ impl Refusal {
             }
             Self::VolumeTaken => "VolumeRestrictions",
             Self::VolumeElsewhere | Self::NoVolume => "VolumeBinding",
+            Self::NoNetworkRules => "NetworkRules",
         }
     }
 
@@ -160,6 +173,7 @@ impl Refusal {
             | Self::NodeName
             | Self::Taint { .. }
             | Self::NodeAffinity
+            | Self::NoNetworkRules
             | Self::TooSmall(_)
             | Self::SpreadLabel
             | Self::PodAffinity
@@ -177,6 +191,7 @@ impl Refusal {
             | Self::NodeName
             | Self::Taint { .. }
             | Self::NodeAffinity
+            | Self::NoNetworkRules
             | Self::HostPort
             | Self::TooManyPods
             | Self::Insufficient(_)
@@ -269,6 +284,15 @@ fn check_taints(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
     let taint = untolerated(tolerations, taints, is_blocking_effect)?;
 
     Some(Refusal::Taint { key: taint.key.clone(), value: taint.value.clone().unwrap_or_default() })
+}
+
+/// Refuses a node with a kubelet if the pod needs network rules, because only Skiff's agent
+/// enforces them. No such rules apply to a pod in the host's network.
+fn check_network_rules(pod: &PodInfo, node: &NodeInfo) -> Option<Refusal> {
+    let is_refused = node.properties.runs_kubelet
+        && pod.spec.host_network != Some(true)
+        && node.restricted_namespaces.contains(&pod.namespace);
+    is_refused.then_some(Refusal::NoNetworkRules)
 }
 
 /// Refuses the node if it does not match the pod's `nodeSelector` or required node affinity.

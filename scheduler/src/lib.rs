@@ -5,8 +5,8 @@
 //! *binds* the pod to the node with the highest score.
 //!
 //! The scheduler watches pods, nodes, namespaces, Services, PodDisruptionBudgets, claims, volumes
-//! and StorageClasses. If the cluster needs them, it also watches the kinds of CSI and the Events
-//! about claims.
+//! and StorageClasses. If the cluster needs them, it also watches the kinds of CSI, the Events
+//! about claims, and NetworkPolicies.
 //!
 //! The scheduler writes bindings and Events. For an unschedulable pod, it writes the condition
 //! `PodScheduled` and the nominated node. For a claim that waits for its first pod, it writes the
@@ -48,6 +48,7 @@ mod topology;
 
 pub mod affinity;
 mod images;
+mod network_policies;
 mod resource_claims;
 mod services;
 pub mod spread;

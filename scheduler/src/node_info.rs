@@ -5,7 +5,7 @@
 //! [`NodeInfo`] keeps each node together with its pods, and updates the sum of their requests
 //! whenever a pod is added or removed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -34,6 +34,8 @@ pub struct Properties {
     /// The container images that the node already has. Each image name maps to the image's size in
     /// bytes.
     pub images: HashMap<String, i64>,
+    /// Whether the node runs Kubernetes' kubelet instead of Skiff's agent.
+    pub runs_kubelet: bool,
 }
 
 impl Properties {
@@ -59,6 +61,7 @@ impl Properties {
             max_pods: max_pods.unwrap_or(0),
             allocatable: allocatable.map(Resources::from_list).unwrap_or_default(),
             images: image_sizes(node),
+            runs_kubelet: runs_kubelet(node),
         }
     }
 
@@ -69,7 +72,15 @@ impl Properties {
             && self.unschedulable == other.unschedulable
             && self.allocatable == other.allocatable
             && self.max_pods == other.max_pods
+            && self.runs_kubelet == other.runs_kubelet
     }
+}
+
+/// Returns `true` if `node` reports a version that is not Skiff's.
+pub(crate) fn runs_kubelet(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    let version = info.map(|info| info.kubelet_version.as_str()).unwrap_or_default();
+    !version.is_empty() && !version.contains("+skiff")
 }
 
 /// Returns the size in bytes of each container image on `node`, by image name. An image with
@@ -105,6 +116,9 @@ pub struct NodeInfo {
     /// scored. Unlike `requested`, these sums include default amounts for containers without
     /// requests.
     pub nominal: (i64, i64),
+    /// The namespaces whose pods need network rules that only Skiff's agent enforces. All nodes
+    /// share this set. It is empty until the cluster has a node with a kubelet.
+    pub restricted_namespaces: Arc<BTreeSet<String>>,
 }
 
 impl NodeInfo {
@@ -166,6 +180,7 @@ impl NodeInfo {
             nominees: self.nominees.clone(),
             requested: self.requested.clone(),
             nominal: self.nominal,
+            restricted_namespaces: self.restricted_namespaces.clone(),
             pods: remaining,
         };
         for pod in &removed {

@@ -38,6 +38,11 @@ pub(crate) fn suggest_fix_for_failed_filter(
             format!("let the pod tolerate the taint {taint}, or remove the taint from the node")
         }
         Refusal::NodeAffinity => fix_for_node_labels(pod, node),
+        Refusal::NoNetworkRules => {
+            "let the pod run on a node with Skiff's agent, because a node with a kubelet enforces \
+             neither NetworkPolicies nor the limits of a user's namespace"
+                .into()
+        }
         Refusal::HostPort => fix_for_host_ports(pod, node),
         Refusal::TooManyPods => {
             format!(

@@ -28,6 +28,7 @@ use crate::bind::is_reported_unschedulable;
 use crate::changes::ClusterChangeKinds;
 use crate::cluster::PodInfo;
 use crate::explain::explain_pod;
+use crate::node_info::runs_kubelet;
 use crate::pod_info::controlling_owner;
 use crate::queue::Queue;
 use crate::volumes::{ClaimKey, Volumes, is_bound};
@@ -139,6 +140,11 @@ impl Scheduler {
             MainLoopMessage::Namespace(change) => self.handle_namespace_change(*change),
             MainLoopMessage::Budget(change) => self.handle_budget_change(*change),
             MainLoopMessage::Service(change) => self.cluster.services.apply(*change),
+            MainLoopMessage::NetworkPolicy(change) => {
+                self.cluster.network_policies.apply(*change);
+                self.synced.lacks_network_policies = !self.cluster.network_policies.is_listed();
+                self.update_restricted_namespaces();
+            }
 
             MainLoopMessage::Claim(change) => self.handle_storage_change(*change, &CLAIM_HANDLERS),
             MainLoopMessage::Volume(change) => {
@@ -334,11 +340,19 @@ impl Scheduler {
                 if labels_changed {
                     self.changes
                         .record(ClusterChangeKinds::POD_PLACED | ClusterChangeKinds::POD_GONE);
+                    self.update_restricted_namespaces();
                 }
             }
             Change::Delete(namespace) => {
                 self.cluster.remove_namespace(&namespace.metadata.name.unwrap_or_default());
             }
+        }
+    }
+
+    /// Finds the namespaces whose pods must not run on a node with a kubelet.
+    fn update_restricted_namespaces(&mut self) {
+        if self.cluster.update_restricted_namespaces() {
+            self.changes.record(ClusterChangeKinds::NODE);
         }
     }
 
@@ -392,6 +406,14 @@ impl Scheduler {
         if uses_csi_driver {
             self.optional_watches.start_csi_watches();
             self.synced.lacks_csi = !self.cluster.volumes().csi.is_listed();
+        }
+
+        // NetworkPolicies matter only for a node with a kubelet, which cannot enforce them.
+        if let MainLoopMessage::Node(change) = update
+            && upserted_object(change).is_some_and(runs_kubelet)
+        {
+            self.optional_watches.start_network_policy_watch();
+            self.synced.lacks_network_policies = !self.cluster.network_policies.is_listed();
         }
 
         // The Events about claims matter only to explain why a claim is not bound.

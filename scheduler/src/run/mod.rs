@@ -55,6 +55,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{
     Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
 };
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -116,6 +117,7 @@ enum MainLoopMessage {
     ClaimEvent(Box<Change<Event>>),
     Budget(Box<Change<PodDisruptionBudget>>),
     Service(Box<Change<Service>>),
+    NetworkPolicy(Box<Change<NetworkPolicy>>),
     ResourceClaim(Box<Change<ResourceClaim>>),
     ClaimTemplate(Box<Change<ResourceClaimTemplate>>),
     /// A user asks why a pod has its node, or why it has no node.
@@ -165,13 +167,17 @@ struct SyncedKinds {
     /// `true` while the scheduler waits for the complete lists of the objects that describe CSI
     /// storage drivers. It is `false` if the scheduler does not watch these objects.
     lacks_csi: bool,
+    /// `true` while the scheduler waits for the complete list of NetworkPolicies. It is `false` if
+    /// the scheduler does not watch them.
+    lacks_network_policies: bool,
 }
 
 impl SyncedKinds {
     /// Returns `true` if the cache contains the complete lists of all kinds that decisions need.
     fn is_cache_complete(&self) -> bool {
         let storage_is_listed = self.claims && self.volumes && self.classes && !self.lacks_csi;
-        self.pods && self.nodes && self.namespaces && storage_is_listed && self.budgets
+        let policies_are_listed = self.budgets && !self.lacks_network_policies;
+        self.pods && self.nodes && self.namespaces && storage_is_listed && policies_are_listed
     }
 }
 

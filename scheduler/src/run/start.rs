@@ -143,6 +143,8 @@ pub(super) struct OptionalWatches {
     csi_needed: CancellationToken,
     /// The signal that starts the watch of the Events about claims.
     claim_events_needed: CancellationToken,
+    /// The signal that starts the watch of NetworkPolicies.
+    network_policies_needed: CancellationToken,
 }
 
 impl OptionalWatches {
@@ -156,8 +158,13 @@ impl OptionalWatches {
         self.claim_events_needed.cancel();
     }
 
+    /// Starts the watch of NetworkPolicies, unless it is already running.
+    pub(super) fn start_network_policy_watch(&self) {
+        self.network_policies_needed.cancel();
+    }
+
     /// Spawns the tasks for the watches that only some clusters need. Each task stays idle until
-    /// [`Self::start_csi_watches`] or [`Self::start_claim_event_watch`] starts its watch.
+    /// one of the methods above starts its watch.
     fn spawn(
         &self,
         watches: &mut JoinSet<()>,
@@ -166,6 +173,11 @@ impl OptionalWatches {
     ) {
         let watch_csi = watch_csi_kinds(client.clone(), updates_tx.clone());
         watches.spawn(start_when_needed(self.csi_needed.clone(), watch_csi));
+
+        let all = watcher::Config::default();
+        let watch_policies =
+            watch_kind(client.clone(), all, MainLoopMessage::NetworkPolicy, updates_tx.clone());
+        watches.spawn(start_when_needed(self.network_policies_needed.clone(), watch_policies));
 
         let about_claims =
             watcher::Config::default().fields("involvedObject.kind=PersistentVolumeClaim");

@@ -100,6 +100,7 @@ pub(super) fn roles() -> Vec<RoleSpec> {
             vec![
                 rule(READ, "resource.k8s.io", "resourceclaimtemplates"),
                 rule("list watch", "core", "events"),
+                rule("list watch", "networking.k8s.io", "networkpolicies"),
             ],
         ),
         role("skiff:controllers", skiff_controller_rules()),

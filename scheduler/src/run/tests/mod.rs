@@ -27,6 +27,7 @@ fn empty_scheduler() -> Scheduler {
         classes: true,
         budgets: true,
         lacks_csi: false,
+        lacks_network_policies: false,
     };
     scheduler
 }
@@ -90,6 +91,35 @@ fn spec_with_affinity_to(app: &str) -> Value {
     json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": "kubernetes.io/hostname"}
     ]}}})
+}
+
+#[tokio::test]
+async fn a_kubelet_gets_no_pod_that_needs_network_rules() {
+    let policy = || -> NetworkPolicy {
+        from_json(json!({"metadata": {"namespace": "default", "name": "deny"}}))
+    };
+    let policy_change = |change| MainLoopMessage::NetworkPolicy(Box::new(change));
+    let mut scheduler = empty_scheduler();
+    scheduler.receive_node("a", json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.0"}}}));
+    scheduler.receive_pending_pod("web", None, json!({}));
+    assert!(!scheduler.synced.is_cache_complete(), "the policies are not known yet");
+
+    scheduler.apply_update(policy_change(Change::Put(policy())));
+    scheduler.apply_update(policy_change(Change::Listed([].into())));
+    scheduler.receive_pending_pod("host", None, json!({"hostNetwork": true}));
+    scheduler.run_until_idle().await;
+    assert_eq!((scheduler.node_of("web"), scheduler.node_of("host")), (None, Some("a")));
+
+    scheduler.apply_update(policy_change(Change::Delete(policy())));
+    scheduler.run_until_idle().await;
+    assert_eq!(scheduler.node_of("web"), Some("a"));
+
+    let labels = json!({skiff_api::account::LABEL: "ann"});
+    let account = from_json(json!({"metadata": {"name": "default", "labels": labels}}));
+    scheduler.apply_update(MainLoopMessage::Namespace(Box::new(Change::Put(account))));
+    scheduler.receive_pending_pod("student", None, json!({}));
+    scheduler.run_until_idle().await;
+    assert_eq!(scheduler.node_of("student"), None);
 }
 
 #[tokio::test]
