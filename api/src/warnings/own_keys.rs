@@ -1,5 +1,5 @@
 //! Warns about mistakes in Skiff's own labels and annotations: an unknown value, or a key in the
-//! wrong place.
+//! wrong place. Also warns about the TLS options of a listener that are not Skiff's.
 //!
 //! The code that reads such a key compares its value with exact words, but Kubernetes accepts any
 //! value. Without a warning, a mistake such as `skiff.dev/mesh=true` would go unnoticed, and the
@@ -146,7 +146,25 @@ pub(super) fn check_custom_resource(object: &Value, warnings: &mut Warnings) {
         && gvk.group == gateway::GROUP
     {
         check_skiff_keys(gvk.kind, object, warnings);
+        if matches!(gvk.kind, "Gateway" | "ListenerSet") {
+            check_unknown_tls_options(object, warnings);
+        }
     }
+}
+
+/// Warns about each TLS option of a listener that is not one of Skiff's keys. Such an option may
+/// restrict access, so the gateway closes the listener.
+fn check_unknown_tls_options(object: &Value, warnings: &mut Warnings) {
+    const WARNING: &str = "Skiff's gateway does not know this option, so it rejects all requests \
+        at this listener; remove the option, unless another controller serves the Gateway";
+    let known = [authority::OPTION, authority::HOSTS_OPTION];
+    let field = KeyLocation::TlsOption.field_path();
+    for_each_value_at(object, field, None, &mut |options, path| {
+        let keys = options.as_object().into_iter().flat_map(|options| options.keys());
+        for key in keys.filter(|key| !known.contains(&key.as_str())) {
+            warnings.add_for_field(&format!("{path}[{key}]"), WARNING);
+        }
+    });
 }
 
 /// Checks the `skiff.dev/` labels, annotations and TLS options in `object` and in its templates.

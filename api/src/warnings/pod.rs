@@ -25,8 +25,12 @@ const OLD_ANNOTATIONS: &[(&str, &str)] = &[
     ),
 ];
 
-const SECCOMP_ANNOTATION_WARNING: &str =
+const IGNORED_SECCOMP_WARNING: &str =
     r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
+/// Unlike Kubernetes, Skiff applies a profile that only an annotation names, because it ignores no
+/// restriction.
+const APPLIED_SECCOMP_WARNING: &str = "deprecated since v1.19; Skiff applies this profile, but \
+    Kubernetes v1.27+ ignores it; use the \"seccompProfile\" field instead";
 const APPARMOR_ANNOTATION_WARNING: &str =
     r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
 
@@ -182,12 +186,14 @@ fn check_containers(warnings: &mut Warnings, path: &str, pod: &Value) {
     let has_profile = |pod_or_container: &Value, profile: &str| {
         pod_or_container["securityContext"].get(profile).is_some()
     };
+    let warn_about_seccomp = |warnings: &mut Warnings, key: &str| {
+        let is_unconfined = annotations.get(key).is_some_and(|profile| profile == "unconfined");
+        let is_ignored = is_unconfined || has_profile(spec, "seccompProfile");
+        let warning = if is_ignored { IGNORED_SECCOMP_WARNING } else { APPLIED_SECCOMP_WARNING };
+        warn_if_annotated(warnings, key, warning);
+    };
     if !has_profile(spec, "seccompProfile") {
-        warn_if_annotated(
-            warnings,
-            "seccomp.security.alpha.kubernetes.io/pod",
-            SECCOMP_ANNOTATION_WARNING,
-        );
+        warn_about_seccomp(warnings, "seccomp.security.alpha.kubernetes.io/pod");
     }
     let mut ports = SeenPorts::default();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
@@ -198,7 +204,7 @@ fn check_containers(warnings: &mut Warnings, path: &str, pod: &Value) {
                 let name = text(&container["name"]);
                 if !has_profile(container, "seccompProfile") {
                     let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
-                    warn_if_annotated(warnings, &key, SECCOMP_ANNOTATION_WARNING);
+                    warn_about_seccomp(warnings, &key);
                 }
                 if !has_profile(container, "appArmorProfile")
                     && !has_profile(spec, "appArmorProfile")

@@ -110,6 +110,7 @@ fn annotations_without_effect_are_named() {
     let object = json!({"metadata": {"name": "p.q", "annotations": {
             "scheduler.alpha.kubernetes.io/critical-pod": "",
             "seccomp.security.alpha.kubernetes.io/pod": "runtime/default",
+            "container.seccomp.security.alpha.kubernetes.io/c": "unconfined",
             "container.apparmor.security.beta.kubernetes.io/c": "runtime/default",
         }},
         "spec": {"containers": [{"name": "c"}]}});
@@ -117,7 +118,8 @@ fn annotations_without_effect_are_named() {
     let starts = [
         "metadata.name: this is used in the Pod's hostname",
         "metadata.annotations[scheduler.alpha.kubernetes.io/critical-pod]: non-functional in v1.16+",
-        "metadata.annotations[seccomp.security.alpha.kubernetes.io/pod]: non-functional in v1.27+",
+        "metadata.annotations[seccomp.security.alpha.kubernetes.io/pod]: deprecated since v1.19",
+        "metadata.annotations[container.seccomp.security.alpha.kubernetes.io/c]: non-functional",
         "metadata.annotations[container.apparmor.security.beta.kubernetes.io/c]: deprecated since v1.30",
     ];
     assert_eq!(warnings.len(), starts.len(), "{warnings:?}");

@@ -4,12 +4,6 @@
 //! If you implement one of these fields, remove it from this list. A field that limits access must
 //! never be ignored, so each new row also needs a decision in `restrictions.rs`.
 
-use crate::gateway::authority;
-
-/// The keys in a listener's `tls.options` that Skiff supports. They cause no warning about an
-/// ignored field, even if a `*` pattern in [`FIELDS_WITHOUT_EFFECT`] would match them.
-pub(super) const KEYS_WITH_EFFECT: &[&str] = &[authority::OPTION, authority::HOSTS_OPTION];
-
 /// The fields that Skiff stores but ignores. Each row has three columns:
 ///
 /// 1. Where the fields occur: kinds such as `Pod`, or nested structures such as `container`.
@@ -114,17 +108,11 @@ pub(super) const FIELDS_WITHOUT_EFFECT: &[(&[&str], &[&str], &str)] = &[
         "Skiff's mesh supports only HTTPRoutes, GRPCRoutes and TCPRoutes; use a Gateway as the \
          parent",
     ),
-    (
-        &["Gateway", "ListenerSet"],
-        &["spec.listeners[].tls.options[*]"],
-        "the listener rejects all requests; Skiff has only the TLS options for the ingress CA",
-    ),
     (&["BackendTLSPolicy"], &["spec.options[*]"], "Skiff's gateway has no TLS options"),
 ];
 
 /// The kinds in [`FIELDS_WITHOUT_EFFECT`] that belong to the Gateway API.
-pub(super) const GATEWAY_KINDS: &[&str] =
-    &["TLSRoute", "UDPRoute", "Gateway", "ListenerSet", "BackendTLSPolicy"];
+pub(super) const GATEWAY_KINDS: &[&str] = &["TLSRoute", "UDPRoute", "BackendTLSPolicy"];
 
 /// The parts that appear inside several kinds, such as a container. Each row has the part's name,
 /// the kinds or parts that contain it, and its field path there.

@@ -15,9 +15,7 @@ mod tests;
 
 use serde_json::Value;
 
-use self::list::{
-    FIELDS_WITHOUT_EFFECT, GATEWAY_KINDS, KEYS_WITH_EFFECT, KIND_VARIANTS, SHARED_PARTS,
-};
+use self::list::{FIELDS_WITHOUT_EFFECT, GATEWAY_KINDS, KIND_VARIANTS, SHARED_PARTS};
 use super::Warnings;
 use crate::catalogue::Resource;
 use crate::field::Path;
@@ -141,9 +139,7 @@ pub(super) fn for_each_value_at(
         Some(pattern) => {
             for (key, value) in value.as_object().into_iter().flatten() {
                 let is_match = match pattern.strip_suffix('*') {
-                    Some(prefix) => {
-                        key.starts_with(prefix) && !KEYS_WITH_EFFECT.contains(&key.as_str())
-                    }
+                    Some(prefix) => key.starts_with(prefix),
                     None => key == pattern,
                 };
                 if is_match {

@@ -109,7 +109,6 @@ const DECISIONS: &[(&[&str], Decision)] = &[
         &["spec.parentRefs[].kind: Service"],
         NoRestriction("a TLSRoute or UDPRoute has no filter that could refuse a client"),
     ),
-    (&["spec.listeners[].tls.options[*]"], DeniesAccess("the listener rejects all requests")),
     (
         &["spec.options[*]"],
         NoRestriction("the policy's validation, and not its options, says which backend to trust"),

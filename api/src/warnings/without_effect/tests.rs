@@ -118,7 +118,7 @@ fn only_gateway_api_custom_resources_cause_warnings() {
     let cases = [
         ("HTTPRoute", ""),
         ("UDPRoute", "nothing acts on spec.parentRefs[1].kind=Service"),
-        ("Gateway", "nothing acts on spec.listeners[1].tls.options[a]"),
+        ("Gateway", "spec.listeners[1].tls.options[a]"),
         ("BackendTLSPolicy", "nothing acts on spec.options[a]"),
         ("Pod", ""),
     ];
