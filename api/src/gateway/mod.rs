@@ -1,6 +1,7 @@
 //! Names and rules that the gateway shares with its controller, the agent and the API server.
 
 pub mod authority;
+pub mod coverage;
 pub mod references;
 
 use serde_json::Value;

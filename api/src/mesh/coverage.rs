@@ -6,6 +6,10 @@
 //!
 //! A policy for a whole namespace tolerates a pod that stays outside the mesh on purpose. A policy
 //! that selects pods by a Service or by labels does not, because it was written for these pods.
+//!
+//! Labels say only which pods should be members. A second check therefore looks for a pod that runs
+//! outside the mesh in spite of its labels. That is no reason to refuse a policy, because the pod
+//! may still be joining.
 
 use std::sync::Arc;
 
@@ -13,7 +17,8 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::policy::{AccessPolicy, Labels, Target, selects};
-use super::{MemberSelector, Membership};
+use super::{CONDITION, MemberSelector, Membership};
+use crate::conditions;
 
 /// The objects of one namespace that decide whether the mesh enforces the namespace's policies.
 #[derive(Default)]
@@ -30,6 +35,9 @@ pub struct NamespaceContents {
     /// Whether any namespace or pod of the cluster is labelled for the mesh. This matters only for
     /// the policies in Istio's root namespace.
     pub is_mesh_used: bool,
+    /// The pods of all namespaces for which [`has_not_joined`] is true. They matter only for the
+    /// policies in Istio's root namespace.
+    pub unjoined_pods: Vec<Arc<Pod>>,
 }
 
 /// The reason why the mesh does not enforce a policy at all its targets. The message continues the
@@ -67,13 +75,28 @@ pub enum Gap {
     /// The policy applies to the whole mesh, but the mesh has no members.
     #[error("no namespace is in the mesh; run `skiffctl mesh enable NAMESPACE`")]
     MeshUnused,
+    /// The policy selects a pod that is labelled for the mesh, but runs outside it.
+    #[error("pod {pod} has not joined the mesh; {obstacle}")]
+    NotJoined {
+        /// The pod's namespace and name.
+        pod: String,
+        /// What keeps the pod from joining.
+        obstacle: String,
+    },
+    /// A policy for a whole namespace selects a pod that can never be a member.
+    #[error(
+        "pod {0} uses hostNetwork or is a static pod, so it cannot join the mesh; change the pod, \
+         or give it the label skiff.dev/mesh=disabled to leave it unprotected on purpose"
+    )]
+    CannotJoin(String),
 }
 
 impl Gap {
     /// Returns the reason for a condition or an Event.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::UnsupportedTarget(_) => "UnsupportedTarget",
+            Self::UnsupportedTarget(_) => super::UNSUPPORTED_TARGET,
+            Self::NotJoined { .. } | Self::CannotJoin(_) => super::UNPROTECTED_POD,
             Self::NoSelector(_) | Self::MissingService(_) => "TargetNotFound",
             Self::PodOutside { .. } | Self::NamespaceOutside(_) | Self::MeshUnused => {
                 super::NOT_IN_MESH
@@ -118,6 +141,32 @@ impl AccessPolicy {
             return Err(self.pod_outside(pod, membership));
         }
         Ok(())
+    }
+
+    /// Looks for a selected pod that has no protection, although [`Self::check`] has accepted the
+    /// labels. A pod that a label keeps outside the mesh on purpose is not reported.
+    pub fn find_unprotected_pod(&self, namespace: &NamespaceContents) -> Option<Gap> {
+        if let [Target::WholeMesh(selector)] = &self.targets[..] {
+            let pod =
+                namespace.unjoined_pods.iter().find(|pod| selects(selector, &pod.metadata))?;
+            return Some(not_joined(pod));
+        }
+        let members = namespace.members;
+        for pod in namespace.pods.iter().filter(|pod| !is_ending(pod)) {
+            if !self.selectors(namespace).any(|selector| selects(selector, &pod.metadata)) {
+                continue;
+            }
+            if has_not_joined(members, pod) {
+                return Some(not_joined(pod));
+            }
+            let cannot_join =
+                matches!(members.membership_of(pod), Membership::HostNetwork | Membership::Static);
+            let by_labels = members.membership(&pod.metadata, None);
+            if cannot_join && by_labels != Membership::OptedOut {
+                return Some(Gap::CannotJoin(pod.metadata.name.clone().unwrap_or_default()));
+            }
+        }
+        None
     }
 
     fn check_pods(&self, namespace: &NamespaceContents) -> Result<Vec<String>, Gap> {
@@ -205,6 +254,32 @@ impl NamespaceContents {
     }
 }
 
+/// Whether a pod should be a member, but can be reached outside the mesh.
+///
+/// An agent publishes the address of a new pod only after the pod has joined. So this is a pod that
+/// got its label while it was running, or a pod whose node does not know about the mesh.
+pub fn has_not_joined(members: MemberSelector, pod: &Pod) -> bool {
+    let has_address = pod.status.as_ref().is_some_and(|status| status.pod_ip.is_some());
+    has_address
+        && !is_ending(pod)
+        && !super::is_member(pod)
+        && members.membership_of(pod) == Membership::Wanted
+}
+
+fn not_joined(pod: &Pod) -> Gap {
+    const NO_REPORT: &str =
+        "if this lasts, check that its node runs a current Skiff agent, and not a kubelet";
+    let all = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let condition = conditions::find(all, CONDITION);
+    let obstacle = condition.and_then(|condition| condition.message.as_deref());
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    Gap::NotJoined {
+        pod: format!("{namespace}/{name}"),
+        obstacle: format!("{:.500}", obstacle.unwrap_or(NO_REPORT)),
+    }
+}
+
 /// Whether a pod has finished or is being deleted, so that it needs no protection.
 fn is_ending(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -285,9 +360,12 @@ mod tests {
             (TrafficPolicy, DB, "maxBodyBytes: 1"),
             (PeerAuthentication, "selector: {}", "mtls: {mode: STRICT}"),
             (PeerAuthentication, by_label, "portLevelMtls: {'80': {mode: STRICT}}"),
+            (PeerAuthentication, by_label, "mTLS: {mode: STRICT}"),
+            (PeerAuthentication, by_label, "mtls: {newRestriction: {}}"),
             (AuthorizationPolicy, "selector: {}", ""),
             (AuthorizationPolicy, old_form, "action: DENY, rules: [{}]"),
             (RequestAuthentication, DB, "jwtRules: [{}]"),
+            (RequestAuthentication, DB, "jwtRule: [{}]"),
         ] {
             let policy = policy(kind, "shop", &format!("{target}, {restriction}")).unwrap();
             assert_eq!(policy.check(&shop(ENABLED, &["app: db"])), Ok(Vec::new()));
@@ -334,6 +412,44 @@ mod tests {
             let policy = policy(AuthorizationPolicy, "shop", &spec).unwrap();
             let found = format!("{:?}", policy.check(&shop(labels, pods)));
             assert!(found.contains(expected), "{spec} in {labels} with {pods:?}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_pod_that_runs_outside_in_spite_of_its_labels_is_found() {
+        let running = "status: {podIP: 10.0.0.1}";
+        let member =
+            "status: {podIP: 10.0.0.1, conditions: [{type: skiff.dev/Mesh, status: 'True'}]}";
+        let sandboxed = "status: {podIP: 10.0.0.1, conditions: \
+            [{type: skiff.dev/Mesh, status: 'False', message: gVisor}]}";
+        let on_host = "spec: {containers: [], hostNetwork: true}";
+        for (spec, labels, fields, expected) in [
+            (DB, "app: db", member, "None"),
+            (DB, "app: db", "status: {phase: Pending}", "None"),
+            (DB, "app: db", "status: {phase: Succeeded, podIP: 10.0.0.1}", "None"),
+            (DB, "app: web", running, "None"),
+            (DB, "app: db", running, "kubelet"),
+            (DB, "app: db", sandboxed, "gVisor"),
+            ("", "", on_host, "CannotJoin"),
+            ("", DISABLED, on_host, "None"),
+            ("", DISABLED, running, "None"),
+        ] {
+            let mut shop = shop(ENABLED, &[]);
+            let pod = parse(&format!("metadata: {{name: one, labels: {{{labels}}}}}, {fields}"));
+            shop.pods.push(Arc::new(pod));
+            let policy = policy(AuthorizationPolicy, "shop", spec).unwrap();
+            let found = format!("{:?}", policy.find_unprotected_pod(&shop));
+            assert!(found.contains(expected), "{spec} with {labels} and {fields}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_policy_for_the_whole_mesh_notices_a_pod_of_any_namespace() {
+        let unjoined_pods = shop(ENABLED, &["app: db"]).pods;
+        let root = NamespaceContents { unjoined_pods, ..NamespaceContents::default() };
+        for (spec, is_reported) in [("", true), ("selector: {matchLabels: {app: web}}", false)] {
+            let policy = policy(AuthorizationPolicy, "istio-system", spec).unwrap();
+            assert_eq!(policy.find_unprotected_pod(&root).is_some(), is_reported, "{spec}");
         }
     }
 

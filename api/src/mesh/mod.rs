@@ -38,11 +38,16 @@ pub const LEAVING: &str = "Leaving";
 /// each Service that the policy targets. The policy uses the recorded selector if the Service is
 /// deleted or no longer has a selector.
 pub const LAST_SELECTORS: &str = "skiff.dev/LastSelectors";
-/// The type of a condition of an access policy for the mesh. The condition is false if the policy
-/// selects pods at which no mesh proxy enforces it.
+/// The type of a condition of an access policy. The condition is false if the policy selects pods
+/// or routes at which no proxy enforces it.
 pub const ENFORCED: &str = "skiff.dev/Enforced";
 /// The reason why the condition [`ENFORCED`] is false: the policy's pods are not members.
 pub const NOT_IN_MESH: &str = "NotInMesh";
+/// The reason why the condition [`ENFORCED`] is false: the labels are right, but one of the
+/// policy's pods has not joined the mesh, or cannot join it.
+pub const UNPROTECTED_POD: &str = "UnprotectedPod";
+/// The reason why the condition [`ENFORCED`] is false: no mesh proxy runs at the policy's target.
+pub const UNSUPPORTED_TARGET: &str = "UnsupportedTarget";
 /// Annotation that `kube-system` has while Skiff translates Istio's kinds. It tells the agents that
 /// Istio's labels select members of the mesh.
 pub const TRANSLATES_ISTIO: &str = "skiff.dev/translates-istio";

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{ISTIO_ROOT_NAMESPACE, LAST_SELECTORS};
+use super::{ENFORCED, ISTIO_ROOT_NAMESPACE, LAST_SELECTORS};
 use crate::gateway::POLICY_GROUP;
 use crate::{conditions, messages, meta};
 
@@ -144,6 +144,17 @@ pub fn status_condition<'a>(policy: &'a Value, type_: &str) -> Option<&'a Value>
     conditions::find(conditions::of(policy.get("status")?), type_)
 }
 
+/// Returns the reason of a policy's condition [`ENFORCED`], or `None` without that condition.
+pub fn enforcement_reason(policy: &Value) -> Option<&str> {
+    status_condition(policy, ENFORCED)?.get("reason")?.as_str()
+}
+
+/// Whether the spec of a TrafficPolicy admits only some clients, for example by their address or
+/// their password.
+pub fn has_access_rule(spec: &Value) -> bool {
+    lists_addresses(spec) || has_http_access_rule(spec)
+}
+
 /// Whether the spec of a TrafficPolicy admits only clients with certain addresses.
 pub fn lists_addresses(spec: &Value) -> bool {
     ["allow", "deny"].into_iter().any(|field| has_field(spec, field))
@@ -178,21 +189,32 @@ fn restricts_access(kind: PolicyKind, object: &Value, spec: &Value) -> bool {
         PolicyKind::TrafficPolicy => {
             let others = ["authorization", "rateLimits", "maxConcurrentPerClient", "maxBodyBytes"];
             is(spec, "mutualTLS", "Strict")
-                || lists_addresses(spec)
-                || has_http_access_rule(spec)
+                || has_access_rule(spec)
                 || others.into_iter().any(|field| has_field(spec, field))
         }
         PolicyKind::PeerAuthentication => {
             let ports = spec.get("portLevelMtls").and_then(Value::as_object);
             let port_modes = ports.into_iter().flat_map(|ports| ports.values());
-            port_modes.chain(spec.get("mtls")).any(|mtls| is(mtls, "mode", "STRICT"))
+            let is_strict =
+                |mtls: &Value| is(mtls, "mode", "STRICT") || has_unknown_field(mtls, &["mode"]);
+            port_modes.chain(spec.get("mtls")).any(is_strict)
+                || has_unknown_field(spec, &["selector", "mtls", "portLevelMtls"])
         }
         PolicyKind::AuthorizationPolicy => {
             let dry_run = meta::annotation(object, "istio.io/dry-run").unwrap_or_default();
             !dry_run.eq_ignore_ascii_case("true") && !is(spec, "action", "AUDIT")
         }
-        PolicyKind::RequestAuthentication => has_field(spec, "jwtRules"),
+        PolicyKind::RequestAuthentication => {
+            has_field(spec, "jwtRules")
+                || has_unknown_field(spec, &["selector", "targetRef", "targetRefs", "jwtRules"])
+        }
     }
+}
+
+/// Whether a part of an Istio policy has a misspelt or newer field. The mesh proxy treats such a
+/// field as a restriction, so the policy needs members.
+fn has_unknown_field(part: &Value, known: &[&str]) -> bool {
+    part.as_object().is_some_and(|fields| fields.keys().any(|name| !known.contains(&name.as_str())))
 }
 
 fn has_field(spec: &Value, field: &str) -> bool {

@@ -342,3 +342,40 @@ async fn an_access_rule_needs_a_target_that_the_gateway_serves() {
         server.post(&policies, policy).await.expect(expected);
     }
 }
+
+#[tokio::test]
+async fn a_workload_gets_a_warning_if_a_policy_cannot_protect_its_pods() {
+    let server = start_with_gateway_crds().await;
+    let in_mesh = json!({"metadata": {"labels": {"skiff.dev/mesh": "enabled"}}});
+    server.patch(DEFAULT_NAMESPACE, "merge-patch", in_mesh).await.expect(200);
+    let service = "spec: {selector: {app: db}, ports: [{port: 80}]}";
+    create_from_yaml(&server, &format!("{DEFAULT_NAMESPACE}/services"), "db", service).await;
+    let policies = format!("/apis/{POLICY_GROUP}/v1/namespaces/default/trafficpolicies");
+    for (kind, name) in [("Service", "db"), ("Namespace", "default")] {
+        let policy =
+            format!("spec: {{targetRefs: [{{kind: {kind}, name: {name}}}], mutualTLS: Strict}}");
+        create_from_yaml(&server, &policies, name, &policy).await;
+    }
+
+    let deployments = "/apis/apps/v1/namespaces/default/deployments?dryRun=All";
+    for (app, mesh, host_network, expected) in [
+        ("db", "enabled", false, ""),
+        ("db", "disabled", false, "the pods would be refused"),
+        ("db", "enabled", true, "the pods would be refused"),
+        ("web", "enabled", true, "cannot join the mesh"),
+        ("web", "disabled", true, ""),
+    ] {
+        let labels = json!({"app": app, "skiff.dev/mesh": mesh});
+        let pod = json!({"hostNetwork": host_network, "containers": [{"name": "c", "image": "i"}]});
+        let template = json!({"metadata": {"labels": labels}, "spec": pod});
+        let spec = json!({"selector": {"matchLabels": labels}, "template": template});
+        let answer =
+            server.post(deployments, json!({"metadata": {"name": app}, "spec": spec})).await;
+        let warnings = answer.warnings().concat();
+        answer.expect(201);
+        assert!(
+            warnings.contains(expected) && warnings.is_empty() == expected.is_empty(),
+            "{labels}: {warnings}"
+        );
+    }
+}

@@ -6,3 +6,4 @@ pub(crate) mod istio;
 pub(crate) mod load_balancer;
 pub(crate) mod mesh;
 pub(crate) mod mesh_policies;
+pub(crate) mod routing;

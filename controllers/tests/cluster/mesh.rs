@@ -3,7 +3,7 @@
 
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use skiff_api::mesh::policy::{PolicyKind, status_condition};
+use skiff_api::mesh::policy::{PolicyKind, enforcement_reason, status_condition};
 use skiff_api::mesh::{
     CONDITION, DISABLED, ENABLED, ENFORCED, ISTIO_LABEL, LABEL, NAME, NAMESPACE, TRANSLATES_ISTIO,
 };
@@ -81,6 +81,49 @@ async fn a_policy_of_istio_is_enforced_or_refused_or_reported() {
     follow_policy(PolicyKind::AuthorizationPolicy, spec, "istio-injection").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_is_reported_while_another_controller_serves_its_ingress() {
+    let mut cluster = Cluster::start().await;
+    let kind = PolicyKind::TrafficPolicy;
+    let [definitions, classes, ingresses, policies] = [
+        ("apiextensions.k8s.io", "v1", "customresourcedefinitions", ""),
+        ("networking.k8s.io", "v1", "ingressclasses", ""),
+        ("networking.k8s.io", "v1", "ingresses", "default"),
+        (kind.group(), "v1alpha1", kind.plural(), "default"),
+    ]
+    .map(|(group, version, plural, namespace)| {
+        Api::<Value>::of_resource(cluster.client.clone(), group, version, plural, namespace)
+    });
+    let params = PostParams::default();
+    let wait_for_reason = async |expected: Option<&str>| {
+        eventually("the policy's reason", || async {
+            let policy = policies.get("p").await.unwrap();
+            (enforcement_reason(&policy) == expected).then_some(policy)
+        })
+        .await
+    };
+
+    definitions.create(&params, &definition(kind)).await.unwrap();
+    let spec = json!({"ingressClassName": "nginx", "rules": [{"host": "a.test"}]});
+    ingresses.create(&params, &json!({"metadata": {"name": "web"}, "spec": spec})).await.unwrap();
+    let policy = json!({
+        "apiVersion": format!("{}/v1alpha1", kind.group()), "kind": "TrafficPolicy",
+        "metadata": {"name": "p"},
+        "spec": {"targetRefs": [{"kind": "Ingress", "name": "web"}], "allow": ["192.0.2.0/24"]},
+    });
+    eventually("the policy", || async { policies.create(&params, &policy).await.ok() }).await;
+
+    let class = json!({"metadata": {"name": "nginx"}, "spec": {"controller": "example.com/other"}});
+    classes.create(&params, &class).await.unwrap();
+    let reported = wait_for_reason(Some("NotServed")).await;
+    assert_eq!(status_condition(&reported, "Accepted").unwrap()["status"], "False");
+
+    cluster.change_leader().await;
+    classes.delete("nginx", &DeleteParams::default()).await.unwrap();
+    assert_eq!(status_condition(&wait_for_reason(None).await, "Accepted"), None);
+    cluster.stop().await;
+}
+
 /// Follows a policy for the Service `db`, while its pod joins the mesh through the namespace's label
 /// `key`, and then tries each way to leave.
 async fn follow_policy(kind: PolicyKind, spec: Value, key: &str) {
@@ -137,7 +180,17 @@ async fn follow_policy(kind: PolicyKind, spec: Value, key: &str) {
     let sets = api("apps", "v1", "daemonsets", NAMESPACE);
     eventually("the proxies", || async { sets.get(NAME).await.ok() }).await;
 
+    // A pod that runs without having joined is reported, and the policy still guards its labels.
+    let report = async |status: Value| {
+        let patch = Patch::Merge(json!({"status": status}));
+        pods.patch_status("db", &PatchParams::default(), &patch).await.unwrap();
+    };
+    report(json!({"podIP": "10.244.0.2", "podIPs": [{"ip": "10.244.0.2"}]})).await;
+    assert_eq!(enforcement_reason(&wait_for_status("False").await), Some("UnprotectedPod"));
     assert_refused(label(&pods, "db", json!({LABEL: DISABLED})).await, "kept out of the mesh");
+    report(json!({"conditions": [{"type": CONDITION, "status": "True"}]})).await;
+    wait_for_status("True").await;
+
     if kind.istio_definition().is_some() {
         let exempt = json!({"metadata": {"annotations": {"sidecar.istio.io/inject": "false"}}});
         assert_refused(patch(&pods, "db", exempt).await, "kept out of the mesh");

@@ -6,8 +6,11 @@
 //! namespace's label.
 //!
 //! Two exceptions keep a cluster operable. A label that disables the mesh for a whole namespace is
-//! a deliberate choice, so it causes only a warning. And a policy that is already reported as not
-//! enforced blocks no pod or Service, so that its workloads can still be repaired.
+//! a deliberate choice, so it causes only a warning. And a policy whose pods are already labelled
+//! to stay outside blocks no pod or Service, so that its workloads can still be repaired.
+//!
+//! A workload gets a warning if its pods would be refused, because only its controller would see
+//! the refusal.
 
 use std::sync::Arc;
 
@@ -16,11 +19,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use skiff_api::conditions::Condition as _;
 use skiff_api::mesh::coverage::{Gap, NamespaceContents};
-use skiff_api::mesh::policy::{AccessPolicy, PolicyKind, status_condition};
+use skiff_api::mesh::policy::{AccessPolicy, PolicyKind, enforcement_reason};
 use skiff_api::mesh::{self, MemberSelector, Membership};
-use skiff_api::meta;
+use skiff_api::{meta, pod_security};
 
 use crate::admission::{Attributes, Plugin};
 use crate::error::ApiError;
@@ -44,7 +46,7 @@ impl Plugin for MeshPolicies {
             |field| request.old.is_none_or(|old| old.pointer(field) != object.pointer(field));
         let is_kind = |kind: &PolicyKind| request.is_for(kind.group(), kind.plural());
         if request.is_for("", "pods") && MEMBERSHIP_FIELDS.into_iter().any(changes) {
-            check_pod(request, object)
+            examine_pod(request, object)?.map_or(Ok(()), |why| Err(request.forbidden(why)))
         } else if request.is_for("", "services") && changes("/spec/selector") {
             check_service(request, object)
         } else if request.is_for("", "namespaces") && request.old.is_some() {
@@ -52,6 +54,7 @@ impl Plugin for MeshPolicies {
         } else if let Some(kind) = PolicyKind::ALL.into_iter().find(is_kind) {
             check_policy(request, kind, object)
         } else {
+            warn_about_workload(request, object);
             Ok(())
         }
     }
@@ -70,9 +73,12 @@ fn check_policy(
     if is_unchanged || !is_obeyed(request, kind) {
         return Ok(());
     }
-    match policy.check(&read_namespace(request)?) {
+    let namespace = read_namespace(request)?;
+    match policy.check(&namespace) {
         Ok(exempt_pods) => {
-            if let Some(pod) = exempt_pods.first() {
+            if let Some(gap) = policy.find_unprotected_pod(&namespace) {
+                request.recorder.warn(format!("the policy does not protect all its pods: {gap}"));
+            } else if let Some(pod) = exempt_pods.first() {
                 request.recorder.warn(format!(
                     "the policy does not protect the pods that stay outside the mesh, such as {pod}"
                 ));
@@ -80,31 +86,70 @@ fn check_policy(
             Ok(())
         }
         // A manifest may list the policy before its Service.
-        Err(Gap::MissingService(_)) => Ok(()),
+        Err(gap @ Gap::MissingService(_)) => {
+            // The plug-in RouteWarnings warns about the targets of a TrafficPolicy.
+            if kind != PolicyKind::TrafficPolicy {
+                request.recorder.warn(format!("the policy is not enforced yet, because {gap}"));
+            }
+            Ok(())
+        }
         Err(gap) => {
             Err(request.forbidden(format!("the policy would not be enforced, because {gap}")))
         }
     }
 }
 
-fn check_pod(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
+/// Returns the reason to refuse a pod, or the pods of a template. Also warns if a policy tolerates
+/// the pod, but cannot protect it.
+fn examine_pod(request: &Attributes<'_>, object: &Value) -> Result<Option<String>, ApiError> {
     let policies = enforced_policies(request)?;
     if policies.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
-    let pod: Pod = request.decode(object)?;
+    let mut pod: Pod = request.decode(object)?;
+    // The pods of a template get names that begin with the workload's name.
+    pod.metadata.name.get_or_insert_with(|| format!("{}-*", request.info.name));
     let members = stored_member_selector(request)?;
     // A mirror pod only shows a static pod, which runs whether or not its mirror is refused.
     let is_mirror = skiff_api::pod::mirrored_uid(&pod).is_some();
     if members.is_wanted(&pod) || is_mirror {
-        return Ok(());
+        return Ok(None);
     }
-    let services = decode_all(request, "services")?;
-    let namespace = NamespaceContents { members, services, ..NamespaceContents::default() };
+    let pod = Arc::new(pod);
+    let namespace = NamespaceContents {
+        members,
+        services: decode_all(request, "services")?,
+        pods: vec![pod.clone()],
+        ..NamespaceContents::default()
+    };
     for policy in policies {
-        policy.check_pod(&namespace, &pod).map_err(|gap| refusal(request, &policy, &gap))?;
+        if let Err(gap) = policy.check_pod(&namespace, &pod) {
+            return Ok(Some(describe_refusal(&policy, &gap)));
+        }
+        if let Some(gap) = policy.find_unprotected_pod(&namespace) {
+            request.recorder.warn(format!("{policy} does not protect all its pods: {gap}"));
+        }
     }
-    Ok(())
+    Ok(None)
+}
+
+/// Warns if the request gives a workload a pod template whose pods would be refused.
+fn warn_about_workload(request: &Attributes<'_>, object: &Value) {
+    let info = request.info;
+    if request.is_for("", "pods") || !info.subresource.is_empty() {
+        return;
+    }
+    let Some(template) = pod_security::template(&info.api_group, &info.resource, object) else {
+        return;
+    };
+    let old_workload = request.old_object_or_null();
+    if pod_security::template(&info.api_group, &info.resource, old_workload) == Some(template) {
+        return;
+    }
+    // An error is ignored, because a check that only warns must not reject the workload.
+    if let Ok(Some(why)) = examine_pod(request, template) {
+        request.recorder.warn(format!("the pods would be refused: {why}"));
+    }
 }
 
 fn check_service(request: &Attributes<'_>, object: &Value) -> Result<(), ApiError> {
@@ -119,7 +164,7 @@ fn check_service(request: &Attributes<'_>, object: &Value) -> Result<(), ApiErro
     namespace.services.push(Arc::new(request.decode::<Service>(object)?));
     for policy in policies {
         if let Err(gap @ Gap::PodOutside { .. }) = policy.check(&namespace) {
-            return Err(refusal(request, &policy, &gap));
+            return Err(request.forbidden(describe_refusal(&policy, &gap)));
         }
     }
     Ok(())
@@ -151,17 +196,18 @@ fn check_namespace(request: &Attributes<'_>, object: &Value) -> Result<(), ApiEr
     Ok(())
 }
 
-fn refusal(request: &Attributes<'_>, policy: &AccessPolicy, gap: &Gap) -> ApiError {
-    request.forbidden(format!("{policy} would not be enforced, because {gap}"))
+fn describe_refusal(policy: &AccessPolicy, gap: &Gap) -> String {
+    format!("{policy} would not be enforced, because {gap}")
 }
 
-/// Returns the access policies of the request's namespace, except those that are not enforced.
+/// Returns the access policies of the request's namespace that keep their pods in the mesh. A
+/// policy still does that while a target is missing, or while a pod has not joined.
 fn enforced_policies(request: &Attributes<'_>) -> Result<Vec<AccessPolicy>, ApiError> {
     let mut enforced = Vec::new();
     let mut unreported = Vec::new();
     for (policy, object) in stored_policies(request) {
-        match status_condition(&object, mesh::ENFORCED) {
-            Some(condition) if condition.status() == "False" => {}
+        match enforcement_reason(&object) {
+            Some(mesh::NOT_IN_MESH | mesh::UNSUPPORTED_TARGET) => {}
             Some(_) => enforced.push(policy),
             None => unreported.push(policy),
         }
@@ -220,6 +266,7 @@ fn read_namespace(request: &Attributes<'_>) -> Result<NamespaceContents, ApiErro
         pods: decode_all(request, "pods")?,
         templates,
         is_mesh_used: request.namespace() == mesh::ISTIO_ROOT_NAMESPACE && is_mesh_used(request)?,
+        unjoined_pods: Vec::new(),
     })
 }
 

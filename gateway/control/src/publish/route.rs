@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 use skiff_api::conditions;
+use skiff_api::gateway::coverage::NOT_SERVED;
 use skiff_api::gateway::{CONTROLLER, GROUP};
-use skiff_api::mesh::{ENFORCED, LAST_SELECTORS, NOT_IN_MESH};
+use skiff_api::mesh::{ENFORCED, LAST_SELECTORS, NOT_IN_MESH, UNPROTECTED_POD};
 use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::WritePlanner;
@@ -93,9 +94,10 @@ pub(crate) fn traffic_policy_status(
     last_selectors: Option<String>,
 ) -> Value {
     let problem = match &plan.mesh {
-        Some(attachment) => attachment.problem.clone().or_else(|| gap_in_mesh(subject.observed)),
+        Some(attachment) => attachment.problem.clone(),
         None => traffic_policy_problem(objects, plan),
     };
+    let problem = problem.or_else(|| gap_in_enforcement(subject.observed));
     let mut desired = vec![Condition::true_unless_problem("Accepted", problem.as_ref())];
     desired.extend(last_selectors.map(|data| Condition::with_data(LAST_SELECTORS, data)));
     json!({"conditions": subject.merged_conditions(subject.observed, desired)})
@@ -121,12 +123,14 @@ pub(crate) fn istio_policy_status(
     Some(json!({"conditions": all}))
 }
 
-/// Returns the problem of a TrafficPolicy that selects pods outside the mesh. A controller reports
-/// this problem in the condition [`ENFORCED`].
-fn gap_in_mesh(status: &Value) -> Option<Problem> {
+/// Returns the problem of a TrafficPolicy whose targets can be reached without a proxy of Skiff. A
+/// controller reports this problem in the condition [`ENFORCED`].
+fn gap_in_enforcement(status: &Value) -> Option<Problem> {
     let enforced = conditions::find(conditions::of(status), ENFORCED)?;
-    let is_outside = enforced.get("reason")? == NOT_IN_MESH;
-    is_outside.then_some(Problem::new(NOT_IN_MESH, enforced.get("message")?.text()))
+    let reported = enforced.get("reason")?.text();
+    let mut reasons = [NOT_IN_MESH, UNPROTECTED_POD, NOT_SERVED].into_iter();
+    let reason = reasons.find(|reason| *reason == reported)?;
+    Some(Problem::new(reason, enforced.get("message")?.text()))
 }
 
 fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) -> Option<Problem> {

@@ -2,14 +2,15 @@
 //!
 //! The tables ask what happens if a newer CRD adds a field, if the object that the restriction
 //! refers to is deleted, and if the client is on the server's node. The tests in
-//! `skiff_api::mesh::coverage` ask what happens if the mesh is off.
+//! `skiff_api::mesh::coverage` ask what happens if the mesh is off, and those in
+//! `skiff_api::gateway::coverage` ask what happens if another controller serves a route.
 
 use serde_json::{Value, json};
 use skiff_client::Change;
 use skiff_gateway::table::Protocol;
 
 use super::closed::{RequestOutcome, simulate_request};
-use super::{Cluster, key, named_object};
+use super::{Cluster, condition_reasons, key, named_object};
 use crate::kind::Kind;
 use crate::mesh::tests::TestMesh;
 use crate::publish::PlannedWrite;
@@ -158,6 +159,16 @@ fn a_login_closes_a_gateway_that_has_no_http_listener() {
     let policy = "spec: {targetRefs: [{kind: Gateway, name: gw}], apiKey: {}}";
     cluster.put(Kind::TrafficPolicy, "a/p", policy);
     assert!(cluster.model.frontend(&key(Kind::Gateway, "a/gw")).is_none());
+}
+
+#[test]
+fn a_policy_that_is_reported_as_bypassed_is_not_accepted() {
+    let mut cluster = Cluster::new();
+    let policy = "{spec: {targetRefs: [{kind: Gateway, name: gw}], allow: [192.0.2.0/24]}, status: \
+        {conditions: [{type: skiff.dev/Enforced, status: 'False', reason: NotServed, message: m}]}}";
+    cluster.put(Kind::TrafficPolicy, "a/p", policy);
+    let status = cluster.planned_status(Kind::TrafficPolicy, "a/p");
+    assert_eq!(condition_reasons(&status), "NotServed NotServed");
 }
 
 #[test]
