@@ -18,6 +18,7 @@
 
 mod issue;
 mod plan;
+mod taken_name;
 mod waiting;
 
 use std::{
@@ -44,7 +45,6 @@ use kube::{
     api::{ListParams, PostParams},
     runtime::watcher,
 };
-use skiff_api::node::is_ready;
 use skiff_client::{Api, Change, Reflector, warnings};
 use skiff_http::x509::SigningRequest;
 
@@ -52,6 +52,7 @@ use self::plan::{
     NODE_SERVING, NamesAndAddresses, RequestedIdentity, SignerRuleViolation, SigningStep,
     is_pending_for_skiff, node_name_from_user, plan_signing_step, read_requested_identity,
 };
+use self::taken_name::is_name_taken;
 use self::waiting::{WaitingRequests, reported_addresses};
 use super::Pki;
 use super::revocation::ISSUED_KEY;
@@ -184,12 +185,15 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
         );
         let joining = joining_node_name(request, &requested);
         let mut step = plan_signing_step(request, requested, &allowed_node_names, &reserved);
-        if let Some(node) = joining
+        if let Some(node_name) = joining
             && matches!(step, SigningStep::Approve(_))
-            && let Some(node) = self.nodes.get_opt(&node).await?
-            && let Some(why) = node_name_conflict(&node, request)
+            && let Some(node) = self.nodes.get_opt(&node_name).await?
+            && is_name_taken(&node, stated_boot_id(request)).await
         {
-            step = SigningStep::Fail(why);
+            step = SigningStep::Fail(format!(
+                "the node {node_name} is running; choose another --node-name. If this machine \
+                 replaces that node, stop the node, wait a minute, and try again"
+            ));
         }
         let subresource = match step {
             SigningStep::Wait => return Ok(()),
@@ -268,21 +272,9 @@ fn joining_node_name(
     node_name_from_user(&requested.common_name).map(str::to_owned)
 }
 
-/// Returns an error message if `node` is Ready, but another machine sent `request`. Two machines
-/// with the same node name would run the same pods.
-///
-/// Machines are compared by their boot IDs, so a machine that has only lost its data can get its
-/// node name back.
-fn node_name_conflict(node: &Node, request: &CertificateSigningRequest) -> Option<String> {
-    let request_boot_id = request.metadata.annotations.as_ref()?.get(BOOT_ID)?;
-    let node_boot_id = &node.status.as_ref()?.node_info.as_ref()?.boot_id;
-    let name = node.metadata.name.as_deref().unwrap_or_default();
-    (is_ready(node) && node_boot_id != request_boot_id).then(|| {
-        format!(
-            "another machine is the node {name}, and it is Ready; choose another --node-name, or \
-             delete the node first"
-        )
-    })
+/// Returns the boot ID that the sender of `request` has stated. A kubelet states none.
+fn stated_boot_id(request: &CertificateSigningRequest) -> Option<&str> {
+    request.metadata.annotations.as_ref()?.get(BOOT_ID).map(String::as_str)
 }
 
 /// Returns the DNS name and the addresses that the node `name` may have in its serving certificate.
@@ -306,10 +298,8 @@ fn names_owned_by_node(name: &str, nodes: &[Node]) -> NamesAndAddresses {
 /// Other machines cannot easily forge the ID, because it is random. The API reveals the ID only in
 /// the status of a Node. This happens only after this machine has become a node.
 fn is_from_this_machine(request: &CertificateSigningRequest) -> bool {
-    let request_boot_id =
-        request.metadata.annotations.as_ref().and_then(|annotations| annotations.get(BOOT_ID));
     let Ok(local_boot_id) = std::fs::read_to_string(BOOT_ID_FILE) else { return false };
-    request_boot_id.map(String::as_str) == Some(local_boot_id.trim())
+    stated_boot_id(request) == Some(local_boot_id.trim())
 }
 
 /// Returns the names and addresses that no node may have in its certificate. These are the names

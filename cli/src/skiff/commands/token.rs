@@ -52,9 +52,9 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
                 "skiff: created token {id}, with which {role} join the cluster in {}",
                 dir.display()
             );
-            let at_risk = if master { "the cluster" } else { "any node" };
+            let risk = if master { "take over the cluster" } else { "add a node" };
             eprintln!(
-                "skiff: anybody who has this token can take over {at_risk}; after use, run \
+                "skiff: anybody who has this token can {risk}; after use, run \
                  `skiff token delete {id}`"
             );
             let command = advertised::join_command(&client, purpose, &token).await;
