@@ -216,8 +216,8 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
             SigningStep::Sign(leaf) => {
                 let Ok(parsed) = parsed else { return Ok(()) };
                 let usages = request.spec.usages.as_deref().unwrap_or_default();
-                let issued = time_of_renewed_certificate(request)
-                    .unwrap_or_else(|| self.pki.revocations().next_time(skiff_clock::now()));
+                let now = self.pki.revocations().next_time(skiff_clock::now());
+                let issued = time_of_issue(request, now);
                 match issue::issue_certificate(self.pki.ca(), &parsed, &leaf, usages, issued) {
                     Ok(pem) => {
                         tracing::info!(name, subject = leaf.common_name, "signed a certificate");
@@ -251,9 +251,15 @@ impl<M: Fn() -> Vec<IpAddr>> SigningController<M> {
     }
 }
 
-/// If a node has sent `request`, returns the time of issue of the certificate that the node has used.
-fn time_of_renewed_certificate(request: &CertificateSigningRequest) -> Option<Timestamp> {
-    request.spec.extra.as_ref()?.get(ISSUED_KEY)?.first()?.parse().ok()
+/// Returns the time of issue for the certificate that `request` asks for. A node's renewed
+/// certificate keeps the time of the certificate that the node has used.
+///
+/// The result is never after `now`. A user who may impersonate others can put any time into the
+/// request, and no revocation would cover a certificate from the future.
+fn time_of_issue(request: &CertificateSigningRequest, now: Timestamp) -> Timestamp {
+    let stated = request.spec.extra.as_ref().and_then(|extra| extra.get(ISSUED_KEY)?.first());
+    let renewed = stated.and_then(|text| text.parse::<Timestamp>().ok());
+    renewed.map_or(now, |time| time.min(now))
 }
 
 /// An annotation on the signing request for a node's client certificate. Its value is the Linux

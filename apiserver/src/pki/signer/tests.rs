@@ -292,3 +292,16 @@ async fn failed_writes_are_retried() {
     assert!(wrote.status.unwrap().certificate.is_some());
     signing.abort();
 }
+
+#[test]
+fn no_request_gets_a_certificate_from_the_future() {
+    let now = "2027-01-01T00:00:00Z";
+    let earlier = "2026-01-01T00:00:00Z";
+    for (stated, expected) in
+        [(None, now), (Some(earlier), earlier), (Some("9999-01-01T00:00:00Z"), now)]
+    {
+        let mut request = CertificateSigningRequest::default();
+        request.spec.extra = stated.map(|time| [(ISSUED_KEY.into(), vec![time.into()])].into());
+        assert_eq!(time_of_issue(&request, now.parse().unwrap()).to_string(), expected);
+    }
+}
