@@ -23,17 +23,17 @@ use super::access;
 /// revoked. It is a copy of the list in the cluster.
 const LAB_REVOCATIONS_FILE: &str = "revoked-accounts";
 
-/// Records revocations in the cluster of `dir`. Call this before the revoked objects are deleted.
-/// Otherwise, after an interruption between the two steps, nothing would tell which objects were
+/// Records a revocation in the cluster of `dir`. Call this before the revoked object is deleted.
+/// Otherwise, after an interruption between the two steps, nothing would tell that the object was
 /// revoked.
-pub(super) async fn record_revocations(
+pub(super) async fn record_revocation(
     dir: &Path,
     client: &Client,
-    revocations: &[Revocation],
+    revocation: Revocation,
 ) -> anyhow::Result<()> {
-    // Add the credentials to the cluster's list of revoked credentials. A full store or a webhook
-    // may reject this write. In that case only warn, so that the credentials are still revoked.
-    if let Err(error) = Record::add_in_cluster(client, revocations).await {
+    // A master with a full disk may reject this write. In that case only warn, so that the
+    // credentials are still revoked.
+    if let Err(error) = revocation.publish(client).await {
         eprintln!(
             "warning: cannot record this revocation in the cluster, so the restore of an earlier \
              backup would undo it: {error}"
@@ -46,7 +46,7 @@ pub(super) async fn record_revocations(
         return Ok(());
     };
     let mut copy = read_lab_revocations(lab)?;
-    copy.add(revocations);
+    copy.add(&[revocation]);
     let file = lab.join(LAB_REVOCATIONS_FILE);
     skiff_files::replace(&file, copy.to_string().as_bytes(), Access::Private)
         .with_context(|| format!("cannot write {}", file.display()))

@@ -1,8 +1,8 @@
 //! Keeps revoked users and join tokens revoked when a cluster is restored from a backup.
 //!
 //! A backup still contains the credentials that were revoked after it was made. So `skiff user` and
-//! `skiff token` add each revocation to a list in the cluster, the [`Record`]. A restore reads the
-//! newest list, and [`Plan`] removes the revoked credentials from the backup's data. This happens
+//! `skiff token` record each revocation in the cluster. A restore collects them in a [`Record`],
+//! and [`Plan`] removes the revoked credentials from the backup's data. This happens
 //! before the data is written to disk, so no master ever accepts these credentials. The reset of a
 //! lab works in the same way.
 //!

@@ -15,9 +15,10 @@ use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_api::validation::names::dns1123_label;
 use skiff_apiserver::object_keys;
+use skiff_apiserver::pki::revocation::{self as stored, Revocations, storage};
 use skiff_store::{Snapshot, StoreError, Write};
 
-use super::record::{self, Action, Record, Revocation, secret_field};
+use super::record::{Action, LIST_SECRET, Record, Revocation, secret_field};
 use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 
@@ -40,11 +41,13 @@ impl Later {
     /// Creates a `Later` from a complete snapshot of the newer cluster data that the restore
     /// replaces.
     pub(crate) fn from_state(state: Snapshot) -> Self {
-        let secret = read_object(&state, &store_key_of_revocation_list());
-        Self {
-            record: secret.as_ref().map(Record::from_secret).unwrap_or_default(),
-            state: Some(state),
-        }
+        let record = read_record(&state);
+        Self { record, state: Some(state) }
+    }
+
+    /// Adds the revocations from the master's file, which outlasts a damaged store.
+    pub(crate) fn add_revocations(&mut self, revocations: &Revocations) {
+        self.record.add_stored(revocations);
     }
 
     fn get_object(&self, key: &str) -> Option<Value> {
@@ -139,26 +142,21 @@ impl Plan {
     /// Plans which credentials to remove from `earlier`, the cluster data that is being restored.
     /// `later` says which users and join tokens have been revoked since that data was saved.
     pub fn new(earlier: &Snapshot, later: &Later) -> Self {
-        let earlier_secret = read_object(earlier, &store_key_of_revocation_list());
-        let earlier_record = earlier_secret.as_ref().map(Record::from_secret).unwrap_or_default();
+        let earlier_record = read_record(earlier);
         let mut record = earlier_record.clone();
         record.add(&later.record.entries);
         record.entries.retain(|revocation| !later.is_unfinished(revocation));
 
-        // Copy the complete list of revoked users and tokens into the restored data, so that a
-        // future restore can still find the list.
+        // Copy the newer revocations into the restored data, so that a future restore finds them.
         let mut plan = Self::default();
-        if record != earlier_record {
-            let secret =
-                earlier_secret.or_else(|| later.get_object(&store_key_of_revocation_list()));
-            let secret =
-                record.write_into_secret(secret.unwrap_or_else(new_revocation_list_secret));
-            plan.changes.insert(store_key_of_revocation_list(), Some(secret));
+        let known_earlier: HashSet<&Revocation> = earlier_record.entries.iter().collect();
+        for revocation in record.entries.iter().filter(|entry| !known_earlier.contains(entry)) {
+            let saved = revocation.to_stored();
+            plan.changes.insert(secret_key(&saved.secret_name()), Some(new_secret(&saved)));
         }
 
         let mut removed_users = Vec::new();
-        for (access, action) in
-            find_revoked_credentials_in_backup(earlier, &earlier_record, &record)
+        for (access, action) in find_revoked_credentials_in_backup(earlier, &known_earlier, &record)
         {
             let successor = find_recreated_credential(&access, earlier, later, &record);
             if let Credential::User(name) = &access
@@ -320,10 +318,9 @@ fn is_user_in_own_binding(binding: &Binding, subject: &Subject) -> bool {
 /// most, such as a purge instead of a plain removal.
 fn find_revoked_credentials_in_backup(
     earlier: &Snapshot,
-    earlier_record: &Record,
+    known_earlier: &HashSet<&Revocation>,
     record: &Record,
 ) -> BTreeMap<Credential, Action> {
-    let known_earlier: HashSet<&Revocation> = earlier_record.entries.iter().collect();
     let mut actions = BTreeMap::<Credential, Action>::new();
     for revocation in &record.entries {
         let access = Credential::from_revocation(revocation);
@@ -376,10 +373,27 @@ fn find_recreated_credential(
     Some(object)
 }
 
-/// Returns a new, empty Secret for the list of revoked users and join tokens. It has the metadata
-/// that the API server would give it.
-fn new_revocation_list_secret() -> Value {
-    let mut secret = record::empty_secret();
+/// Reads the revoked users and join tokens in a cluster's data.
+fn read_record(state: &Snapshot) -> Record {
+    let list = read_object(state, &secret_key(LIST_SECRET));
+    let mut record = list.as_ref().map(Record::from_list_secret).unwrap_or_default();
+    record.add_stored(&read_revocations(state));
+    record
+}
+
+/// Reads the revocations that have a Secret of their own.
+fn read_revocations(state: &Snapshot) -> Revocations {
+    let prefix = secret_key(storage::NAME_PREFIX);
+    let found = list_objects(state, &prefix).filter_map(|(_, object)| {
+        let secret = serde_json::from_value(object).ok()?;
+        stored::Revocation::from_secret(&secret)
+    });
+    found.collect()
+}
+
+/// Returns the Secret for a revocation, with the metadata that the API server would give it.
+fn new_secret(revocation: &stored::Revocation) -> Value {
+    let mut secret = revocation.to_secret();
     secret.put(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
     secret.put(&["metadata", "creationTimestamp"], meta::rfc3339(skiff_clock::now()));
     secret
@@ -394,12 +408,8 @@ fn has_same_uid(object: &Value, other: &Value) -> bool {
     meta::uid(object) == meta::uid(other)
 }
 
-fn store_key_of_revocation_list() -> String {
-    secret_key(record::NAME)
-}
-
 fn secret_key(name: &str) -> String {
-    object_keys::object("", "secrets", record::NAMESPACE, name)
+    object_keys::object("", "secrets", storage::NAMESPACE, name)
 }
 
 fn namespace_key(name: &str) -> String {

@@ -1,11 +1,11 @@
-//! Stores the list of revoked users and join tokens in the cluster.
+//! Records the users and join tokens that have been revoked.
 //!
-//! The list is the Secret `kube-system/skiff-revocations`, so every master and every backup has it.
-//! Anybody who may write that Secret can also create join tokens. An entry in the list never grants
-//! access.
+//! Each entry is a line of the form `TIME UID NAME ACTION`. It is saved like the revocation of a
+//! certificate ([`stored`]), so every master and every backup has it, and the list has no limit. An
+//! entry never grants access.
 //!
-//! Each line has the form `TIME UID NAME ACTION`, and the oldest line is first. Labs of earlier
-//! releases keep the list in a file, whose lines have no time.
+//! A cluster can also have a Secret with many such lines, `kube-system/skiff-revocations`, which
+//! Skiff only reads. Labs of earlier releases have a file whose lines have no time.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -13,28 +13,17 @@ use std::fmt;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use jiff::Timestamp;
 use kube::Client;
-use kube::api::PostParams;
-use serde_json::{Value, json};
-use skiff_api::untyped::Place as _;
+use serde_json::Value;
 use skiff_api::validation::names::dns1123_label;
-use skiff_client::Api;
+use skiff_apiserver::pki::revocation::{self as stored, Target};
 
-pub(super) const NAMESPACE: &str = "kube-system";
-pub(super) const NAME: &str = "skiff-revocations";
-const DATA_KEY: &str = "revocations";
+/// The name of the Secret with many lines, and the key of its data.
+pub(super) const LIST_SECRET: &str = "skiff-revocations";
+const LIST_KEY: &str = "revocations";
 
 /// A placeholder for the UID in a revocation. It is used if the user's ServiceAccount or the
 /// token's Secret was already gone at that time.
 const NO_UID: &str = "-";
-
-/// The maximum number of revocations that the record keeps. Users and join tokens are counted
-/// separately, so a script that deletes many tokens cannot displace the revocations of users. A
-/// full record fits into a Secret's limit of 1 MiB.
-pub(super) const MAX_ENTRIES: usize = 3000;
-
-/// The maximum number of attempts to update the Secret that lists the revoked users and tokens. An
-/// attempt is repeated if other commands update the Secret at the same time.
-const WRITE_ATTEMPTS: usize = 20;
 
 /// The command with which a user or a join token was revoked. The order of the three variants for
 /// users matters: each does everything that the variants before it do, and more.
@@ -92,6 +81,16 @@ impl Revocation {
         }
     }
 
+    /// Records this revocation in a running cluster. The call is safe to repeat.
+    pub async fn publish(&self, client: &Client) -> kube::Result<()> {
+        self.to_stored().publish(client).await
+    }
+
+    pub(super) fn to_stored(&self) -> stored::Revocation {
+        let time = self.time.unwrap_or_default();
+        stored::Revocation { time, target: Target::Removal(self.to_string()) }
+    }
+
     pub(super) fn revokes_token(&self) -> bool {
         self.action == Action::DeleteToken
     }
@@ -111,6 +110,15 @@ impl Revocation {
     }
 }
 
+impl fmt::Display for Revocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(time) = self.time {
+            write!(f, "{time} ")?;
+        }
+        write!(f, "{} {} {}", self.uid, self.name, self.action.keyword())
+    }
+}
+
 /// The list of all known revocations of users and join tokens, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Record {
@@ -125,79 +133,33 @@ impl Record {
     }
 
     /// Appends revocations of users or join tokens to this list, unless it already contains them.
-    /// If the list is full, its oldest entries are dropped.
     pub fn add(&mut self, revocations: &[Revocation]) {
         let known: HashSet<&Revocation> = self.entries.iter().collect();
         let missing = revocations.iter().filter(|revocation| !known.contains(revocation));
         let missing = Vec::from_iter(missing.cloned());
         self.entries.extend(missing);
+    }
 
-        let mut tokens = self.entries.iter().filter(|entry| entry.revokes_token()).count();
-        let mut users = self.entries.len() - tokens;
-        self.entries.retain(|entry| {
-            let remaining = if entry.revokes_token() { &mut tokens } else { &mut users };
-            *remaining -= 1;
-            *remaining < MAX_ENTRIES
+    /// Appends the users and join tokens among the `revocations` that a master has saved.
+    pub(super) fn add_stored(&mut self, revocations: &stored::Revocations) {
+        let removals = revocations.iter().filter_map(|revocation| match revocation.target {
+            Target::Removal(line) => Revocation::parse(&line),
+            _ => None,
         });
+        let mut removals = Vec::from_iter(removals);
+        removals.sort_by_key(|removal| removal.time);
+        self.add(&removals);
     }
 
-    /// Records revocations of users or join tokens in a running cluster. It adds them to the list
-    /// in the Secret `kube-system/skiff-revocations`.
-    pub async fn add_in_cluster(client: &Client, revocations: &[Revocation]) -> kube::Result<()> {
-        let secrets = Api::<Value>::of_resource(client.clone(), "", "v1", "secrets", NAMESPACE);
-        let params = PostParams::default();
-        let mut attempts_left = WRITE_ATTEMPTS;
-        loop {
-            let observed = secrets.get_opt(NAME).await?;
-            let mut record = observed.as_ref().map(Self::from_secret).unwrap_or_default();
-            record.add(revocations);
-            let written = match observed {
-                Some(secret) => {
-                    secrets.replace(NAME, &params, &record.write_into_secret(secret)).await
-                }
-                None => secrets.create(&params, &record.write_into_secret(empty_secret())).await,
-            };
-            attempts_left -= 1;
-            match written {
-                // Another command has changed the Secret since it was read, so read it again and
-                // retry.
-                Err(kube::Error::Api(status)) if status.code == 409 && attempts_left > 0 => {}
-                written => return written.map(drop),
-            }
-        }
-    }
-
-    pub(super) fn from_secret(secret: &Value) -> Self {
-        Self::parse(&secret_field(secret, DATA_KEY))
-    }
-
-    /// Returns `secret` with this list of revoked users and join tokens as its data.
-    pub(super) fn write_into_secret(&self, mut secret: Value) -> Value {
-        secret.put(&["data"], json!({DATA_KEY: BASE64_STANDARD.encode(self.to_string())}));
-        secret
+    pub(super) fn from_list_secret(secret: &Value) -> Self {
+        Self::parse(&secret_field(secret, LIST_KEY))
     }
 }
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Revocation { time, uid, name, action } in &self.entries {
-            if let Some(time) = time {
-                write!(f, "{time} ")?;
-            }
-            writeln!(f, "{uid} {name} {}", action.keyword())?;
-        }
-        Ok(())
+        self.entries.iter().try_for_each(|revocation| writeln!(f, "{revocation}"))
     }
-}
-
-/// Returns the Secret for the list of revoked users and join tokens, without any data.
-pub(super) fn empty_secret() -> Value {
-    json!({
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": NAME, "namespace": NAMESPACE},
-        "type": "Opaque",
-    })
 }
 
 /// Returns the decoded value of `key` in a Secret's data. The result is empty if the Secret has no

@@ -3,13 +3,12 @@ use std::path::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
+use skiff_apiserver::pki::revocation::{self as stored, Revocations};
 use skiff_apiserver::write_of;
 use skiff_store::{Snapshot, Store, Txn, Write};
 
-use super::record::{MAX_ENTRIES, empty_secret};
 use super::*;
 
-const RECORD: &str = "/core/secrets/kube-system/skiff-revocations";
 const ACCOUNT: &str = "/core/serviceaccounts/skiff-users/ann";
 const NAMESPACE: &str = "/core/namespaces/ann";
 const TOKEN: &str = "/core/secrets/kube-system/bootstrap-token-abcdef";
@@ -66,10 +65,9 @@ impl TestCluster {
     async fn revoke(&self, action: Action) {
         let (key, name) =
             if action == Action::DeleteToken { (TOKEN, "abcdef") } else { (ACCOUNT, "ann") };
-        let mut record = self.get(RECORD).as_ref().map(Record::from_secret).unwrap_or_default();
-        record.add(&[Revocation::new(action, name, self.uid(key))]);
-        let secret = write_of(RECORD, &record.write_into_secret(empty_secret())).unwrap();
-        self.commit(vec![secret, Write::Delete(key.into())]).await;
+        let revocation = Revocation::new(action, name, self.uid(key));
+        self.commit(vec![write_of_secret(&revocation.to_stored()), Write::Delete(key.into())])
+            .await;
     }
 
     fn backup(&self) -> Snapshot {
@@ -105,6 +103,11 @@ impl TestCluster {
         let count = |key| skiff_api::untyped::items(&self.get(key).unwrap()["subjects"]).len();
         [OWN_ROLE, PASSED_ON, TUTORS].map(count)
     }
+}
+
+fn write_of_secret(revocation: &stored::Revocation) -> Write {
+    let key = format!("/core/secrets/kube-system/{}", revocation.secret_name());
+    write_of(&key, &revocation.to_secret()).unwrap()
 }
 
 #[tokio::test]
@@ -233,18 +236,19 @@ async fn the_file_of_an_older_lab_revokes_by_uid() {
     }
 }
 
-#[test]
-fn a_full_record_fits_a_secret_and_tokens_push_no_user_out() {
-    let entry = |action, number: usize| {
-        Revocation::new(action, &format!("{number:063}"), Some("u".repeat(36)))
-    };
-    let mut record = Record::default();
-    for action in [Action::RemoveUser, Action::DeleteToken] {
-        record.add(&Vec::from_iter((0..=MAX_ENTRIES).map(|number| entry(action, number))));
-    }
-    assert_eq!(record.entries.len(), 2 * MAX_ENTRIES);
-    assert_eq!(record.entries[0].name, entry(Action::RemoveUser, 1).name);
-    assert!(record.to_string().len() < 1 << 20);
-    write_of(RECORD, &record.write_into_secret(empty_secret())).unwrap();
-    assert_eq!(Record::parse(&record.to_string()), record);
+#[tokio::test]
+async fn the_masters_file_replaces_a_damaged_store_and_has_no_limit() {
+    let cluster = TestCluster::new().await;
+    let backup = cluster.backup();
+    let oldest = Revocation::new(Action::RemoveUser, "ann", cluster.uid(ACCOUNT));
+    let others = (0..3001).map(|number| {
+        Revocation::new(Action::RemoveUser, &format!("student-{number}"), None).to_stored()
+    });
+    let mut later = Later::default();
+    later.add_revocations(&Revocations::from_iter(others.chain([oldest.to_stored()])));
+
+    let plan = Plan::new(&backup, &later);
+    let writes = plan.writes().unwrap();
+    assert!(writes.contains(&Write::Delete(ACCOUNT.into())));
+    assert!(writes.len() > 3002, "each revocation is copied into the restored data");
 }

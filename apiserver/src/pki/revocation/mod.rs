@@ -41,6 +41,9 @@ pub enum Target {
     User(String),
     /// All certificates for the group `system:masters` that were issued before the revocation.
     Administrators,
+    /// An account or a join token that a command has deleted, described by a line of text. A master
+    /// only keeps this entry. A restore reads it, and deletes the object from the backup's data.
+    Removal(String),
 }
 
 /// One entry of the list.

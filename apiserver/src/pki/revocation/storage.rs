@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{ListParams, Patch, PatchParams};
-use serde_json::json;
+use serde_json::{Value, json};
 use skiff_client::Api;
 
 use super::{Revocation, Revocations};
@@ -19,9 +19,9 @@ use crate::pki::files::{self, Access};
 use crate::pki::{CertificateAuthority, PkiError, pin};
 
 /// The namespace of the Secrets. Anybody who may write Secrets there can also create join tokens.
-pub(crate) const NAMESPACE: &str = "kube-system";
+pub const NAMESPACE: &str = "kube-system";
 /// The name of each Secret begins with this prefix.
-pub(crate) const NAME_PREFIX: &str = "skiff-revoked-";
+pub const NAME_PREFIX: &str = "skiff-revoked-";
 const SECRET_TYPE: &str = "skiff.dev/revocation";
 const DATA_KEY: &str = "revocation";
 /// A Secret is ignored if its time is further in the future than this. New credentials are dated
@@ -36,23 +36,34 @@ pub(crate) fn is_revocation_secret(namespace: &str, name: &str) -> bool {
 impl Revocation {
     /// Stores this revocation in the cluster. The call is safe to repeat.
     pub async fn publish(&self, client: &Client) -> kube::Result<()> {
+        // Unlike a create request, an apply request has the name in its URL. The API server needs
+        // the name there to keep webhooks from blocking a revocation.
+        let name = self.secret_name();
+        let params = PatchParams::apply("skiff").force();
+        secrets_api(client).patch(&name, &params, &Patch::Apply(self.to_secret())).await.map(drop)
+    }
+
+    /// The name of the Secret that stores this revocation.
+    pub fn secret_name(&self) -> String {
         let text = json!(self).to_string();
-        let name = format!("{NAME_PREFIX}{}", &pin(text.as_bytes())[..32]);
-        let secret = json!({
+        format!("{NAME_PREFIX}{}", &pin(text.as_bytes())[..32])
+    }
+
+    /// Returns the Secret that stores this revocation.
+    pub fn to_secret(&self) -> Value {
+        let text = json!(self).to_string();
+        json!({
             "apiVersion": "v1",
             "kind": "Secret",
-            "metadata": {"name": name, "namespace": NAMESPACE},
+            "metadata": {"name": self.secret_name(), "namespace": NAMESPACE},
             "type": SECRET_TYPE,
             "immutable": true,
             "data": {DATA_KEY: BASE64_STANDARD.encode(text)},
-        });
-        // Unlike a create request, an apply request has the name in its URL. The API server needs
-        // the name there to keep webhooks from blocking a revocation.
-        let params = PatchParams::apply("skiff").force();
-        secrets_api(client).patch(&name, &params, &Patch::Apply(secret)).await.map(drop)
+        })
     }
 
-    pub(crate) fn from_secret(secret: &Secret) -> Option<Self> {
+    /// Returns `None` unless `secret` stores a valid revocation.
+    pub fn from_secret(secret: &Secret) -> Option<Self> {
         let data = secret.data.as_ref().filter(|_| secret.type_.as_deref() == Some(SECRET_TYPE))?;
         let revocation: Self = serde_json::from_slice(&data.get(DATA_KEY)?.0).ok()?;
         let latest_plausible = skiff_clock::later(skiff_clock::now(), MAX_TIME_AHEAD);

@@ -99,7 +99,7 @@ pub(super) async fn revoke_token(
     let name = secret.name_any();
     let id = name.strip_prefix(TOKEN_PREFIX).unwrap_or(&name);
     let revocation = Revocation::new(Action::DeleteToken, id, secret.uid());
-    revocations::record_revocations(dir, client, &[revocation]).await?;
+    revocations::record_revocation(dir, client, revocation).await?;
     join::delete_token(client, id).await?;
     Ok(())
 }

@@ -111,13 +111,14 @@ impl Restore {
         }
         notes.extend(self.restore_identity_files(data_dir)?);
         notes.extend(backup.stage(data_dir, &thresholds)?);
-        let replaced = ReplacedState::find_newest_old_store(
+        let mut replaced = ReplacedState::find_newest_old_store(
             data_dir,
             &self.source,
             former.as_ref(),
             survey.facts.store,
         )
         .await;
+        replaced.add_saved_revocations(data_dir, keys);
         let mut access_plan = Plan::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
         let Contents { keys: count, revision } = skiff_store::restore_with_writes(

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use skiff_apiserver::cluster_id::Stamp;
 use skiff_apiserver::pki;
+use skiff_apiserver::pki::revocation::storage::RevocationFile;
 use skiff_store::Snapshot;
 
 use super::source::RestoreSource;
@@ -70,6 +71,14 @@ impl ReplacedState {
             }
         }
         Self { later: Later::default(), uncertainty: Some(uncertainty), has_other_masters: false }
+    }
+
+    /// Adds the revocations that the master in `data_dir` has saved outside its store. An
+    /// unreadable file must not prevent a restore, so it is skipped.
+    pub(super) fn add_saved_revocations(&mut self, data_dir: &Path, keys: &ClusterKeys) {
+        let Some(ca) = keys.certificate_authority() else { return };
+        let saved = RevocationFile::new(data_dir, &ca).read().unwrap_or_default();
+        self.later.add_revocations(&saved);
     }
 
     /// Returns the lines that tell the user who has access to the restored cluster.

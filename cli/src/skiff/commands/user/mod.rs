@@ -187,13 +187,8 @@ async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::R
     let grants = AllRoleBindings::read(client).await?;
     users.iter().for_each(|user| grants.warn_of_extra_roles_of_new_user(user));
     account::ensure_objects_shared_by_users(client).await?;
-    // With `--revoke`, each user's earlier kubeconfigs are added to the cluster's single list of
-    // revoked credentials. Several users are handled concurrently, so this lock lets only one of
-    // them update the list at a time.
-    let record_lock = &tokio::sync::Mutex::new(());
     let added = stream::iter(&users).map(|user| async move {
         if changes.revoke {
-            let _guard = record_lock.lock().await;
             record_revocation(dir, client, user, revoked::Action::RevokeKubeconfigs).await?;
         }
         account::create_or_update_user(client, user, changes)
@@ -294,7 +289,7 @@ async fn record_revocation(
 ) -> anyhow::Result<()> {
     let account = account::service_account_api(client).get_opt(user).await?;
     let uid = account.and_then(|account| account.uid());
-    revocations::record_revocations(dir, client, &[Revocation::new(action, user, uid)]).await
+    revocations::record_revocation(dir, client, Revocation::new(action, user, uid)).await
 }
 
 fn parse_user_name(text: &str) -> anyhow::Result<String> {
