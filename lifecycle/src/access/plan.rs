@@ -14,8 +14,9 @@ use serde_json::{Value, json};
 use skiff_api::meta;
 use skiff_api::untyped::Place as _;
 use skiff_api::validation::names::dns1123_label;
+use skiff_apiserver::authz::node::NODE_USER_PREFIX;
 use skiff_apiserver::object_keys;
-use skiff_apiserver::pki::revocation::{self as stored, Revocations, storage};
+use skiff_apiserver::pki::revocation::{self as stored, Revocations, Target, storage};
 use skiff_store::{Snapshot, StoreError, Write};
 
 use super::record::{Action, LIST_SECRET, Record, Revocation, secret_field};
@@ -28,6 +29,8 @@ use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 #[derive(Debug, Default)]
 pub struct Later {
     record: Record,
+    /// The revocations of certificates, which tell the nodes that have been locked out.
+    revocations: Revocations,
     state: Option<Snapshot>,
 }
 
@@ -35,19 +38,21 @@ impl Later {
     /// Creates a `Later` that knows only the list of revoked users and join tokens, but not the
     /// rest of the cluster's newer data.
     pub fn of_record(record: Record) -> Self {
-        Self { record, state: None }
+        Self { record, ..Self::default() }
     }
 
     /// Creates a `Later` from a complete snapshot of the newer cluster data that the restore
     /// replaces.
     pub(crate) fn from_state(state: Snapshot) -> Self {
         let record = read_record(&state);
-        Self { record, state: Some(state) }
+        let revocations = read_revocations(&state);
+        Self { record, revocations, state: Some(state) }
     }
 
     /// Adds the revocations from the master's file, which outlasts a damaged store.
     pub(crate) fn add_revocations(&mut self, revocations: &Revocations) {
         self.record.add_stored(revocations);
+        self.revocations.extend(revocations.iter());
     }
 
     fn get_object(&self, key: &str) -> Option<Value> {
@@ -136,6 +141,8 @@ pub struct Plan {
     pub(super) revoked: Vec<RevokedCredential>,
     pub(super) valid: Vec<ValidCredential>,
     pub(super) unbound: Vec<RemovedSubject>,
+    /// The names of the nodes that were locked out after the backup was made.
+    pub(super) locked_out_nodes: Vec<String>,
 }
 
 impl Plan {
@@ -174,6 +181,7 @@ impl Plan {
             plan.revoke(access, earlier, successor);
         }
         plan.remove_users_from_bindings(earlier, later, &removed_users);
+        plan.delete_locked_out_nodes(earlier, later);
         plan.note_credentials_valid_after_restore(earlier, later);
         plan
     }
@@ -253,6 +261,24 @@ impl Plan {
                     fields.remove("subjects");
                 }
                 self.changes.insert(key, Some(object));
+            }
+        }
+    }
+
+    /// `skiff kubeconfig revoke --node` has deleted a stolen node's Node, because other nodes trust
+    /// the address of every Node. This function plans the same deletion for the restored data,
+    /// unless the node is known to have joined again.
+    fn delete_locked_out_nodes(&mut self, earlier: &Snapshot, later: &Later) {
+        let known_earlier = read_revocations(earlier);
+        for stored::Revocation { time, target } in later.revocations.iter() {
+            let Target::User(user) = &target else { continue };
+            let Some(name) = user.strip_prefix(NODE_USER_PREFIX) else { continue };
+            let key = object_keys::object("", "nodes", "", name);
+            let is_after_backup = !known_earlier.cover(&target, time);
+            let has_joined_again = later.get_object(&key).is_some();
+            if is_after_backup && !has_joined_again && read_object(earlier, &key).is_some() {
+                self.locked_out_nodes.push(name.to_owned());
+                self.changes.insert(key, None);
             }
         }
     }

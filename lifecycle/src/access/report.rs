@@ -25,6 +25,11 @@ impl Plan {
                 how.unwrap_or_default()
             ));
         }
+        for name in &self.locked_out_nodes {
+            lines.push(format!(
+                "node {name} was locked out after the backup, so its Node is not restored"
+            ));
+        }
         lines
     }
 

@@ -3,7 +3,7 @@ use std::path::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 use skiff_api::untyped::Place as _;
-use skiff_apiserver::pki::revocation::{self as stored, Revocations};
+use skiff_apiserver::pki::revocation::{self as stored, Revocations, Target};
 use skiff_apiserver::write_of;
 use skiff_store::{Snapshot, Store, Txn, Write};
 
@@ -251,4 +251,27 @@ async fn the_masters_file_replaces_a_damaged_store_and_has_no_limit() {
     let writes = plan.writes().unwrap();
     assert!(writes.contains(&Write::Delete(ACCOUNT.into())));
     assert!(writes.len() > 3002, "each revocation is copied into the restored data");
+}
+
+#[tokio::test]
+async fn a_node_that_was_locked_out_after_the_backup_is_not_restored() {
+    const NODE: &str = "/core/nodes/n1";
+    let mut cluster = TestCluster::new().await;
+    cluster.create(NODE, "1", json!({})).await;
+    let before_theft = cluster.backup();
+    let target = Target::User("system:node:n1".into());
+    let revocation = stored::Revocation { time: skiff_clock::now(), target };
+    cluster.commit(vec![write_of_secret(&revocation), Write::Delete(NODE.into())]).await;
+    let locked_out = cluster.backup();
+    cluster.create(NODE, "2", json!({})).await;
+    let joined_again = cluster.backup();
+
+    for (case, backup, later, is_restored) in [
+        ("locked out", &before_theft, &locked_out, false),
+        ("joined again", &before_theft, &joined_again, true),
+        ("deleted by mistake after it joined again", &joined_again, &locked_out, true),
+    ] {
+        cluster.restore_knowing(backup, &Later::from_state(later.clone())).await;
+        assert_eq!(cluster.get(NODE).is_some(), is_restored, "{case}");
+    }
 }
