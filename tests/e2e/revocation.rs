@@ -113,6 +113,8 @@ fn revoked_credentials_stay_locked_out() {
         let error = skiff_in(&lab, &format!("kubeconfig revoke {flag}")).refused();
         assert!(error.contains(cause), "{error}");
     }
+    lab.kubectl_line(r#"patch node node-2 -p {"metadata":{"finalizers":["thief.test/stay"]}}"#)
+        .ok();
     let report = skiff_in(&lab, "kubeconfig revoke --node node-2").ok();
     assert!(report.contains("default/mounted") && !report.contains("elsewhere"), "{report}");
     assert_eq!(statuses(), ["401", "401", "403"]);

@@ -116,6 +116,8 @@ async fn a_revoked_certificate_loses_its_requests_watches_and_tunnels() {
     let webhooks = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     server.post(webhooks, webhook).await.expect(201);
     server.post(SECRETS, json!({"metadata": {"name": "blocked"}})).await.expect(500);
+    let quota = json!({"metadata": {"name": "none"}, "spec": {"hard": {"secrets": "0"}}});
+    server.post("/api/v1/namespaces/kube-system/resourcequotas", quota).await.expect(201);
     revoke(&server.admin(), target_of(&lost)).await;
 
     assert_ends("the watch", lost_watch).await;

@@ -2,9 +2,9 @@
 //!
 //! A backup still contains the credentials that were revoked after it was made. So `skiff user` and
 //! `skiff token` record each revocation in the cluster. A restore collects them in a [`Record`],
-//! and [`Plan`] removes the revoked credentials from the backup's data. This happens
-//! before the data is written to disk, so no master ever accepts these credentials. The reset of a
-//! lab works in the same way.
+//! and [`Plan`] removes the revoked credentials from the backup's data. This happens before the
+//! data is written to disk, so no master ever accepts these credentials. The reset of a lab works
+//! in the same way.
 //!
 //! This module does not cover objects that somebody has deleted through the API. A restore brings
 //! those objects back.

@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::admission::{Attributes, Operation};
 use crate::allocate::AllocationPlan;
 use crate::error::ApiError;
+use crate::pki::revocation::storage::is_revocation_secret;
 use crate::stored::object;
 use crate::stored::object_keys;
 
@@ -140,7 +141,11 @@ pub(crate) fn plan_quota_updates(
 /// object, updates a Service or a PersistentVolumeClaim, or resizes a pod.
 fn can_increase_usage(request: &Attributes<'_>) -> bool {
     let info = request.info;
-    if info.namespace.is_empty() {
+    // A thief must not be able to block a revocation with a quota on Secrets.
+    let is_revocation = request.already_reviewed
+        && request.is_for("", "secrets")
+        && is_revocation_secret(&info.namespace, &info.name);
+    if info.namespace.is_empty() || is_revocation {
         return false;
     }
     match request.operation {

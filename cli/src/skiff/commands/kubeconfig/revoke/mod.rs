@@ -118,8 +118,8 @@ pub(super) async fn run(dir: &Path, args: RevokeArgs) -> anyhow::Result<()> {
     }
     ensure!(
         accepting.is_empty(),
-        "these machines have not been upgraded, and still accept the credentials: {}; the \
-         revocation takes effect there when you upgrade Skiff",
+        "these machines have not been upgraded, and still accept the credentials: {}; upgrade \
+         Skiff there, and then repeat this command",
         accepting.join(", ")
     );
     Ok(())

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Secret};
-use kube::api::{DeleteParams, ListParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::core::{ObjectList, Request};
 use kube::{Client, ResourceExt as _};
-use serde_json::Value;
+use serde_json::{Value, json};
 use skiff_api::{gateway, volume};
 use skiff_apiserver::authn::bootstrap_token;
 use skiff_apiserver::authz::node::user_name;
@@ -124,7 +124,7 @@ impl StolenNode {
     /// longer report that its pods have ended. The Node goes first, so that it gets no new pods.
     async fn delete_node_and_pods(&self, client: &Client) -> anyhow::Result<()> {
         let name = &self.name;
-        let deleted = Api::<Node>::all(client.clone()).delete(name, &DeleteParams::default()).await;
+        let deleted = delete_node_despite_finalizers(client, name).await;
         ignore_status_code(404, deleted).with_context(|| {
             format!("cannot delete the Node {name}; remove the cause, and repeat this command")
         })?;
@@ -140,6 +140,14 @@ impl StolenNode {
         println!("skiff: deleted the Node {name} and its pods");
         Ok(())
     }
+}
+
+/// A node may add finalizers to its own Node, and a thief could keep the Node in this way.
+async fn delete_node_despite_finalizers(client: &Client, name: &str) -> kube::Result<()> {
+    let nodes = Api::<Node>::all(client.clone());
+    nodes.delete(name, &DeleteParams::default()).await?;
+    let no_finalizers = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+    nodes.patch(name, &PatchParams::default(), &no_finalizers).await.map(drop)
 }
 
 /// Returns the Secrets that the node or one of its pods may read.
