@@ -275,14 +275,22 @@ fn a_node_keeps_no_join_token() {
     let machine = SimulatedMachine::new();
     let dir = machine.data_dir().display().to_string();
     machine.run_built_skiff(&format!("install server --data-dir {dir}")).ok();
-    let token = machine.run_built_skiff(&format!("token create --data-dir {dir}")).ok();
-    let install = format!(
-        "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir \
-         {dir}-n"
-    );
-    let output = machine.run_built_skiff(&install).ok();
-    assert!(output.contains("restarted skiff-agent.service: node n joined"), "{output}");
-    assert_eq!(machine.run_built_skiff(&install).ok(), "skiff: nothing to change");
+    let join_with_new_token = || {
+        let token = machine.run_built_skiff(&format!("token create --data-dir {dir}")).ok();
+        let install = format!(
+            "install agent --server https://172.30.11.1 --token {token} --node-name n --data-dir \
+             {dir}-n"
+        );
+        let output = machine.run_built_skiff(&install).ok();
+        assert!(output.contains("restarted skiff-agent.service: node n joined"), "{output}");
+        assert_eq!(machine.run_built_skiff(&install).ok(), "skiff: nothing to change");
+        token
+    };
+    join_with_new_token();
+
+    step("a revoked node joins again");
+    machine.run_built_skiff(&format!("kubeconfig revoke --node n --data-dir {dir}")).ok();
+    let token = join_with_new_token();
     let pid = "$(cat $(dirname $(which systemctl))/state/skiff-agent.service.pid)";
     let environment =
         machine.run_script(&format!("cat /etc/skiff/agent.env /proc/{pid}/environ")).ok();

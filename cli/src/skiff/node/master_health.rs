@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::join_all;
 use skiff_client::failover::LoadBalancer;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,22 @@ pub(crate) fn master_load_balancer(
         check.boxed()
     };
     LoadBalancer::with_health_check(given, is_healthy).with_reports()
+}
+
+/// Whether one of `masters` refuses the certificate of the node in `data_dir`, as it does after a
+/// revocation. A missing answer is no refusal.
+pub(crate) async fn is_certificate_refused(masters: &[SocketAddr], data_dir: &Path) -> bool {
+    let Ok(Some(name)) = skiff_agent::name::read(data_dir) else { return false };
+    let Ok(cluster) = NodeClusterMembership::load(data_dir) else { return false };
+    let requests = masters.iter().map(|master| {
+        timeout(CHECK_TIMEOUT, request_readyz(*master, None, data_dir, &name, Arc::clone(&cluster)))
+    });
+    let answers = join_all(requests).await;
+    let mut errors = answers.into_iter().filter_map(|answer| answer.ok()?.err());
+    errors.any(|error| {
+        let cause = error.downcast_ref::<kube::Error>();
+        matches!(cause, Some(kube::Error::Api(status)) if status.code == 401)
+    })
 }
 
 /// Requests a master's `/readyz`. The request uses the node's certificate, or the join token if the

@@ -20,12 +20,14 @@ mod uninstall;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::CommandFactory;
 use skiff_files::Access;
 use skiff_lifecycle::{disk, join};
 
 use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
+use crate::skiff::commands::agent::server_addresses;
+use crate::skiff::node::master_health;
 use crate::skiff::preflight::{self, overlaps};
 pub(crate) use installed::InstalledService;
 use service::Service;
@@ -257,7 +259,7 @@ fn settings_from_command_line(
 
 /// Writes the flags to the service's settings file. Returns whether the service must restart to use
 /// them.
-fn ensure_service_settings_file(
+async fn ensure_service_settings_file(
     service: Service,
     given: &[settings::Variable],
     unset: &[String],
@@ -266,7 +268,7 @@ fn ensure_service_settings_file(
     let present = read_settings(service)?;
     let merged = settings::merge_variables(present.as_deref(), given);
     let mut text = unset.iter().fold(merged, |text, name| settings::without_variable(&text, name));
-    if has_unneeded_token(service, &text) {
+    if has_unneeded_token(service, &text).await {
         text = settings::without_variable(&text, TOKEN_VARIABLE);
     }
     if present.as_ref() == Some(&text) {
@@ -284,15 +286,42 @@ fn ensure_service_settings_file(
 
 /// Returns whether a service's settings contain a join token that the service no longer needs.
 ///
-/// Such a token is a risk. A thief could use it to join as any other node and read that node's
+/// Such a token is a risk. A thief could use it to join as another node and read that node's
 /// Secrets, or to join as a master and fetch the cluster's keys.
-fn has_unneeded_token(service: Service, text: &str) -> bool {
-    let has_joined: fn(&Path, &str) -> bool =
-        if service == Service::Agent { skiff_agent::has_joined } else { join::is_spent };
-    match (settings::variable_value(text, TOKEN_VARIABLE), settings::data_dir(text, DATA_DIR)) {
-        (Some(token), Ok(data_dir)) => has_joined(Path::new(&data_dir), &token),
-        _ => false,
+async fn has_unneeded_token(service: Service, text: &str) -> bool {
+    let Some(token) = settings::variable_value(text, TOKEN_VARIABLE) else { return false };
+    let Ok(data_dir) = settings::data_dir(text, DATA_DIR) else { return false };
+    let data_dir = Path::new(&data_dir);
+    if service != Service::Agent {
+        return join::is_spent(data_dir, &token);
     }
+    skiff_agent::has_joined(data_dir, &token) && !is_refused_despite_token(text).await
+}
+
+/// Whether the agent's settings contain a join token, and a master refuses the node's certificate.
+/// The node then needs the token to join again.
+async fn is_refused_despite_token(text: &str) -> bool {
+    if settings::variable_value(text, TOKEN_VARIABLE).is_none() {
+        return false;
+    }
+    let Ok(data_dir) = settings::data_dir(text, DATA_DIR) else { return false };
+    let data_dir = Path::new(&data_dir);
+    let urls = settings::variable_value(text, "SKIFF_SERVER");
+    let mut masters = urls.and_then(|urls| server_addresses(&urls).ok()).unwrap_or_default();
+    masters.extend(skiff_agent::cluster_settings::remembered_masters(data_dir));
+    master_health::is_certificate_refused(&masters, data_dir).await
+}
+
+/// Fails if the agent has started with a join token, but has not got a working certificate.
+async fn require_accepted_agent() -> anyhow::Result<()> {
+    let text = read_settings(Service::Agent)?.unwrap_or_default();
+    ensure!(
+        !is_refused_despite_token(&text).await,
+        "the master refuses this node's certificate, and the token did not get a new one; \
+         `journalctl -u {}` shows why",
+        Service::Agent.unit_name()
+    );
+    Ok(())
 }
 
 /// The settings and state that a service had before this installation, saved for a rollback.
@@ -346,7 +375,8 @@ async fn ensure_services(
                 touched.push(agent.clone());
                 promotion::copy_agent_settings_and_stop_agent(agent, &given).await?;
             }
-            let new_flags = is_wanted && ensure_service_settings_file(service, &given, &unset)?;
+            let new_flags =
+                is_wanted && ensure_service_settings_file(service, &given, &unset).await?;
             has_changed |= read_settings(service)? != settings;
             // If the service joins a cluster and then fails to start, the join is undone by
             // deleting the master's files. Allow this only if the data directory has no cluster
@@ -356,9 +386,13 @@ async fn ensure_services(
                 .filter(|dir| !disk::has_cluster(dir) && !dir.join("pki").exists());
             let started = ensure_running(service, is_wanted, new_files || new_flags).await?;
             joining_dir = None;
+            if is_wanted && service == Service::Agent {
+                require_accepted_agent().await?;
+            }
             // After the join, the token is no longer needed. Remove it from the settings, and
             // restart the service so that the token also leaves the process's environment.
-            if started && is_wanted && ensure_service_settings_file(service, &given, &unset)? {
+            if started && is_wanted && ensure_service_settings_file(service, &given, &unset).await?
+            {
                 ensure_running(service, true, true).await?;
             }
             has_changed |= started;
