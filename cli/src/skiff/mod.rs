@@ -19,6 +19,7 @@ mod certificates;
 mod cluster_dir;
 mod files;
 mod guidance;
+mod hidden_token;
 mod log;
 mod open_files;
 mod revocations;
@@ -243,6 +244,7 @@ fn run_daemon(
     is_quiet: bool,
     command: impl Future<Output = anyhow::Result<ExitOrRestart>>,
 ) -> anyhow::Result<()> {
+    hidden_token::move_token_to_environment();
     match (is_quiet, common.log_format.as_str()) {
         (true, _) => log_to_stderr("warn", LogFormat::Problems),
         (false, "json") => log_to_stderr(&common.log, LogFormat::Json),
