@@ -91,6 +91,9 @@ module Fakes
       when /print-architecture/ then yield :stdout, "amd64\n"
       when /echo stranger/ then yield :stdout, "stranger\n" unless @member.exist?
       when /skiff kubeconfig/ then yield :stdout, KUBECONFIG
+      when /skiff token create.*/
+        puts "#{@name} runs: #{$&}"
+        yield :stdout, "skiff1.pin.abcdef.secret\n"
       when /member list/ then yield :stdout, @group.read
       when /member remove \d+/ then puts "#{@name} runs: #{$&}"
       when /install -d -m 700/ then return shell(script)
@@ -98,9 +101,10 @@ module Fakes
       when %r{cd /var/tmp/built} then yield :stdout, Dir.children("#{@disk}/var/tmp/built").sort.join(" ")
       when /provision (server|agent) .*/
         puts "#{@name} runs: #{$&}"
+        puts "#{@name} has #{$&}" if script =~ /SKIFF_TOKEN=\S+|token delete \w+/
         @member.write("")
         @group.write("#{@name[/\d+/]} #{@name} #{script[/--node-ip (\S+)/, 1]}:6443 voter\n", mode: "a")
-        return shell(script) if script.include?("create_token")
+        return shell(script) if script.include?("is_applied")
       end
       0
     end
@@ -111,7 +115,8 @@ module Fakes
     # `skiffctl get` finds the objects of a file that says "exists".
     def shell(script)
       programs = <<~SCRIPT
-        bash() { :; }; skiff() { :; }; install() { mkdir -p "${@: -1}"; }; mktemp() { command mktemp -d -p #{@disk}; }
+        bash() { mkdir -p #{@disk}/var/lib/skiff/pki && touch #{@disk}/var/lib/skiff/pki/ca.crt; }
+        skiff() { :; }; install() { mkdir -p "${@: -1}"; }; mktemp() { command mktemp -d -p #{@disk}; }
         skiffctl() {
           [ "$1" != get ] || { grep exists "$3"; return; }
           echo "runs: skiffctl $1" $(ls "$3"); [ -z "$FAKE_FAILURE" ]

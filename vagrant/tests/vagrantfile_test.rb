@@ -78,6 +78,19 @@ class VagrantfileTest < Minitest::Test
     assert_match "master-1 runs: member remove 3", vagrant("up")
   end
 
+  def test_each_join_gets_a_token_that_expires
+    add_box("skiff")
+    assert_match "finds no running master", refused("up node-1", MASTERS: "2", NODES: "1")
+    said = vagrant("up")
+    assert_match(/token create --ttl 1h --master$.*master-2 has SKIFF_TOKEN=skiff1.*node-1 has SKIFF_TOKEN=skiff1/m, said)
+    write("vagrant/.vagrant/skiff-keys.json", '{"node": "aaaaaa.0", "master": "bbbbbb.0"}')
+    said = vagrant("provision")
+    assert_match(/master-1 has token delete aaaaaa.*node-1 has SKIFF_TOKEN/m, said)
+    refute_match "--ttl 1h --master", said
+    vagrant("halt master-1 master-2")
+    refute_match "SKIFF_TOKEN", vagrant("provision node-1")
+  end
+
   def test_no_second_cluster_is_founded_beside_running_halted_or_unlisted_members
     add_box("skiff")
     # Machines that have joined nothing are no obstacle.
