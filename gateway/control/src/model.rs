@@ -12,7 +12,7 @@ use skiff_gateway::table::{Port, Socket, Table};
 use crate::gateway_api::GatewayApi;
 use crate::ingress::Ingresses;
 use crate::isolation::audience::Audience;
-use crate::kind::ObjectKey;
+use crate::kind::{Kind, ObjectKey};
 use crate::memo::{ConfigUpdate, MissingReferences};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::policies::Policies;
@@ -98,7 +98,10 @@ impl GatewayModel {
         translated.extend(changes.edited.get(&FrontendPortGroup::ingress_key()).cloned());
         translated.extend(self.read_ownership_records(objects, &changes.endpoints));
         translated.extend(self.frontends_with_new_audience(objects, changes));
-        if self.accounts.update(objects, changes) {
+        let have_accounts_changed = self.accounts.update(objects, changes);
+        // An account may not use the name of a node as a host.
+        let have_nodes_changed = changes.edited.iter().any(|key| key.kind == Kind::Node);
+        if have_accounts_changed || (have_nodes_changed && self.accounts.are_separated()) {
             translated.push(FrontendPortGroup::ingress_key());
         }
         if !translated.is_empty() {

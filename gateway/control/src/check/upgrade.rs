@@ -24,7 +24,7 @@ use crate::translation::Warnings;
 /// semicolon, the fix.
 pub async fn affected_objects(client: &Client) -> kube::Result<Vec<(Name, String)>> {
     let mut objects = WatchedObjects::default();
-    let skipped = [Kind::Secret, Kind::ConfigMap, Kind::Pod, Kind::Node];
+    let skipped = [Kind::Secret, Kind::ConfigMap, Kind::Pod];
     for &kind in Kind::ALL.iter().filter(|kind| !skipped.contains(kind)) {
         let versions = kind.api_clients_for_all_versions(client, "");
         for object in Api::<Value>::list_any_version(versions).await? {

@@ -14,6 +14,10 @@
 //!
 //! Two kinds of request have no host name: rules for all hosts, and routes of TCP and UDP ports.
 //! They compete only within one Gateway, or within the Ingresses.
+//!
+//! A site without a host name is safe from accounts in two ways, whoever came first. An account's
+//! rule without a host yields to such a rule outside the accounts, at any Gateway or Ingress. And
+//! an account gets none of the hosts that the module `cluster_hosts` recognizes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -22,6 +26,7 @@ use skiff_api::meta;
 use skiff_gateway::table::host_patterns;
 
 use super::PortAndHostAssignments;
+use super::cluster_hosts::ClusterHosts;
 use crate::kind::{Kind, ObjectKey};
 use crate::objects::{ObjectChanges, WatchedObjects};
 use crate::settings::Settings;
@@ -73,12 +78,8 @@ impl Accounts {
     ) -> (HostOwners, RefusedHosts) {
         let mut refused = RefusedHosts::default();
         let mut contests = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
-        for request in requests {
-            if self.0.contains(&request.object.namespace) && request.is_wide_wildcard() {
-                refused.add_wide_wildcard(request);
-            } else {
-                contests.entry(request.contest()).or_default().push(request);
-            }
+        for request in self.refuse_forbidden_hosts(objects, requests, &mut refused) {
+            contests.entry(request.contest()).or_default().push(request);
         }
         let mut owners = HostOwners { by_host: BTreeMap::new(), accounts: self.0.clone() };
         let mut granted = BTreeMap::<Contest<'_>, Vec<&HostRequest<'_>>>::new();
@@ -137,6 +138,43 @@ impl Accounts {
         }
         (owners, refused)
     }
+
+    /// Refuses the requests of accounts that cannot succeed even if they came first. Returns the
+    /// other requests.
+    fn refuse_forbidden_hosts<'a>(
+        &self,
+        objects: &WatchedObjects,
+        requests: &'a [HostRequest<'a>],
+        refused: &mut RefusedHosts,
+    ) -> Vec<&'a HostRequest<'a>> {
+        let is_from_account =
+            |request: &HostRequest<'_>| self.0.contains(&request.object.namespace);
+        let mut hostless_sites = BTreeMap::new();
+        for request in requests {
+            if request.is_hostless_rule() && !request.is_canary && !is_from_account(request) {
+                hostless_sites.entry(request.host.as_str()).or_insert(request);
+            }
+        }
+
+        let cluster_hosts = ClusterHosts::new(objects);
+        let mut remaining = Vec::new();
+        for request in requests {
+            if !is_from_account(request) {
+                remaining.push(request);
+            } else if request.is_wide_wildcard() {
+                refused.add_wide_wildcard(request);
+            } else if cluster_hosts.contains(&request.host) {
+                refused.add_cluster_host(request);
+            } else if request.is_hostless_rule()
+                && let Some(site) = hostless_sites.get(request.host.as_str())
+            {
+                refused.add(request, site);
+            } else {
+                remaining.push(request);
+            }
+        }
+        remaining
+    }
 }
 
 impl HostRequest<'_> {
@@ -147,6 +185,12 @@ impl HostRequest<'_> {
 
     fn is_nameless(&self) -> bool {
         self.host.is_empty() || self.host.starts_with(':')
+    }
+
+    /// Returns whether the request is for all hosts, or for all hosts of a listener.
+    fn is_hostless_rule(&self) -> bool {
+        let is_port = self.host.starts_with(':');
+        self.host.is_empty() || (self.subdomains == Subdomains::None && !is_port)
     }
 
     /// Returns whether the request would reserve a domain that lacks the name of its namespace. The

@@ -17,6 +17,7 @@
 //! to the shared ports.
 
 mod accounts;
+mod cluster_hosts;
 mod holders;
 mod hosts;
 #[cfg(test)]

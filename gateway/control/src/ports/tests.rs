@@ -720,6 +720,75 @@ fn the_wildcard_of_an_account_needs_the_name_of_the_account() {
     }
 }
 
+#[test]
+fn an_account_gets_no_address_or_name_of_the_cluster() {
+    for (host, is_refused) in [
+        ("192.0.2.1", true),
+        ("198.51.100.7", true),
+        ("localhost", true),
+        ("server", true),
+        ("server.school.lan", true),
+        ("app", true),
+        ("app.local", true),
+        ("app.lab.test", true),
+        ("skiff-ingress.kube-system.svc", true),
+        ("gw-skiff.a", true),
+        ("server.test", false),
+        ("app.example.com", false),
+        ("shop.localhost", false),
+        ("shop.school.lan", false),
+        ("shop.192.0.2.1.nip.io", false),
+    ] {
+        for description in [
+            format!("ingress {host} /"),
+            format!("ingress b.test / server-alias={host}"),
+            format!("route {host} /"),
+        ] {
+            for accounts in ["b", "c"] {
+                let cluster = &mut cluster_with_listeners(HTTP_LISTENER);
+                make_accounts(cluster, accounts);
+                publish(cluster, "b/named", 1, &description);
+                publish(cluster, "a/site", 2, "ingress - /");
+                cluster.put(Kind::Node, "/server", "spec: {}");
+                cluster.put(Kind::Node, "/app.lab.test", "spec: {}");
+
+                let case = format!("{description}, accounts {accounts}");
+                let loses_host = is_refused && accounts == "b";
+                let expected = if loses_host { "a/site" } else { "b/named" };
+                assert_eq!(reached_route(cluster, &format!("http://{host}/")), expected, "{case}");
+                assert_eq!(is_told_why(cluster, "b"), loses_host, "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_hostless_rule_of_an_account_yields_to_a_later_one_outside_the_accounts() {
+    let wildcard_listener = HTTP_LISTENER.replace("port: 80", "port: 80, hostname: '*.test'");
+    for (listener, first, second) in [
+        ("", "ingress - /api", "ingress - /"),
+        ("", "ingress - default", "ingress - default"),
+        (HTTP_LISTENER, "ingress - /api", "route - /"),
+        (HTTP_LISTENER, "route - /api", "ingress - /"),
+        (HTTP_LISTENER, "route - /api", "route - /"),
+        (wildcard_listener.as_str(), "route - /api", "route - /"),
+    ] {
+        let case = format!("{listener}, {first}, {second}");
+        let url = "http://any.test/api/login";
+        let cluster = &mut cluster_with_listeners(listener);
+        make_accounts(cluster, "b");
+        publish(cluster, "b/first", 1, first);
+        assert_eq!(reached_route(cluster, url), "b/first", "{case}");
+        apply_leader_writes(cluster);
+
+        publish(cluster, "a/second", 2, second);
+        assert_eq!(reached_route(cluster, url), "a/second", "{case}");
+        assert!(is_told_why(cluster, "b") && !is_told_why(cluster, "a"), "{case}");
+        restart_gateway(cluster);
+        assert_eq!(reached_route(cluster, url), "a/second", "{case}, after a restart");
+    }
+}
+
 /// Creates the Gateway `a/gw` with the listeners `h` (port 80) and `other`. The route `c/site` for
 /// `c.test` is attached only to `other`.
 fn cluster_with_host_at_other_listener(accounts: &str) -> Cluster {

@@ -121,6 +121,19 @@ impl RefusedHosts {
         self.insert(request, message);
     }
 
+    /// Refuses `request`, because clients reach the cluster itself under this host.
+    pub(crate) fn add_cluster_host(&mut self, request: &HostRequest<'_>) {
+        let message = format!(
+            "{} is not served for this {}: IP addresses and the names of the cluster's machines \
+             and gateways belong to all namespaces, and an account shares no host with another \
+             namespace; choose another host name, such as shop.{}.test",
+            request.host,
+            request.object.kind.name(),
+            request.object.namespace,
+        );
+        self.insert(request, message);
+    }
+
     fn insert(&mut self, request: &HostRequest<'_>, message: String) {
         let problems = self.0.entry(request.object.clone()).or_default();
         let problem = Problem::for_ignored_part("HostConflict", message);
