@@ -127,11 +127,11 @@ impl Listener {
         };
         let section = if owner == scope.key { name } else { "" };
         let mut policies = scope.policies.traffic_plans_for(scope.reader, scope.key, section);
-        let unenforceable = unenforceable_policy(scope.key, gateway, name, &policies)
-            .filter(|_| is_stream_protocol(protocol));
+        let unenforceable =
+            unenforceable_policy(name, &policies).filter(|_| is_stream_protocol(protocol));
         // An invalid TrafficPolicy makes a listener reject all traffic. So a TCP or UDP listener
-        // keeps only the policies that allow or deny IP addresses. Otherwise, a mistake in a policy
-        // for HTTP would also block unrelated ports, such as the port of a database.
+        // keeps only the policies that allow or deny IP addresses. Otherwise, a mistake in a field
+        // such as `cache` would also block unrelated ports, for example the port of a database.
         policies.retain(|plan| plan.lists_addresses || !matches!(protocol, "TCP" | "UDP"));
         let mut listener = Self {
             owner: owner.clone(),
@@ -262,31 +262,19 @@ impl Listener {
     }
 }
 
-fn is_stream_protocol(protocol: &str) -> bool {
+/// Returns whether a listener with this protocol forwards traffic without reading HTTP.
+pub(crate) fn is_stream_protocol(protocol: &str) -> bool {
     matches!(protocol, "TCP" | "TLS" | "UDP")
 }
 
 /// Returns a problem if a TrafficPolicy asks for a login on the listener `name`, which does not
 /// read HTTP and so cannot check a login.
-///
-/// A policy for a whole Gateway is meant only for the Gateway's HTTP listeners, if it can have any.
-fn unenforceable_policy(
-    key: &ObjectKey,
-    gateway: &Value,
-    name: &str,
-    policies: &[&TrafficPolicyPlan],
-) -> Option<Problem> {
-    let is_stream = |listener: &Value| is_stream_protocol(listener["protocol"].text());
-    let has_only_streams = gateway.get("allowedListeners").is_none()
-        && gateway["listeners"].list().iter().all(is_stream);
-    let plan = policies.iter().find(|plan| {
-        let names_listener =
-            plan.targets.iter().any(|(target, section)| target == key && section == name);
-        plan.has_http_access_rule && (names_listener || has_only_streams)
-    })?;
+fn unenforceable_policy(name: &str, policies: &[&TrafficPolicyPlan]) -> Option<Problem> {
+    let plan = policies.iter().find(|plan| plan.has_http_access_rule)?;
     let message = format!(
         "listener {name} cannot enforce the access rules of {} without HTTP, so it rejects all \
-         clients; use only allow and deny for this listener",
+         clients; name only the HTTP and HTTPS listeners in the policy's sectionName, and protect \
+         this listener with another policy that has only allow and deny",
         plan.policy.name
     );
     Some(Problem::causing_rejected_requests("UnsupportedValue", message))

@@ -9,6 +9,7 @@ use skiff_api::messages::DOES_NOT_EXIST;
 
 use super::WritePlanner;
 use super::conditions::{Condition, ObjectForStatusUpdate};
+use crate::gateway_api::listener::is_stream_protocol;
 use crate::gateway_api::route::RouteRules;
 use crate::json::Json as _;
 
@@ -139,17 +140,23 @@ fn traffic_policy_problem(objects: &WatchedObjects, plan: &TrafficPolicyPlan) ->
             return Some(format!("{target} {DOES_NOT_EXIST}"));
         };
         let object = object.value();
-        let listener = object["spec"]["listeners"]
-            .list()
-            .iter()
-            .find(|listener| listener["name"].text() == section);
-        if let Some(protocol @ ("TCP" | "TLS" | "UDP")) =
-            listener.map(|listener| listener["protocol"].text())
-            && (plan.has_http_access_rule || !plan.lists_addresses)
-        {
-            return Some(format!(
-                "only allow and deny apply to the {protocol} listener {section} of {target}"
-            ));
+        for listener in object["spec"]["listeners"].list() {
+            let name = listener["name"].text();
+            let protocol = listener["protocol"].text();
+            if !is_stream_protocol(protocol) {
+                continue;
+            }
+            if section.is_empty() && plan.has_http_access_rule {
+                return Some(format!(
+                    "the {protocol} listener {name} of {target} cannot check a login, so it \
+                     rejects all clients; name the HTTP and HTTPS listeners in sectionName"
+                ));
+            }
+            if name == section && (plan.has_http_access_rule || !plan.lists_addresses) {
+                return Some(format!(
+                    "only allow and deny apply to the {protocol} listener {section} of {target}"
+                ));
+            }
         }
         let effect = if plan.is_access_rule {
             "; the policy's access rules apply to the whole target until you correct \

@@ -114,7 +114,7 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
         (Kind::ReferenceGrant, "/from/0", json!({"name": "other"}), "far"),
         (Kind::ReferenceGrant, "/to/0", json!({"port": 81}), "far"),
         (Kind::TrafficPolicy, "", json!({"oidc": {}}), ONE),
-        (Kind::TrafficPolicy, "", json!({"targetRefs": on_all, "apiKey": {}}), HTTP),
+        (Kind::TrafficPolicy, "", json!({"targetRefs": on_all, "apiKey": {}}), ALL),
         (
             Kind::TrafficPolicy,
             "",
@@ -152,13 +152,32 @@ fn a_field_that_skiff_cannot_enforce_closes_its_part() {
 }
 
 #[test]
-fn a_login_closes_a_gateway_that_has_no_http_listener() {
-    let mut cluster = Cluster::new();
-    cluster.put_gateway("a/gw", "{name: db, protocol: TCP, port: 5432}");
-    assert!(cluster.model.frontend(&key(Kind::Gateway, "a/gw")).is_some());
-    let policy = "spec: {targetRefs: [{kind: Gateway, name: gw}], apiKey: {}}";
-    cluster.put(Kind::TrafficPolicy, "a/p", policy);
-    assert!(cluster.model.frontend(&key(Kind::Gateway, "a/gw")).is_none());
+fn a_login_for_a_whole_gateway_closes_the_listeners_without_http() {
+    let web = "{name: web, protocol: HTTP, port: 80}";
+    for protocol in ["TCP", "UDP", "TLS, tls: {mode: Passthrough}"] {
+        for (section, rule, is_closed) in [
+            ("", "externalAuth: {url: 'http://192.0.2.9/'}", true),
+            ("", "fixedResponse: {status: 403}", true),
+            ("web", "externalAuth: {url: 'http://192.0.2.9/'}", false),
+            ("", "allow: [10.0.0.0/8]", false),
+        ] {
+            let mut cluster = Cluster::new();
+            let stream = format!("{{name: db, port: 5432, protocol: {protocol}}}");
+            cluster.put_gateway("a/gw", &format!("{web}, {stream}"));
+            let target = format!("{{kind: Gateway, name: gw, sectionName: '{section}'}}");
+            let policy = format!("spec: {{targetRefs: [{target}], {rule}}}");
+            cluster.put(Kind::TrafficPolicy, "a/p", &policy);
+
+            let case = format!("{protocol}, {policy}");
+            let gateway = key(Kind::Gateway, "a/gw");
+            let ports = &cluster.model.frontend(&gateway).unwrap().ports;
+            assert!(ports.iter().any(|port| port.number == 80), "{case}");
+            assert_eq!(ports.iter().all(|port| port.number != 5432), is_closed, "{case}");
+            assert_eq!(cluster.model.warnings.contains_key(&gateway), is_closed, "{case}");
+            let reason = condition_reasons(&cluster.planned_status(Kind::TrafficPolicy, "a/p"));
+            assert_eq!(reason != "Accepted", is_closed, "{case}");
+        }
+    }
 }
 
 #[test]
