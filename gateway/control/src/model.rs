@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use skiff_api::gateway::ADMIN_PORT;
+use skiff_api::mesh;
 use skiff_gateway::table::{Port, Socket, Table};
 
 use crate::gateway_api::GatewayApi;
@@ -283,11 +284,13 @@ impl GatewayModel {
 /// Without this check, it could do so while the port's usual owner restarts.
 ///
 /// Three groups of ports are reserved. The first is the ports of system services. The second is the
-/// ports of Skiff's API server, VXLAN, DNS and agent. The third is the range for node ports.
+/// ports of Skiff's API server, VXLAN, DNS, agent, gateway and mesh. The third is the range for
+/// node ports.
 fn is_reserved_port(transport: &str, port: u16) -> bool {
     match port {
         80 | 443 => false,
         8473 => transport == "UDP",
+        mesh::ADMIN_PORT | mesh::METRICS_PORT => true,
         _ => matches!(port, ..1024 | 6443 | 8472 | 10053 | 10250 | ADMIN_PORT | 30000..=32767),
     }
 }
@@ -298,5 +301,12 @@ mod tests {
     fn the_port_of_the_probe_is_free_for_tcp() {
         assert!(super::is_reserved_port("UDP", 8473));
         assert!(!super::is_reserved_port("TCP", 8473));
+    }
+
+    #[test]
+    fn the_ports_of_the_mesh_are_reserved() {
+        for (port, is_reserved) in [(10263, false), (10264, true), (10265, true), (10266, false)] {
+            assert_eq!(super::is_reserved_port("TCP", port), is_reserved, "{port}");
+        }
     }
 }

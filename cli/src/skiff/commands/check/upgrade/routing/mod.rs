@@ -16,7 +16,7 @@ use kube::Client;
 use kube::api::ListParams;
 use skiff_api::gateway::{self, MANAGED_BY, NAME, NAMESPACE, POD_LABEL, SECRET_SELECTOR};
 use skiff_api::untyped::Place as _;
-use skiff_api::{account, meta};
+use skiff_api::{account, mesh, meta};
 use skiff_client::{Api, Change};
 use skiff_gateway_control::check::Name;
 use skiff_gateway_control::{
@@ -46,6 +46,7 @@ async fn check_objects(mut objects: WatchedObjects) -> Vec<Finding> {
     let frontends = translate(&objects);
     let mut findings =
         Vec::from_iter(frontends.iter().filter_map(|frontend| check_service(&objects, frontend)));
+    findings.extend(frontends.iter().flat_map(|frontend| check_mesh_ports(&objects, frontend)));
 
     let mut accounts = BTreeSet::new();
     for key in objects.keys(Kind::Namespace) {
@@ -96,4 +97,22 @@ fn check_service(objects: &WatchedObjects, frontend: &FrontendPortGroup) -> Opti
     let problem =
         "has no Service, and stops listening on the nodes' ports, because it is restricted";
     Some(Finding::warning(Name::from(&frontend.key).to_string(), problem, fix))
+}
+
+/// Reports each port of the nodes that a Gateway loses, because the port is reserved for the mesh.
+fn check_mesh_ports(objects: &WatchedObjects, frontend: &FrontendPortGroup) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for port in &frontend.ports {
+        let number = port.number;
+        if matches!(number, mesh::ADMIN_PORT | mesh::METRICS_PORT)
+            && frontend.wants_host_ports(objects)
+        {
+            findings.push(Finding::warning(
+                Name::from(&frontend.key).to_string(),
+                format!("stops listening on the nodes' port {number}, which belongs to the mesh"),
+                "choose another port for the listener",
+            ));
+        }
+    }
+    findings
 }

@@ -127,3 +127,12 @@ async fn a_restricted_gateway_is_listed_if_it_has_no_service() {
         assert_eq!(subjects(objects).await, expected, "{service_type} {annotations}");
     }
 }
+
+#[tokio::test]
+async fn a_gateway_is_listed_if_it_uses_a_port_of_the_mesh() {
+    for (port, expected) in [(10264, "Gateway shop/gw"), (10265, "Gateway shop/gw"), (10266, "")] {
+        let listener = format!("{{name: a, protocol: TCP, port: {port}}}");
+        let fields = format!("spec: {{gatewayClassName: skiff, listeners: [{listener}]}}");
+        assert_eq!(subjects(vec![(Kind::Gateway, "shop/gw", fields)]).await, expected, "{port}");
+    }
+}
