@@ -4,11 +4,13 @@
 //! The gateway's controller reports the result as Events, and `skiff check` lists it. The decision
 //! comes from the crate `skiff_policy`, which also enforces the policies on the nodes.
 //!
-//! Left out: Services without a selector, and Services that have no pod at the moment.
+//! Left out: Services without a selector, and Services that have no pod at the moment, unless
+//! `scaleToZero` has removed their pods.
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::{Node, Pod, PodStatus, Service, ServicePort};
 use k8s_openapi::api::networking::v1::{IngressClass, IngressServiceBackend};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -47,16 +49,23 @@ pub struct Objects<'a> {
     pub services: &'a [&'a Service],
     /// The pods of the namespaces to check.
     pub pods: &'a [&'a Pod],
+    /// The Deployments of the namespaces to check.
+    pub deployments: &'a [&'a Deployment],
+    /// All Nodes.
+    pub nodes: &'a [&'a Node],
     /// The NetworkPolicies of the namespaces to check.
     pub policies: &'a [Value],
     /// The Namespace object of the gateway's pods.
     pub gateway_namespace: &'a Value,
+    /// The ConfigMap with the gateway's settings, or `null`.
+    pub settings: &'a Value,
 }
 
 /// An Ingress, route or TrafficPolicy, with a port of a backend that the gateway may not reach.
 #[derive(Debug)]
 pub struct BlockedRoute<'a> {
-    /// The Ingress, route or TrafficPolicy.
+    /// The Ingress, route or TrafficPolicy. For the server of the setting `global-auth-url`, it is
+    /// the ConfigMap with the settings.
     pub route: &'a Value,
     /// Says which policies keep the gateway from which pods.
     pub problem: String,
@@ -95,17 +104,31 @@ pub fn find<'a>(objects: &Objects<'a>) -> Vec<BlockedRoute<'a>> {
     view.put(Kind::Namespace, objects.gateway_namespace);
     objects.policies.iter().for_each(|policy| view.put(Kind::Policy, policy));
 
+    let sleeping_pods =
+        Vec::from_iter(objects.routes.iter().filter_map(|route| objects.sleeping_pod(route)));
+    let mut pods = objects.pods.to_vec();
+    pods.extend(&sleeping_pods);
+    let explain = |backend: &Backend, protocol: &str| {
+        let (service, port) = objects.resolve(backend, protocol)?;
+        let mut selected = pods.iter().filter(|pod| selects(service, pod));
+        selected.find_map(|pod| explain_denial(&view, service, port, pod))
+    };
+
     let mut blocked = Vec::new();
     for route in objects.routes.iter().filter(|route| objects.is_served_by_gateway(route)) {
         let protocol = if text_at(route, "/kind") == "UDPRoute" { "UDP" } else { "TCP" };
-        let mut messages = BTreeSet::new();
-        for backend in backends_of(route) {
-            let Some((service, port)) = objects.resolve(&backend, protocol) else { continue };
-            let mut pods = objects.pods.iter().filter(|pod| selects(service, pod));
-            messages.extend(pods.find_map(|pod| explain_denial(&view, service, port, pod)));
-        }
+        let mut backends = backends_of(route);
+        backends.extend(objects.annotated_default_backend(route));
+        let messages =
+            BTreeSet::from_iter(backends.iter().filter_map(|backend| explain(backend, protocol)));
         let entries = messages.into_iter();
         blocked.extend(entries.map(|(problem, advice)| BlockedRoute { route, problem, advice }));
+    }
+    if let Some(backend) = backend_of_url(text_at(objects.settings, "/data/global-auth-url"))
+        && let Some((problem, advice)) = explain(&backend, "TCP")
+    {
+        let problem = format!("global-auth-url: {problem}");
+        blocked.push(BlockedRoute { route: objects.settings, problem, advice });
     }
     blocked
 }
@@ -131,14 +154,10 @@ impl<'a> Objects<'a> {
     /// Finds the Service and its port for a backend. Follows an ExternalName Service that points to
     /// another Service.
     fn resolve(&self, backend: &Backend, protocol: &str) -> Option<(&'a Service, &'a ServicePort)> {
-        let find_service = |namespace: &str, name: &str| {
-            let mut services = self.services.iter().copied();
-            services.find(|service| names_of(&service.metadata) == (namespace, name))
-        };
-        let mut service = find_service(&backend.namespace, &backend.service)?;
+        let mut service = self.find_service(&backend.namespace, &backend.service)?;
         if let Some(host) = &service.spec.as_ref()?.external_name {
             let (namespace, name) = service_of_host(host)?;
-            service = find_service(namespace, name)?;
+            service = self.find_service(namespace, name)?;
         }
         let ports = service.spec.as_ref()?.ports.iter().flatten();
         let mut ports = ports.filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
@@ -150,6 +169,39 @@ impl<'a> Objects<'a> {
         let port =
             named.or_else(|| ports.find(|port| port.target_port.as_ref() == Some(&backend.port)));
         Some((service, port?))
+    }
+
+    fn find_service(&self, namespace: &str, name: &str) -> Option<&'a Service> {
+        let mut services = self.services.iter().copied();
+        services.find(|service| names_of(&service.metadata) == (namespace, name))
+    }
+
+    /// Returns the backend of an Ingress's annotation `default-backend`. The gateway uses the first
+    /// port of that Service.
+    fn annotated_default_backend(&self, ingress: &Value) -> Option<Backend> {
+        let name = meta::annotation(ingress, "nginx.ingress.kubernetes.io/default-backend")
+            .or_else(|| meta::annotation(ingress, "ingress.kubernetes.io/default-backend"))?
+            .trim();
+        let namespace = meta::namespace(ingress);
+        let ports = self.find_service(namespace, name)?.spec.as_ref()?.ports.as_ref()?;
+        let port = IntOrString::Int(ports.first()?.port);
+        Some(Backend { namespace: namespace.to_owned(), service: name.to_owned(), port })
+    }
+
+    /// If `policy` has `scaleToZero`, returns the pod that the Deployment creates when it wakes up.
+    fn sleeping_pod(&self, policy: &Value) -> Option<Pod> {
+        let name = policy.pointer("/spec/scaleToZero/deployment")?.as_str()?;
+        let namespace = meta::namespace(policy);
+        let mut deployments = self.deployments.iter();
+        let deployment =
+            deployments.find(|deployment| names_of(&deployment.metadata) == (namespace, name))?;
+        let template = deployment.spec.as_ref()?.template.clone();
+        let mut metadata = template.metadata.unwrap_or_default();
+        metadata.namespace = Some(namespace.to_owned());
+        // A NetworkPolicy may admit the gateway by the nodes' addresses, so the pod needs a node.
+        let host_ip = self.nodes.iter().find_map(|node| internal_ip(node));
+        let status = PodStatus { host_ip, ..PodStatus::default() };
+        Some(Pod { metadata, spec: template.spec, status: Some(status) })
     }
 }
 
@@ -278,6 +330,12 @@ fn target_port(port: &ServicePort, pod: &Pod) -> Option<i32> {
     }
 }
 
+fn internal_ip(node: &Node) -> Option<String> {
+    let addresses = node.status.as_ref()?.addresses.as_ref()?;
+    let internal = addresses.iter().find(|address| address.type_ == "InternalIP")?;
+    Some(internal.address.clone())
+}
+
 fn summarize_class(class: &IngressClass) -> gateway::IngressClass<'_> {
     let annotations = class.metadata.annotations.as_ref();
     let default_mark = annotations.and_then(|all| all.get(gateway::DEFAULT_CLASS_ANNOTATION));
@@ -314,6 +372,11 @@ mod tests {
         serde_json::from_value(object).unwrap()
     }
 
+    fn gateway_namespace() -> Value {
+        let labels = json!({"kubernetes.io/metadata.name": NAMESPACE});
+        json!({"metadata": {"name": NAMESPACE, "labels": labels}})
+    }
+
     /// Returns the advice for `route` if the pod's only policy has these ingress rules.
     fn advice(route: &str, rules: &str) -> Vec<String> {
         let service =
@@ -325,15 +388,17 @@ mod tests {
              spec: {containers: [{name: c, ports: [{name: http, containerPort: 8080}]}]}",
         );
         let policy = object(&format!("spec: {{policyTypes: [Ingress], ingress: [{rules}]}}"));
-        let labels = json!({"kubernetes.io/metadata.name": NAMESPACE});
         let routes = [object(route)];
         let objects = Objects {
             routes: &routes,
             ingress_classes: &[],
             services: &[&service, &alias],
             pods: &[&pod],
+            deployments: &[],
+            nodes: &[],
             policies: &[policy],
-            gateway_namespace: &json!({"metadata": {"name": NAMESPACE, "labels": labels}}),
+            gateway_namespace: &gateway_namespace(),
+            settings: &Value::Null,
         };
         find(&objects).into_iter().map(|blocked| blocked.advice).collect()
     }
@@ -372,6 +437,7 @@ mod tests {
             (INGRESS.replace("web", "alias"), true),
             (INGRESS.replace("spec: {", "spec: {ingressClassName: other, "), false),
             ("kind: Ingress, metadata: {annotations: {nginx.ingress.kubernetes.io/auth-url: 'http://web.a.svc:80/x'}}".into(), true),
+            ("kind: Ingress, metadata: {annotations: {nginx.ingress.kubernetes.io/default-backend: web}}".into(), true),
             (http_route(&format!("{{backendRefs: [{reference}]}}"), served), true),
             (http_route(&format!("{{backendRefs: [{reference}]}}"), "status: {}"), false),
             (http_route(&format!("{{filters: [{{requestMirror: {{backendRef: {reference}}}}}]}}"), served), true),
@@ -379,6 +445,37 @@ mod tests {
             (policy("Service"), false),
         ] {
             assert_eq!(advice(&route, "").len(), usize::from(is_blocked), "{route}");
+        }
+    }
+
+    #[test]
+    fn a_sleeping_backend_and_the_global_login_server_are_checked() {
+        let service = object("spec: {selector: {app: web}, ports: [{port: 80}]}");
+        let deployment = object("spec: {selector: {}, template: {metadata: {labels: {app: web}}}}");
+        let node = object("status: {addresses: [{type: InternalIP, address: 192.0.2.1}]}");
+        let settings = object("kind: ConfigMap, data: {global-auth-url: 'http://web.a.svc/'}");
+        let sleeps = "scaleToZero: {deployment: web}";
+        for (traffic_spec, rules, expected) in [
+            (sleeps, "", "Ingress ConfigMap"),
+            (sleeps, "{from: [{ipBlock: {cidr: 192.0.2.0/24}}]}", ""),
+            ("", "", ""),
+        ] {
+            let traffic_policy = object(&format!("kind: TrafficPolicy, spec: {{{traffic_spec}}}"));
+            let policy = object(&format!("spec: {{policyTypes: [Ingress], ingress: [{rules}]}}"));
+            let objects = Objects {
+                routes: &[object(INGRESS), traffic_policy],
+                ingress_classes: &[],
+                services: &[&service],
+                pods: &[],
+                deployments: &[&deployment],
+                nodes: &[&node],
+                policies: &[policy],
+                gateway_namespace: &gateway_namespace(),
+                settings: &settings,
+            };
+            let blocked = find(&objects);
+            let kinds = Vec::from_iter(blocked.iter().map(|entry| text_at(entry.route, "/kind")));
+            assert_eq!(kinds.join(" "), expected, "{traffic_spec} {rules}");
         }
     }
 }

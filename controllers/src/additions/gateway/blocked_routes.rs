@@ -1,4 +1,5 @@
 //! Records an Event for each Ingress or route whose backends a NetworkPolicy closes to the gateway.
+//! For the server of the setting `global-auth-url`, the gateway's ConfigMap gets the Event.
 //!
 //! The gateway cannot do this itself, because it may read neither pods nor NetworkPolicies. The
 //! controller has no cache of the routes' backends. So it lists the routes, but only after a change
@@ -79,7 +80,7 @@ impl BlockedRoutes {
     }
 
     /// Waits for the first check that finds a NetworkPolicy. From then on, requests a check
-    /// whenever an Ingress or a route is written. Never returns.
+    /// whenever an Ingress, a route or the gateway's ConfigMap is written. Never returns.
     pub(super) async fn watch_routes(&self, context: &Context) {
         self.start_watches.notified().await;
         let watches = ROUTE_RESOURCES.map(|resource| {
@@ -87,6 +88,12 @@ impl BlockedRoutes {
             watch_any_version(apis, watcher::Config::default(), RECONNECT_DELAYS)
         });
         let mut events = stream::select_all(watches);
+        let only_settings = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
+        events.push(watch_any_version(
+            vec![settings_api(context)],
+            only_settings,
+            RECONNECT_DELAYS,
+        ));
         // After an error, a watch waits and then starts again by itself.
         while let Some(event) = events.next().await {
             if matches!(event, Ok(Event::Apply(_) | Event::InitApply(_))) {
@@ -113,19 +120,26 @@ impl BlockedRoutes {
         let routes = list_routes(context).await?;
         let classes = context.api::<IngressClass>().list(&ListParams::default()).await;
         let classes = classes.with_action_context(|| "list ingress classes".to_owned())?;
+        let settings = settings_api(context).get_opt(NAME).await;
+        let settings = settings.with_action_context(|| "read the gateway's settings".to_owned())?;
         let caches = &context.caches;
         let namespaces =
             BTreeSet::from_iter(policies.iter().map(|policy| meta::namespace(&policy.metadata)));
         let pods =
             Vec::from_iter(namespaces.iter().flat_map(|name| caches.pods.in_namespace(name)));
+        let deployments = caches.deployments.all();
         let services = caches.services.all();
+        let nodes = caches.nodes.all();
         let objects = Objects {
             routes: &routes,
             ingress_classes: &classes,
             services: &Vec::from_iter(services.iter().map(Arc::as_ref)),
             pods: &Vec::from_iter(pods.iter().map(Arc::as_ref)),
+            deployments: &Vec::from_iter(deployments.iter().map(Arc::as_ref)),
+            nodes: &Vec::from_iter(nodes.iter().map(Arc::as_ref)),
             policies: &Vec::from_iter(policies.iter().map(|policy| json!(**policy))),
             gateway_namespace: &json!(caches.namespaces.get(&Key::new("", NAMESPACE)).as_deref()),
+            settings: &settings.unwrap_or_default(),
         };
 
         let mut reported = self.reported.lock();
@@ -144,6 +158,11 @@ impl BlockedRoutes {
 fn request_check(is_outdated: &AtomicBool, queue: &Queue<&'static str>) {
     is_outdated.store(true, Relaxed);
     queue.add_after(NAME, CHECK_DELAY);
+}
+
+/// Returns a client for the ConfigMap with the gateway's settings.
+fn settings_api(context: &Context) -> Api<Value> {
+    Api::of_resource(context.client.clone(), "", "v1", "configmaps", NAMESPACE)
 }
 
 /// Returns a client for each version of an entry of [`ROUTE_RESOURCES`].
