@@ -11,6 +11,7 @@ use skiff_api::untyped::Place as _;
 use super::cluster::{DUPLICATE_MESSAGE, SimulatedCluster};
 use super::{Effect, Name, Report};
 use crate::ingress::ingress_class_name;
+use crate::isolation::audience::SOURCE_RANGES_ANNOTATION;
 use crate::json::Json as _;
 use crate::kind::{Kind, ObjectKey};
 use crate::settings::Settings;
@@ -141,10 +142,14 @@ fn report_restricted_services(cluster: &SimulatedCluster<'_>, report: &mut Repor
                     || value.text().eq_ignore_ascii_case("internal")
             });
         if is_restricted && selector.contains("nginx") && selector.contains("ingress") {
-            let message = "the Service is internal or has loadBalancerSourceRanges, but Skiff's gateway \
-                 accepts every client on all nodes; use the setting or annotation \
-                 allowlist-source-range";
-            report.add_migration_finding(key, Effect::Ignored, "SourceRangesIgnored", message);
+            let message = format!(
+                "the Service is internal or has loadBalancerSourceRanges, but by default Skiff's \
+                 gateway accepts every client on all nodes; annotate the IngressClass {CLASS} with \
+                 skiff.dev/service-type=ClusterIP to admit only pods and nodes, or with \
+                 {SOURCE_RANGES_ANNOTATION}=RANGES to admit these clients too, or give single \
+                 Ingresses the annotation allowlist-source-range"
+            );
+            report.add_migration_finding(key, Effect::Ignored, "SourceRangesIgnored", &message);
         }
     }
 }
