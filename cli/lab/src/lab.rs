@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
-use skiff_files::Access;
 use skiff_files::lab_paths::{LAB_DIR_VARIABLE, LabPaths};
+use skiff_files::{Access, trusted};
 
 use crate::plan::{Machine, Plan, PlanError, Role, Size};
 use crate::{process, switch};
@@ -128,7 +128,7 @@ impl Lab {
         docker_socket: Option<&str>,
         program: &Path,
     ) -> Result<Self, LabError> {
-        with_io_context(format!("make the directory {}", dir.display()), fs::create_dir_all(dir))?;
+        with_io_context(format!("use the directory {}", dir.display()), trusted::create_dir(dir))?;
         let dir =
             with_io_context(format!("find the directory {}", dir.display()), dir.canonicalize())?;
         let mut lab = match Self::open(&dir, program) {
@@ -170,6 +170,7 @@ impl Lab {
             }
             read => with_io_context("read lab.json", read)?,
         };
+        with_io_context(format!("use the lab in {}", dir.display()), trusted::check_dir(dir))?;
         let plan = serde_json::from_slice(&text).map_err(io::Error::from);
         let plan: Plan = with_io_context("read lab.json", plan)?;
         // Refuse a copy of a lab's directory, because it would act on the processes, namespaces and
@@ -558,6 +559,8 @@ pub fn free_port(dir: &Path) -> io::Result<u16> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use skiff_files::remove_tree;
 
     use super::*;
@@ -646,6 +649,21 @@ mod tests {
         fs::remove_file(dir.path().join(skiff_files::lab_paths::SHARED_PATHS_FILE)).unwrap();
         assert_eq!(share(&[]).unwrap(), ["/"].map(PathBuf::from));
         assert_eq!(share(&["none", "/c"]).unwrap(), ["/c"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_directory_that_everybody_can_write_to_is_refused() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let size = Size { masters: 1, nodes: 0, hollow: 0 };
+        let program = Path::new("skiff");
+        Lab::create(dir.path(), size, None, program).unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
+        let opened = Lab::open(dir.path(), program);
+        let created = Lab::create(dir.path(), size, None, program);
+        for refused in [opened, created] {
+            let message = format_error_chain(&refused.unwrap_err());
+            assert!(message.contains("every account can write"), "{message}");
+        }
     }
 
     #[test]

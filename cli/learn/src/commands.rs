@@ -35,6 +35,10 @@ pub async fn run(args: LearnArgs, images: impl Images) -> anyhow::Result<ExitCod
     };
     let flags = vec![LEARN_DIR.with(&runner.dir), DOCKER_SOCKET.with(&runner.docker_socket)];
     skiff_advice::declare(vec![Scope::new(&["skiff learn"], true, flags)]);
+    if runner.dir.exists() {
+        skiff_files::trusted::check_dir(&runner.dir)
+            .with_context(|| format!("cannot use the directory {}", runner.dir.display()))?;
+    }
     let progress = Progress::read(&runner.dir)?;
     let mut session = LearnSession { runner, progress, images, lock: None };
     // Scripts run in their own process group, so a signal does not reach them. Instead, the signal

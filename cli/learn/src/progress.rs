@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
-use skiff_files::Access;
+use skiff_files::{Access, trusted};
 
 pub(crate) const PROGRESS_FILE: &str = "skiff-learn.json";
 
@@ -84,8 +84,8 @@ pub(crate) fn current_boot_id() -> String {
 /// Refuses an unmarked directory that has files, because a `lab` in it may be the user's own lab.
 pub(crate) fn claim_dir(dir: &Path) -> anyhow::Result<()> {
     let shown = dir.display();
+    trusted::create_dir(dir).with_context(|| format!("cannot use the directory {shown}"))?;
     if !dir.join(PROGRESS_FILE).exists() {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make the directory {shown}"))?;
         ensure!(
             fs::read_dir(dir)?.next().is_none(),
             "{shown} has files that Skiff did not make; give --dir a new or empty directory"

@@ -9,7 +9,8 @@
 //!
 //! Skiff deletes directory trees only with [`remove_tree`]. The module [`data_dir`] knows which
 //! files belong to Skiff and may be deleted, and [`private`] closes them to other accounts.
-//! [`lab_paths`] decides which of the computer's files the pods of a lab can reach.
+//! [`lab_paths`] decides which of the computer's files the pods of a lab can reach. [`trusted`]
+//! refuses a directory that another account could control.
 
 pub mod data_dir;
 pub mod lab_paths;
@@ -19,6 +20,7 @@ pub mod progress;
 mod remove;
 pub mod room;
 pub mod tree;
+pub mod trusted;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

@@ -21,7 +21,7 @@ use skiff_agent::runtime::engine::{self, Engine};
 use skiff_agent::runtime::shims::Sharing;
 use skiff_client::machine_problems;
 use skiff_files::data_dir::LOCK_FILE;
-use skiff_files::private;
+use skiff_files::{private, trusted};
 
 use super::args::NodeArgs;
 
@@ -73,14 +73,21 @@ pub(super) async fn check_node_and_lock_namespace(
         machine_problems::report("ShimSharing", warning.to_string());
     }
     kernel.await??;
-    if let Some(dir) = &args.static_pods
-        && !dir.is_dir()
-    {
-        bail!("{}, the directory of --static-pods, does not exist", dir.display());
+    if let Some(dir) = &args.static_pods {
+        require_static_pod_dir(dir)?;
     }
     let lock = NamespaceLock::take()?;
     require_free_port(bind, args.agent_port, "--agent-port")?;
     Ok(lock)
+}
+
+/// Fails if the directory of static pods is missing, or if another account could put pods into it.
+fn require_static_pod_dir(dir: &Path) -> anyhow::Result<()> {
+    if !dir.is_dir() {
+        bail!("{}, the directory of --static-pods, does not exist", dir.display());
+    }
+    trusted::check_dir(dir)
+        .with_context(|| format!("cannot use {} for --static-pods", dir.display()))
 }
 
 /// Fails unless the API server's port is free on the address `bind`, or on all addresses if `bind`
@@ -258,6 +265,15 @@ mod tests {
                 && error.contains("apt-get install docker.io"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn static_pods_need_a_directory_that_others_cannot_write_to() {
+        let dir = tempfile::tempdir().unwrap();
+        require_static_pod_dir(dir.path()).unwrap();
+        assert!(require_static_pod_dir(&dir.path().join("missing")).is_err());
+        let error = format!("{:#}", require_static_pod_dir(Path::new("/tmp")).unwrap_err());
+        assert!(error.contains("--static-pods: every account can write to /tmp"), "{error}");
     }
 
     #[test]

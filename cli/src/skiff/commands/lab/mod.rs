@@ -55,8 +55,8 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         std::env::current_exe().context("cannot find the path of the running skiff binary")?;
     let (command, flags) = matches.subcommand().context("no command given")?;
     if command == "up" {
-        std::fs::create_dir_all(dir)
-            .with_context(|| format!("cannot make the directory {}", dir.display()))?;
+        skiff_files::trusted::create_dir(dir)
+            .with_context(|| format!("cannot use the directory {}", dir.display()))?;
     }
     let is_exclusive = EXCLUSIVE_COMMANDS.contains(&command) && dir.is_dir();
     let lock = is_exclusive.then(|| power::lock_lab(dir, &program)).transpose()?;
