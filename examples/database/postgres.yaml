@@ -21,6 +21,18 @@ metadata:
 stringData:
   password: change-me
 ---
+# Everybody knows the example's password, so only the pods of this namespace may connect.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: db
+spec:
+  podSelector:
+    matchLabels: {app: db}
+  ingress:
+    - from: [{podSelector: {}}]
+      ports: [{port: 5432}]
+---
 apiVersion: v1
 kind: Service
 metadata:

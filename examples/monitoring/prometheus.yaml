@@ -98,6 +98,19 @@ data:
       kubernetes_sd_configs: [{role: node}]
       relabel_configs: *node-label
 ---
+# Prometheus has no login, and shows the metrics of all namespaces. So only the pods of this
+# namespace may connect. A NetworkPolicy does not affect `kubectl port-forward`.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: prometheus
+  namespace: monitoring
+spec:
+  podSelector:
+    matchLabels: {app: prometheus}
+  ingress:
+  - from: [{podSelector: {}}]
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -56,12 +56,14 @@ impl Shop {
         }
         world.kubectl("label namespace shop skiff.dev/mesh=enabled");
         let example = |file| std::fs::read_to_string(repository().join("examples").join(file));
-        apply(world, "shop", &fill_in_placeholders(world, include_str!("shop.yaml")));
         // Relax the example's probe. On a busy machine it would time out, and its Events would fail
         // the check that the cluster stops writing.
         let database = example("database/postgres.yaml").unwrap();
         let database = database.replace("periodSeconds: 2", "periodSeconds: 5");
         apply(world, "shop", &database.replace("timeoutSeconds: 5", "timeoutSeconds: 60"));
+        // The shop comes second, because it replaces the database's NetworkPolicy with a stricter
+        // policy.
+        apply(world, "shop", &fill_in_placeholders(world, include_str!("shop.yaml")));
         apply(world, "default", &example("operator/operator.yaml").unwrap());
         add_student(world);
         let student_manifest = fill_in_placeholders(world, include_str!("student.yaml"));
