@@ -1,5 +1,5 @@
-# A login in front of the shop in ../shop.yaml. docs/traffic/ingress.md#require-authentication shows
-# how to create the Secret `oauth2-proxy` with the settings of your provider.
+# A login in front of the application in staff.yaml. docs/traffic/ingress.md#require-authentication
+# shows how to create the Secret `oauth2-proxy` with the settings of your provider.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -76,4 +76,4 @@ spec:
           - path: /
             pathType: Prefix
             backend:
-              service: {name: shop-v1, port: {name: http}}
+              service: {name: staff, port: {name: http}}
