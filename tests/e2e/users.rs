@@ -98,7 +98,9 @@ fn a_user_has_one_namespace_until_removed() {
     });
     as_user_one(&spare).ok();
     eventually("the new file", LIMIT, || as_user_one("get pods").result());
-    user("remove one").ok();
+    let removed = user("remove one");
+    assert!(removed.stderr.contains("remove one --purge"), "{}", removed.stderr);
+    assert!(removed.ok().contains("keeps its pods, Secrets and volumes"));
     wait_until_refused("get pods", "logged in");
     wait_until_refused(&spare, "forbidden");
     with_kubeconfig("two.kubeconfig", "get pods").ok();
@@ -110,6 +112,7 @@ fn a_user_has_one_namespace_until_removed() {
     fs::copy(dir.join("one.kubeconfig"), dir.join("old")).unwrap();
     let report = user("add one").stderr;
     assert!(report.contains("one was removed") && !report.contains("still work"), "{report}");
+    assert!(report.contains("Secrets") && report.contains("remove one --purge"), "{report}");
     assert!(user("add on --revoke").stderr.contains("nothing was revoked"));
     eventually("the old pod", LIMIT, || as_user_one("get pod a").result());
     assert!(with_kubeconfig("old", "get pods").refused().contains("logged in"));

@@ -165,7 +165,10 @@ async fn add_users(dir: &Path, client: &Client, args: AddUsersArgs) -> anyhow::R
             existing_count += 1;
         } else if has_namespace {
             eprintln!(
-                "warning: {user} was removed earlier, and gets access again with the new file"
+                "warning: {user} was removed earlier, but namespace {user} was kept, so the new \
+                 file gives access to its pods, Secrets and volumes; if the file is for another \
+                 person, erase that data with `skiff user remove {user} --purge`, and then add \
+                 the user again"
             );
         } else if args.revoke {
             eprintln!("warning: {user} is new, so nothing was revoked; see `skiff user list`");
@@ -268,12 +271,15 @@ async fn remove_users(
         record_revocation(dir, client, user, action).await?;
         let removed = account::remove(client, user, purge, &grants).await;
         removed.with_context(|| format!("cannot remove {user}"))?;
-        let fate = if purge {
-            "is being deleted"
-        } else {
-            "stays until you add --purge, which erases its volumes"
-        };
+        let fate = if purge { "is being deleted" } else { "keeps its pods, Secrets and volumes" };
         println!("skiff: user {user} is removed; namespace {user} {fate}");
+    }
+    if !purge {
+        eprintln!(
+            "skiff: the next user with the same name gets the kept data; to erase that data, run \
+             `skiff user remove {} --purge`",
+            names.join(" ")
+        );
     }
     Ok(())
 }
