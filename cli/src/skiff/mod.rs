@@ -115,8 +115,6 @@ fn report_failure(error: &anyhow::Error, code: u8) -> ExitCode {
 }
 
 fn dispatch_subcommand(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
-    // These commands are not variants of `Command`, because other crates match that enum
-    // exhaustively.
     match matches.subcommand() {
         Some(("key", matches)) => {
             let mut args = key::KeyArgs::from_arg_matches(matches)?;

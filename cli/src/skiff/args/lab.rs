@@ -1,5 +1,4 @@
-//! Additional commands and flags of `skiff lab`. They are not part of `LabCommand`, because other
-//! crates match that enum exhaustively.
+//! Additional commands and flags of `skiff lab`.
 
 use clap::{Arg, Args, Command, Subcommand};
 use skiff_observability::slow::PARTS;

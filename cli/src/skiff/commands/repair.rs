@@ -24,8 +24,7 @@ pub(crate) const LOG_FILTER: &str = "warn,skiff_store=off,raft_engine=off";
 /// because the master may get no quorum until the same command has run on the other masters, too.
 const SHORT_START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The repair commands. They are not variants of `MemberCommand`, because other crates match that
-/// enum exhaustively.
+/// The repair commands.
 #[derive(Debug, Subcommand)]
 enum MasterRepairCommand {
     /// Set this master's data aside, and copy the data of the other masters

@@ -23,8 +23,7 @@ use paths::Paths;
 /// request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
 
-/// Arguments of `skiff key`. The command is not a variant of `Command`, because other crates match
-/// that enum exhaustively.
+/// Arguments of `skiff key`.
 #[derive(Debug, Parser)]
 #[command(name = "key", about = "Manage the keys of Secrets and of backups", long_about = None)]
 pub(crate) struct KeyArgs {

@@ -30,8 +30,7 @@ use grants::AllRoleBindings;
 /// shared disk syncs.
 const CONCURRENT_ADDITIONS: usize = 8;
 
-/// Arguments of `skiff user`. The command is not a variant of `Command`, because other crates match
-/// that enum exhaustively.
+/// Arguments of `skiff user`.
 #[derive(Debug, Parser)]
 #[command(name = "user", long_about = None)]
 #[command(about = "Add and remove users, each with a namespace, a quota and a kubeconfig")]
