@@ -11,6 +11,8 @@ use super::flows::{AcceptRule, RequiredTraffic};
 use super::without_duplicates;
 
 const FIREWALLD_COMMAND: &str = "firewall-cmd -q --permanent";
+/// The option that selects firewalld's zone `trusted`, whose addresses can reach every port.
+pub(super) const TRUSTED_ZONE: &str = "--zone=trusted";
 
 /// A flow of packets, together with one firewall chain that blocks it.
 pub(super) struct TrafficBlockedByFirewall<'a> {
@@ -114,14 +116,13 @@ impl TrafficBlockedByFirewall<'_> {
             format!("--add-rich-rule='rule family={family} {side} address={net} accept'")
         };
         let mut commands = Vec::new();
-        // firewalld sorts addresses into zones, and its policies filter only the traffic between
-        // different zones. A policy therefore cannot accept packets that stay within one zone. So
-        // always add the address range to the zone `trusted`, which accepts everything, even if a
-        // policy is added below.
+        // firewalld may apply no policy to packets between two interfaces that no zone lists, such
+        // as the interfaces of pods. So always add the address range to the zone `trusted`, which
+        // accepts everything, even if a policy is added below.
         if let AcceptRule::From(net) | AcceptRule::To(net) | AcceptRule::Between(net, _) =
             self.opening
         {
-            commands.push(format!("{FIREWALLD_COMMAND} --zone=trusted --add-source={net}"));
+            commands.push(format!("{FIREWALLD_COMMAND} {TRUSTED_ZONE} --add-source={net}"));
         }
         let setting = match (self.opening, is_dropped_by_default) {
             (AcceptRule::From(_) | AcceptRule::Between(..), true) => return commands,

@@ -97,6 +97,9 @@ fn describe_blocked_traffic(
             "also add the fix to the file from which these rules are loaded at boot".to_owned(),
         );
     }
+    if command.contains(fix::TRUSTED_ZONE) {
+        parts.push("the fix lets all pods reach every port of this machine".to_owned());
+    }
     if is_alone && !blocked.iter().any(|entry| entry.flow.is_needed_alone) {
         parts.push("only other machines need these packets to pass".to_owned());
     }
@@ -225,6 +228,11 @@ mod tests {
             );
             assert_eq!(found.level, Level::Error);
             assert!(found.cure.as_ref().unwrap().contains(expected), "{found:?}");
+            assert_eq!(
+                found.message.contains("every port"),
+                name == "packets to pods",
+                "{found:?}"
+            );
         }
     }
 }
