@@ -652,18 +652,17 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_everybody_can_write_to_is_refused() {
+    fn a_directory_that_everybody_can_write_to_is_refused_until_a_start_repairs_it() {
         let dir = tempfile::tempdir_in("/tmp").unwrap();
         let size = Size { masters: 1, nodes: 0, hollow: 0 };
         let program = Path::new("skiff");
         Lab::create(dir.path(), size, None, program).unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
-        let opened = Lab::open(dir.path(), program);
-        let created = Lab::create(dir.path(), size, None, program);
-        for refused in [opened, created] {
-            let message = format_error_chain(&refused.unwrap_err());
-            assert!(message.contains("every account can write"), "{message}");
-        }
+        let message = format_error_chain(&Lab::open(dir.path(), program).unwrap_err());
+        assert!(message.contains("every account can write"), "{message}");
+
+        Lab::create(dir.path(), size, None, program).unwrap();
+        assert_eq!(dir.path().metadata().unwrap().permissions().mode() & 0o002, 0);
     }
 
     #[test]

@@ -8,9 +8,9 @@
 //! Outside public directories, any owner and any group is accepted, because the user has chosen
 //! them. So a service, which does not know who ran `sudo`, can use a directory in a user's home.
 
-use std::fs::DirBuilder;
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
@@ -20,17 +20,37 @@ const OTHERS_MAY_ENTER: u32 = 0o001;
 /// In a directory with this bit, an account cannot rename or remove the entries of other accounts.
 const STICKY_BIT: u32 = 0o1000;
 
-/// Creates `dir` and its parents if they are missing, and then runs [`check_dir`].
+/// Creates `dir` and its parents if they are missing, and then runs [`check_dir`]. If every account
+/// can write to `dir`, but no other account has done so yet, they lose that permission.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+    let trusted_users = trusted_users();
+    check_each_name(&std::path::absolute(dir)?, &trusted_users)?;
+
+    // A directory with the sticky bit, such as `/tmp`, is meant to be public.
+    let permissions = dir.metadata()?.permissions();
+    if permissions.mode() & (OTHERS_MAY_WRITE | STICKY_BIT) == OTHERS_MAY_WRITE {
+        // The entries are checked afterwards, so that nobody can add one in between.
+        fs::set_permissions(dir, Permissions::from_mode(permissions.mode() & !OTHERS_MAY_WRITE))?;
+        for entry in fs::read_dir(dir)? {
+            if !trusted_users.contains(&entry?.metadata()?.uid()) {
+                fs::set_permissions(dir, permissions)?;
+                break;
+            }
+        }
+    }
     check_dir(dir)
 }
 
 /// Fails if `dir` is missing, or if an account that the user has not chosen can control its files.
 pub fn check_dir(dir: &Path) -> io::Result<()> {
-    let mut trusted_users = vec![0, geteuid().as_raw()];
-    trusted_users.extend(std::env::var("SUDO_UID").ok().and_then(|id| id.parse::<u32>().ok()));
-    check_dir_for_users(&std::path::absolute(dir)?, &trusted_users)
+    check_dir_for_users(&std::path::absolute(dir)?, &trusted_users())
+}
+
+fn trusted_users() -> Vec<u32> {
+    let mut users = vec![0, geteuid().as_raw()];
+    users.extend(std::env::var("SUDO_UID").ok().and_then(|id| id.parse::<u32>().ok()));
+    users
 }
 
 fn check_dir_for_users(dir: &Path, trusted_users: &[u32]) -> io::Result<()> {
@@ -83,15 +103,14 @@ fn is_public(dir: &Path) -> io::Result<bool> {
 
 fn refuse(cause: &str) -> io::Result<()> {
     Err(io::Error::other(format!(
-        "{cause}, so another account could make root run its programs; choose a directory that \
-         only root can change, such as a new directory in /var/lib"
+        "{cause}, so another account could make root run its programs; correct the owner and the \
+         mode, or choose a new directory in /var/lib"
     )))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, Permissions};
-    use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+    use std::os::unix::fs::{lchown, symlink};
 
     use super::*;
 
@@ -131,8 +150,9 @@ mod tests {
             ("sticky/lab", None),
             ("private/open", None),
             ("sticky", Some("every account can write")),
-            ("open", Some("every account can write")),
             ("open/new/lab", Some("every account can replace")),
+            // The directory has only our own entries, so its mode is repaired.
+            ("open", None),
         ];
         for (name, expected_cause) in cases {
             assert_outcome(name, create_dir(&root.path().join(name)), expected_cause);
@@ -149,14 +169,17 @@ mod tests {
             ("tmp", 0o1777),
             ("tmp/lab", 0o755),
             ("tmp/lab/pods", 0o755),
+            ("open", 0o777),
+            ("open/planted", 0o755),
         ]);
         let path = |name: &str| root.path().join(name);
         symlink("../home", path("tmp/link")).unwrap();
         symlink("tmp/link", path("roots-link")).unwrap();
-        for name in ["home", "tmp/lab", "tmp/link"] {
+        for name in ["home", "tmp/lab", "tmp/link", "open/planted"] {
             lchown(path(name), Some(1234), None).unwrap();
         }
 
+        assert_outcome("open", create_dir(&path("open")), Some("every account can write"));
         assert_outcome("home", check_dir_for_users(&path("home"), &[0]), None);
         for name in ["tmp/lab", "tmp/lab/pods", "tmp/link", "tmp/link/", "roots-link"] {
             assert_outcome(name, check_dir_for_users(&path(name), &[0]), Some("user ID 1234"));
