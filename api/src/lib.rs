@@ -41,6 +41,7 @@ pub mod scheduling;
 pub mod selector;
 pub mod shape;
 pub mod shared_volume;
+pub mod source_ranges;
 pub mod table;
 pub mod untyped;
 pub mod validation;

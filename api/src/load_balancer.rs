@@ -27,6 +27,8 @@ pub const RESERVED: &str = "skiff.dev/load-balancer-ports";
 /// appends this suffix to the address and port in its annotation [`RESERVED`].
 pub const UNAVAILABLE: &str = " unavailable";
 
+/// Skiff's `loadBalancerClass`.
+const CLASS: &str = "skiff.dev/load-balancer";
 const EXCLUDE_NODE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// Address, port and protocol at which clients reach a Service.
@@ -58,6 +60,17 @@ pub fn frontends(service: &Service, address: IpAddr) -> Vec<Frontend> {
 /// The Service's condition of type [`CONDITION`].
 pub fn condition(service: &Service) -> Option<&Condition> {
     conditions::find(service.status.as_ref()?.conditions.as_ref()?, CONDITION)
+}
+
+/// Whether another controller provides the Service's load balancer. A Service without a class
+/// belongs to the controller that assigns an address first.
+pub fn has_foreign_controller(service: &Service) -> bool {
+    if let Some(class) = service.spec.as_ref().and_then(|spec| spec.load_balancer_class.as_ref()) {
+        return class != CLASS;
+    }
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let entries = status.and_then(|status| status.ingress.as_deref()).unwrap_or_default();
+    !entries.is_empty() && condition(service).is_none()
 }
 
 /// Returns the IP addresses that have been assigned to a `LoadBalancer` Service. They are read from

@@ -19,11 +19,8 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1 as discovery;
+use skiff_api::{load_balancer, source_ranges};
 use skiff_ip::Family;
-
-/// The annotation that limits which client networks may use a Service's load balancer. It is the
-/// older form of the field `loadBalancerSourceRanges`.
-const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 /// The default time-out of session affinity: three hours. It applies if a Service specifies no
 /// valid time-out.
@@ -121,6 +118,9 @@ pub struct Service {
     pub balancer_ips: BTreeSet<IpAddr>,
     /// The networks whose clients may connect to `balancer_ips`. `None` allows all clients.
     pub source_ranges: Option<Vec<IpNet>>,
+    /// Whether another controller provides the load balancer. If not, `source_ranges` apply at the
+    /// node ports too.
+    pub foreign_balancer: bool,
     /// The Service's `healthCheckNodePort`, at which load balancers check each node.
     pub health_check_port: Option<u16>,
     /// The time-out of session affinity in seconds, or `None` if the Service has no affinity.
@@ -432,7 +432,8 @@ pub fn read_service(service: &core::Service) -> Service {
         ports: spec.ports.iter().flatten().filter_map(read_service_port).collect(),
         external_ips: spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect(),
         balancer_ips: read_balancer_ips(service, spec),
-        source_ranges: read_source_ranges(service, spec),
+        source_ranges: read_source_ranges(service),
+        foreign_balancer: load_balancer::has_foreign_controller(service),
         health_check_port: nonzero_port_number(spec.health_check_node_port),
         affinity_seconds: read_affinity_seconds(spec),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -510,21 +511,11 @@ fn load_balancer_covers_all_ports(
     granted.is_empty() || spec.ports.iter().flatten().all(is_granted)
 }
 
-/// Returns the networks whose clients may use the load balancer, or `None` if all clients may. The
-/// networks come from `loadBalancerSourceRanges`, or else from the older annotation. An invalid
-/// range allows no client.
-fn read_source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Option<Vec<IpNet>> {
-    let from_spec = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
-    let ranges = if from_spec.is_empty() {
-        let annotations = service.metadata.annotations.as_ref()?;
-        annotations.get(SOURCE_RANGES_ANNOTATION)?.clone()
-    } else {
-        from_spec.join(",")
-    };
-    if ranges.trim().is_empty() {
-        return None;
-    }
-    Some(ranges.split(',').filter_map(|range| range.trim().parse().ok()).collect())
+/// Returns the networks whose clients may use the load balancer, or `None` if all clients may. An
+/// invalid range allows no client.
+fn read_source_ranges(service: &core::Service) -> Option<Vec<IpNet>> {
+    let ranges = source_ranges::of(service)?;
+    Some(ranges.into_iter().filter_map(|range| range.parse().ok()).collect())
 }
 
 /// Converts a port of a Service. Returns `None` if its protocol or port number is invalid.
@@ -655,6 +646,27 @@ mod tests {
         let ports: Vec<_> =
             read.ports.iter().map(|port| (port.protocol, port.port, port.node_port)).collect();
         assert_eq!(ports, [(Protocol::Tcp, 80, Some(30080)), (Protocol::Udp, 53, None)]);
+    }
+
+    #[test]
+    fn a_load_balancer_is_foreign_by_its_class_or_its_address() {
+        use serde_json::json;
+        let address = json!({"ingress": [{"hostname": "balancer.example.com"}]});
+        let conditions = json!([{
+            "type": load_balancer::CONDITION, "status": "True", "reason": "", "message": "",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }]);
+        for (class, status, expected) in [
+            (None, json!({}), false),
+            (None, json!({"loadBalancer": address, "conditions": conditions}), false),
+            (None, json!({"loadBalancer": address}), true),
+            (Some("skiff.dev/load-balancer"), json!({"loadBalancer": address}), false),
+            (Some("example.com/other"), json!({}), true),
+        ] {
+            let spec = json!({"type": "LoadBalancer", "loadBalancerClass": class});
+            let service = serde_json::from_value(json!({"spec": spec, "status": status})).unwrap();
+            assert_eq!(read_service(&service).foreign_balancer, expected, "{class:?} {status}");
+        }
     }
 
     #[test]

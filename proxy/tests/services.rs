@@ -429,6 +429,36 @@ fn local_policies_stay_on_the_node() {
 }
 
 #[test]
+fn source_ranges_apply_at_the_node_ports_of_skiffs_load_balancers() {
+    if skipped(ROOT) {
+        return;
+    }
+    let scene = TestNetwork::new();
+    // Imitate the pod network, which drops the marked connections of other machines.
+    scene.node.nft(
+        "table ip pods {
+            chain service-guard {
+                type filter hook prerouting priority filter;
+                ct status dnat ct mark 0x4000 ip saddr 192.0.2.20 drop
+            }
+        }",
+    );
+    for (range, foreign_balancer, expected) in [
+        ("192.0.2.0/24", false, None),
+        ("198.51.100.0/24", false, Some(ErrorKind::TimedOut)),
+        ("198.51.100.0/24", true, None),
+    ] {
+        let source_ranges = Some(vec![range.parse().unwrap()]);
+        let service = Service { source_ranges, foreign_balancer, ..web_service() };
+        scene.apply_web_service(&service, &[local_endpoint(1)]);
+        let error = scene.neighbour.call("192.0.2.10:30080").err();
+        assert_eq!(error, expected, "{range} {foreign_balancer}");
+        scene.node.call("127.0.0.1:30080").unwrap();
+        scene.pod_two.call("192.0.2.10:30080").unwrap();
+    }
+}
+
+#[test]
 fn loopback_services_of_the_host_are_not_exposed() {
     if skipped(ROOT) {
         return;

@@ -32,8 +32,9 @@
 //! A connection is *confirmed* once its first packet has passed, so open connections and replies
 //! are never checked.
 //!
-//! **`service-guard`.** At this hook, a new connection has the mark only if the proxy has found
-//! that it leads to a cluster IP and does not come from a pod.
+//! **`service-guard`.** At this hook, a new connection has the mark only if the proxy has set it.
+//! The proxy marks a connection to a cluster IP that does not come from a pod. It also marks a
+//! connection to a node port that does not come from the Service's source ranges.
 //!
 //! **`pod-guard`.** Node ports, host ports and the external addresses of Services lead to pods
 //! through DNAT, so they stay open. The other rules match only packets that this node routes to a

@@ -17,9 +17,11 @@
 //!     }
 //!     chain output      { type nat hook output priority dstnat;      jump dispatch }
 //!     chain check-source { ip daddr . meta l4proto . th dport vmap @source-ranges }
+//!     chain check-node-port-source { meta l4proto . th dport vmap @node-port-source-ranges }
 //!     chain dispatch {
 //!         jump check-source
 //!         ip daddr . meta l4proto . th dport vmap @services
+//!         ip daddr @local jump check-node-port-source
 //!         ip daddr @local meta l4proto . th dport vmap @node-ports
 //!     }
 //!     chain dns {
@@ -203,9 +205,9 @@ pub fn plan_base(config: &BaseConfig) -> Fragment {
     // destination. They start empty, and the rules of each Service add elements.
     for scope in [Scope::Address, Scope::NodePort] {
         fragment.sets.insert(MapName::Frontends(scope).to_string(), SetType::Verdicts(scope));
+        fragment.sets.insert(MapName::SourceRanges(scope).to_string(), SetType::Verdicts(scope));
     }
     fragment.sets.insert(MapName::Refused.to_string(), SetType::Frontends);
-    fragment.sets.insert(MapName::SourceRanges.to_string(), SetType::Verdicts(Scope::Address));
 
     if config.serves_dns() {
         add_dns_redirect_map_elements(&mut fragment, config);
@@ -226,8 +228,12 @@ fn add_base_chains(fragment: &mut Fragment, config: &BaseConfig) {
     add_chain("prerouting", hook("nat", "prerouting", -100), prerouting_rules(family, config));
     add_chain("output", hook("nat", "output", -100), vec![Rule::from(vec![jump("dispatch")])]);
     add_chain("dispatch", None, rules_for_service_lookup(family));
-    let check_source = goto_chain_for_destination(family, Scope::Address, MapName::SourceRanges);
-    add_chain("check-source", None, vec![Rule::from(vec![check_source])]);
+    let check_source = |scope| {
+        let look_up = goto_chain_for_destination(family, scope, MapName::SourceRanges(scope));
+        vec![Rule::from(vec![look_up])]
+    };
+    add_chain("check-source", None, check_source(Scope::Address));
+    add_chain("check-node-port-source", None, check_source(Scope::NodePort));
     let to_dns_server = if config.serves_dns() { dns_rules(config.dns_server) } else { Vec::new() };
     add_chain("dns", None, to_dns_server);
 
@@ -337,8 +343,8 @@ pub(crate) fn masquerade_vpn_addresses(fragment: &mut Fragment, addresses: &[IpA
 /// Returns the rules for incoming packets. A connection from outside the cluster to a cluster IP is
 /// marked for masquerading. The rules then jump to the chain `dispatch`.
 ///
-/// The pod network relies on this mark too. It drops a marked connection unless the client is a
-/// node or a container of this machine.
+/// The pod network relies on this mark too. It drops a marked connection unless the client may
+/// reach pods, as a node or a container of this machine may.
 fn prerouting_rules(family: Family, config: &BaseConfig) -> Vec<Rule> {
     let mark_outside_clients = vec![
         matches(ip(family, "daddr"), "==", prefix(config.service_cidr)),
@@ -519,7 +525,12 @@ fn rules_for_service_lookup(family: Family) -> Vec<Rule> {
     }
     node_ports.push(look_up(Scope::NodePort));
 
-    let rules = [vec![jump("check-source")], vec![look_up(Scope::Address)], node_ports];
+    let rules = [
+        vec![jump("check-source")],
+        vec![look_up(Scope::Address)],
+        vec![is_local(family, "daddr", "=="), jump("check-node-port-source")],
+        node_ports,
+    ];
     rules.map(Rule::from).into()
 }
 

@@ -109,9 +109,9 @@ pub enum MapName {
     /// The set of external Service addresses and ports that have no endpoint. Connections to them
     /// are rejected.
     Refused,
-    /// The map from a Service's address and port to the chain that checks the client's address, for
-    /// example against `loadBalancerSourceRanges`.
-    SourceRanges,
+    /// The map from a Service address or node port to the chain that checks the client's address,
+    /// for example against `loadBalancerSourceRanges`.
+    SourceRanges(Scope),
 }
 
 impl std::fmt::Display for MapName {
@@ -124,7 +124,8 @@ impl std::fmt::Display for MapName {
             }
             Self::EndpointPort(scope, index) => write!(f, "{}-port-{index}", scope.name_prefix()),
             Self::Refused => f.write_str("refused"),
-            Self::SourceRanges => f.write_str("source-ranges"),
+            Self::SourceRanges(Scope::Address) => f.write_str("source-ranges"),
+            Self::SourceRanges(Scope::NodePort) => f.write_str("node-port-source-ranges"),
         }
     }
 }

@@ -11,7 +11,8 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use serde_json::{Value, json};
 use skiff_api::conditions;
 use skiff_api::load_balancer::{
-    CONDITION, FROM_NODES, FROM_POOL, Frontend, assigned, condition, frontends, node_addresses,
+    CONDITION, FROM_NODES, FROM_POOL, Frontend, assigned, condition, frontends,
+    has_foreign_controller, node_addresses,
 };
 use skiff_api::untyped::Place as _;
 
@@ -19,9 +20,6 @@ use super::nodes::plan_node_addresses;
 use super::pool::{ip_sharing_key, plan_pool_addresses};
 use super::settings::{AddressPool, LoadBalancerSettings};
 use crate::framework::meta;
-
-/// Skiff's `loadBalancerClass`.
-const CLASS: &str = "skiff.dev/load-balancer";
 
 #[derive(Default)]
 pub(super) struct ClusterSnapshot {
@@ -142,16 +140,10 @@ pub(super) fn is_load_balancer(service: &Service) -> bool {
 }
 
 fn is_managed_by_skiff(service: &Service, settings: &LoadBalancerSettings) -> bool {
-    match service.spec.as_ref().and_then(|spec| spec.load_balancer_class.as_deref()) {
-        _ if !is_load_balancer(service) => false,
-        Some(class) => class == CLASS,
-        // Leave a Service without a class alone if another load balancer controller has already
-        // assigned an address to it.
-        None => {
-            !settings.require_class
-                && (condition(service).is_some() || ingress_entries(service).is_empty())
-        }
-    }
+    let has_class = service.spec.as_ref().is_some_and(|spec| spec.load_balancer_class.is_some());
+    is_load_balancer(service)
+        && !has_foreign_controller(service)
+        && (has_class || !settings.require_class)
 }
 
 /// Returns the entries of the Service's `status.loadBalancer.ingress` as JSON.

@@ -209,7 +209,7 @@ fn is_headless(spec: &ServiceSpec) -> bool {
 fn validate_legacy_annotations(errors: &mut Errors, service: &Service) {
     const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
     const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-    const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    const SOURCE_RANGES: &str = crate::source_ranges::ANNOTATION;
     let annotations = or_default(&service.metadata.annotations);
     let spec = or_default(&service.spec);
     let path = Path::root("metadata.annotations");

@@ -12,6 +12,7 @@ mod gateways;
 mod nodes;
 mod policies;
 mod routing;
+mod services;
 mod stage;
 mod workloads;
 
@@ -27,6 +28,7 @@ pub(super) async fn findings(client: &Client, all_nodes: &[Node]) -> anyhow::Res
     let mut findings = gateways::findings(client).await?;
     if stage == Stage::BeforeUpgrade {
         findings.extend(routing::findings(client).await?);
+        findings.extend(services::findings(client).await?);
     }
     findings.extend(blocked::findings(client, all_nodes).await?);
     findings.extend(policies::findings(client).await?);
