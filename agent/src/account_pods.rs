@@ -1,5 +1,5 @@
 //! Tells the pod network which pods belong to accounts. The pod network keeps these pods away from
-//! a cloud's metadata service.
+//! a cloud's metadata service, and from NFS servers outside the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

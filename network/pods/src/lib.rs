@@ -17,8 +17,8 @@
 //! - the routes with protocol number 115 (`routes` and `cluster_route`)
 //! - the UDP port on which nodes test whether they need the tunnel (`probe`)
 //! - the nftables tables `skiff-network` (`rules`), which also drop forged packets (`senders`), keep
-//!   strangers away from pods (`strangers`), and keep accounts away from a cloud's credentials
-//!   (`metadata`)
+//!   strangers away from pods (`strangers`), and keep accounts away from the servers that trust the
+//!   node (`accounts`)
 //! - the rules with the comment `skiff` in the host's own firewall (`firewall`)
 //!
 //! If other software removes one of these objects, the module `reconcile` restores it. Addresses,
@@ -36,13 +36,13 @@
 
 #![cfg_attr(not(test), warn(clippy::arithmetic_side_effects))]
 
+mod accounts;
 mod address;
 mod cluster_route;
 mod delete_batch;
 pub mod features;
 pub mod firewall;
 mod host_ports;
-mod metadata;
 mod netlink;
 mod nodes;
 mod probe;
@@ -282,7 +282,7 @@ impl PodNetwork {
     }
 
     /// Records that the pod belongs to an account. From the next [`Self::attach`] until
-    /// [`Self::detach`], the pod cannot reach a cloud's metadata service.
+    /// [`Self::detach`], the pod cannot reach a cloud's metadata service or an outside NFS server.
     pub fn mark_as_account_pod(&self, pod_uid: &str) {
         for stack in &self.stacks {
             stack.account_pods.lock().insert(VethPair::for_pod(pod_uid).key);

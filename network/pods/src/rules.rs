@@ -33,7 +33,7 @@
 //!     }
 //!     chain saved { return comment "net.ipv4.ip_forward=0" }
 //!     # and the chains of host ports, see `host_ports`, with the sets of local addresses
-//!     # and the chains of `senders`, `metadata` and `strangers`
+//!     # and the chains of `senders`, `accounts` and `strangers`
 //! }
 //! ```
 //!
@@ -73,8 +73,8 @@ use skiff_hostnet::setting::Setting;
 use skiff_ip::{Family, Ips};
 
 use super::TABLE;
+use super::accounts::plan_account_guard;
 use super::host_ports::{self, HostPortsByPod};
-use super::metadata::plan_metadata_guard;
 use super::probe::{PROBE_PORT, address_to_probe};
 use super::senders::{ACCOUNT_LINKS_SET, Senders};
 use super::strangers::{self, ALL_NODES_SET, all_nodes};
@@ -127,7 +127,7 @@ fn plan_table(desired: &DesiredTable) -> Vec<Value> {
     }
     commands.extend(plan_mss_clamp(table));
     commands.extend(desired.senders.plan_add(table, family));
-    commands.extend(plan_metadata_guard(table, family));
+    commands.extend(plan_account_guard(table, desired.cluster_cidr));
 
     // Store the original kernel settings as comments, so that a teardown can restore them.
     for setting in &desired.original_settings {

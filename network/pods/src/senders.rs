@@ -19,7 +19,7 @@
 //!
 //! The chain `routed-sources` allows the networks that an administrator has routed to a pod, for
 //! example to a VPN server. The sets `account-links` and `docker-bridges` list interfaces for the
-//! modules `metadata` and `strangers`.
+//! modules `accounts` and `strangers`.
 //!
 //! A pod enters the sets before its interface exists. It leaves them with the next change after its
 //! interface was deleted, so that stopping a pod needs no run of `nft`.

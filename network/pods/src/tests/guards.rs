@@ -113,10 +113,43 @@ fn only_an_accounts_pod_is_kept_from_the_metadata_service_also_after_a_restart()
         restarted.attach("admin", admin_pid, &[]).await.unwrap();
     });
 
-    let chain = node.exec("nft list chain ip skiff-network metadata-guard");
-    let rule = "ip daddr 169.254.169.254 iifname @account-links tcp dport != 53 drop";
+    let chain = node.exec("nft list chain ip skiff-network account-limits");
+    let rule = "ip daddr 169.254.169.254 tcp dport != 53 drop";
     assert!(chain.contains(rule), "{chain}");
     let set = node.exec("nft list set ip skiff-network account-links");
     assert!(set.contains(&interface_name("student")), "{set}");
     assert!(!set.contains(&interface_name("admin")), "{set}");
+}
+
+#[test]
+fn an_accounts_pod_reaches_nfs_servers_only_in_pods() {
+    if skipped(ROOT) {
+        return;
+    }
+    let node = Namespace::new();
+    let nas = Namespace::new();
+    node.join(("eth0", "192.0.2.10/24"), &nas, ("eth0", "192.0.2.1/24"));
+    let student = Sandbox::start();
+    let admin = Sandbox::start();
+    let student_pid = student.pid();
+    let admin_pid = admin.pid();
+    node.block_on(move || async move {
+        let network = PodNetwork::open(config([192, 0, 2, 10], "10.244.1.0/24")).await.unwrap();
+        network.mark_as_account_pod("student");
+        network.attach("student", student_pid, &[]).await.unwrap();
+        network.attach("admin", admin_pid, &[]).await.unwrap();
+    });
+    nas.serve("nfs", 2049);
+    nas.serve("web", 80);
+    admin.namespace.serve("pod", 2049);
+
+    let cases = [
+        ("student", &student, "192.0.2.1:2049", Err(ErrorKind::TimedOut)),
+        ("student", &student, "192.0.2.1:80", Ok("web 192.0.2.10")),
+        ("student", &student, "10.244.1.2:2049", Ok("pod 10.244.1.1")),
+        ("admin", &admin, "192.0.2.1:2049", Ok("nfs 192.0.2.10")),
+    ];
+    for (name, client, to, expected) in cases {
+        assert_eq!(client.namespace.call(to), expected.map(str::to_owned), "{name} to {to}");
+    }
 }
