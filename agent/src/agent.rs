@@ -342,7 +342,9 @@ impl<'a> Agent<'a> {
     async fn open_network(&self, pod_cidr: Cidrs) -> anyhow::Result<Arc<PodNetwork>> {
         let Config { node_ips, cluster_cidr, .. } = self.config;
         let data_dir = self.config.data_dir.clone();
-        let settings = network::Config { node_ips, pod_cidr, cluster_cidr, data_dir };
+        let trusted_networks = self.config.trusted_networks.clone();
+        let settings =
+            network::Config { node_ips, pod_cidr, cluster_cidr, trusted_networks, data_dir };
         let network =
             Arc::new(PodNetwork::open(settings).await.context("cannot open the pod network")?);
         self.workers.network.get_or_init(|| network.clone());

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use skiff_api::quantity::Quantity;
 use skiff_ip::{Cidrs, Ips};
 
@@ -38,6 +39,9 @@ pub struct Config {
     pub cluster_domain: String,
     /// The address ranges of all pods in the cluster. Default: 10.244.0.0/16.
     pub cluster_cidr: Cidrs,
+    /// The networks outside the cluster whose clients may reach pods and cluster IPs through this
+    /// node. Default: none.
+    pub trusted_networks: Vec<IpNet>,
     /// Additional labels of the Node object.
     pub node_labels: BTreeMap<String, String>,
     /// The taints with which the Node object is created, each in the form `key=value:Effect`.
@@ -139,7 +143,8 @@ impl Config {
             listen: SocketAddr::from(([0, 0, 0, 0], 10250)),
             cluster_dns: IpAddr::from([10, 96, 0, 10]),
             cluster_domain: "cluster.local".into(),
-            cluster_cidr: ipnet::IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
+            cluster_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
+            trusted_networks: Vec::new(),
             node_labels: BTreeMap::new(),
             register_taints: Vec::new(),
             static_pods: None,

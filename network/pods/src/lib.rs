@@ -106,6 +106,9 @@ pub struct Config {
     pub pod_cidr: Cidrs,
     /// The IP address range for the pods of all nodes.
     pub cluster_cidr: Cidrs,
+    /// The networks outside the cluster whose clients may reach pods and cluster IPs through this
+    /// node.
+    pub trusted_networks: Vec<IpNet>,
     /// The node's data directory.
     pub data_dir: PathBuf,
 }

@@ -95,6 +95,9 @@ pub(super) struct DesiredTable {
     /// The addresses of all nodes, which may connect to pods and send packets into the tunnel. This
     /// is `None` until the Nodes have been read for the first time since the machine booted.
     pub(super) all_node_ips: Option<BTreeSet<IpAddr>>,
+    /// The networks whose clients may connect to pods too. Networks of the other IP family are
+    /// ignored.
+    pub(super) trusted_networks: Vec<IpNet>,
     /// The pods and containers of this machine.
     pub(super) senders: Senders,
     /// This machine's own addresses. Host ports are open on these addresses.
@@ -249,7 +252,8 @@ fn plan_rules_against_strangers(
     commands.extend(plan_adding_node_ips_to_set(table, ALL_NODES_SET, all_node_ips));
 
     let node_ip = desired.node_ips.get(family);
-    commands.extend(strangers::plan_chains(table, desired.cluster_cidr, node_ip));
+    let trusted = &desired.trusted_networks;
+    commands.extend(strangers::plan_chains(table, desired.cluster_cidr, node_ip, trusted));
 
     // The packet inside a VXLAN packet can have any pod's source address, so trust only nodes.
     if desired.node_ips.family() == family {

@@ -260,6 +260,7 @@ async fn ensure_nftables_table_and_sysctls(
         direct_node_ips: config.node_ips.get(family).into_iter().collect(),
         // Keep the pods open to nodes, and closed to strangers, while no master answers.
         all_node_ips: old_listing.as_ref().and_then(parse_all_node_ips),
+        trusted_networks: config.trusted_networks.clone(),
         senders: Senders { pod_ips: adopted.clone(), account_pods, routed },
         local_sets: LocalSets::of(routes),
         original_settings,

@@ -9,6 +9,7 @@
 //!     ip saddr @all-nodes return
 //!     iifname @pod-links return
 //!     iifname @docker-bridges return
+//!     ip saddr TRUSTED_NETWORK return      # for each network of --trusted-networks
 //!     drop
 //! }
 //! chain service-guard {
@@ -43,7 +44,8 @@
 //! **`node-source`.** Other nodes know only this node's InternalIP. But the kernel may choose
 //! another address of the interface as the source, such as a temporary IPv6 address. So this chain
 //! sets the source of the node's connections to their pods. Its first rule handles the connections
-//! that the proxy would masquerade.
+//! that the proxy would masquerade. A client from a trusted network gets that source too, so only
+//! the node at which the client arrives must trust it.
 //!
 //! Masters need no exception, because they reach a pod through the agent of its node.
 
@@ -70,6 +72,7 @@ pub(super) fn plan_chains(
     table: Table<'_>,
     cluster_cidr: IpNet,
     node_ip: Option<IpAddr>,
+    trusted_networks: &[IpNet],
 ) -> Vec<Value> {
     let mut commands = Vec::new();
     let mut add_chain = |name: &str, hook: Option<Hook>, rules: Vec<Vec<Value>>| {
@@ -80,7 +83,7 @@ pub(super) fn plan_chains(
     };
     let hook = |kind, hook, priority| Some(Hook { kind, hook, priority });
 
-    add_chain(CLIENT_CHECK_CHAIN, None, client_check_rules(cluster_cidr));
+    add_chain(CLIENT_CHECK_CHAIN, None, client_check_rules(cluster_cidr, trusted_networks));
     add_chain("service-guard", hook("filter", "prerouting", 0), service_guard_rules());
     add_chain("pod-guard", hook("filter", "forward", 0), pod_guard_rules(cluster_cidr));
 
@@ -92,15 +95,22 @@ pub(super) fn plan_chains(
     commands
 }
 
-fn client_check_rules(cluster_cidr: IpNet) -> Vec<Vec<Value>> {
-    let from_node = matches(ip(Family::of(cluster_cidr), "saddr"), "==", all_nodes());
-    vec![
+fn client_check_rules(cluster_cidr: IpNet, trusted_networks: &[IpNet]) -> Vec<Vec<Value>> {
+    let family = Family::of(cluster_cidr);
+    let from_node = matches(ip(family, "saddr"), "==", all_nodes());
+    let mut rules = vec![
         vec![comes_from(cluster_cidr), verdict("return")],
         vec![from_node, verdict("return")],
         vec![arrives_through(POD_LINKS_SET), verdict("return")],
         vec![arrives_through(DOCKER_BRIDGES_SET), verdict("return")],
-        vec![verdict("drop")],
-    ]
+    ];
+    for &network in trusted_networks {
+        if Family::of(network) == family {
+            rules.push(vec![comes_from(network), verdict("return")]);
+        }
+    }
+    rules.push(vec![verdict("drop")]);
+    rules
 }
 
 fn service_guard_rules() -> Vec<Vec<Value>> {

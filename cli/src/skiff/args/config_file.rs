@@ -12,8 +12,8 @@
 //!
 //! A flag on the command line normally replaces the list in the file. However, the flags that clap
 //! allows to be repeated add to the file's list. These are `--node-labels`, `--tls-san`, `--peer`,
-//! `--extended-resource`, `--shutdown-grace-period-by-pod-priority` and `--without`.
-//! `--without none` empties the list.
+//! `--trusted-networks`, `--extended-resource`, `--shutdown-grace-period-by-pod-priority` and
+//! `--without`. `--without none` empties the list.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

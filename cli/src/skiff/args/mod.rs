@@ -19,6 +19,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use ipnet::IpNet;
 use skiff_ip::{Cidrs, Ips};
 
 use etcd_url::EtcdUrl;
@@ -239,6 +240,12 @@ pub struct NodeArgs {
     /// Port on which the master reaches this node for logs and exec
     #[arg(long, value_name = "PORT", env = "SKIFF_AGENT_PORT", default_value_t = 10250)]
     pub agent_port: u16,
+    /// Networks whose clients may reach all pods and cluster IPs through this node
+    ///
+    /// By default, only pods, nodes and the node's own containers can do that. Use this flag on a
+    /// node at which a VPN ends, with the address range of the VPN's clients.
+    #[arg(long, value_name = "CIDR", env = "SKIFF_TRUSTED_NETWORKS", value_delimiter = ',')]
+    pub trusted_networks: Vec<IpNet>,
     /// The flags for the node's resources, eviction and image garbage collection.
     #[command(flatten)]
     pub resources: ResourceArgs,

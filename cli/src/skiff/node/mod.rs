@@ -67,6 +67,7 @@ pub(super) fn start_agent_and_proxy(
         cluster_dns: cluster.info.cluster_dns,
         cluster_domain: cluster.info.cluster_domain.clone(),
         cluster_cidr: cluster.info.cluster_cidr,
+        trusted_networks: node.trusted_networks.clone(),
         static_pods: node.static_pods.clone(),
         node_labels: node.node_labels.iter().cloned().collect(),
         extended_resources: node.resources.extended_resource.iter().cloned().collect(),

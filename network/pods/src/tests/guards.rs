@@ -4,13 +4,14 @@ use std::io::ErrorKind;
 
 use super::*;
 
-/// Imitates the proxy's rules. A cluster IP and a node port lead to the first pod of the second
-/// node.
+/// Imitates the proxy's rules. A cluster IP and two node ports lead to the first pod of the second
+/// node. No client is in the source ranges of the node port 30081.
 const SERVICE_RULES: &str = "table ip services {
     chain prerouting {
         type nat hook prerouting priority dstnat;
         ip daddr 10.96.0.80 ct mark set 0x4000 dnat to 10.244.2.1
         tcp dport 30080 meta mark set 0x4000 dnat to 10.244.2.1:80
+        tcp dport 30081 ct mark set 0x4000 meta mark set 0x4000 dnat to 10.244.2.1:80
     }
     chain postrouting { type nat hook postrouting priority srcnat; meta mark 0x4000 masquerade; }
 }";
@@ -46,6 +47,8 @@ fn strangers_reach_only_published_ports() {
         ("stranger", &stranger, "10.244.2.1:80", Err(ErrorKind::TimedOut)),
         ("stranger", &stranger, "10.96.0.80:80", Err(ErrorKind::TimedOut)),
         ("stranger", &stranger, "198.51.100.1:30080", Ok("far 192.0.2.1")),
+        ("stranger", &stranger, "198.51.100.1:30081", Err(ErrorKind::TimedOut)),
+        ("pod", &pods[0].namespace, "192.0.2.1:30081", Ok("far 192.0.2.1")),
         ("container", &container, "10.244.1.1:80", Ok("near 172.17.0.2")),
         ("container", &container, "10.96.0.80:80", Ok("far 192.0.2.1")),
         ("node", &node, "10.244.2.1:80", Ok("far 192.0.2.1")),
@@ -54,6 +57,18 @@ fn strangers_reach_only_published_ports() {
     ];
     for (name, client, to, expected) in cases {
         assert_eq!(client.call(to), expected.map(str::to_owned), "{name} to {to}");
+    }
+
+    // Only the node at which a client arrives must trust the client's network.
+    let networks = ["198.51.100.0/24", "fd00::/64"].map(|network| network.parse().unwrap());
+    let trusting = Config { trusted_networks: Vec::from(networks), ..configs[0].clone() };
+    node.block_on(move || async move { drop(PodNetwork::open(trusting).await.unwrap()) });
+    for (to, expected) in [
+        ("10.244.1.1:80", "near 198.51.100.2"),
+        ("10.244.2.1:80", "far 192.0.2.1"),
+        ("10.96.0.80:80", "far 192.0.2.1"),
+    ] {
+        assert_eq!(stranger.call(to), Ok(expected.to_owned()), "trusted client to {to}");
     }
 }
 

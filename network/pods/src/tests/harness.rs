@@ -106,6 +106,7 @@ pub(super) fn config(node_ip: [u8; 4], pod_cidr: &str) -> Config {
         node_ips: IpAddr::from(node_ip).into(),
         pod_cidr: pod_cidr.parse().unwrap(),
         cluster_cidr: "10.244.0.0/16".parse().unwrap(),
+        trusted_networks: Vec::new(),
         data_dir: data_dir(),
     }
 }
