@@ -13,6 +13,12 @@ pub fn is_hollow(node: &Node) -> bool {
     node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(HOLLOW))
 }
 
+/// Whether a node with this `status.nodeInfo.kubeletVersion` runs Kubernetes' kubelet instead of
+/// Skiff's agent.
+pub fn is_version_of_kubelet(version: &str) -> bool {
+    !version.is_empty() && !version.contains("+skiff")
+}
+
 /// Returns the node's condition with the given type, such as `Ready`.
 pub fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a NodeCondition> {
     conditions::find(node.status.as_ref()?.conditions.as_ref()?, type_)

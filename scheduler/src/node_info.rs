@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
+use skiff_api::node::is_version_of_kubelet;
 use skiff_api::placement::NodeView;
 use skiff_api::quantity::Quantity;
 
@@ -80,7 +81,7 @@ impl Properties {
 pub(crate) fn runs_kubelet(node: &Node) -> bool {
     let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
     let version = info.map(|info| info.kubelet_version.as_str()).unwrap_or_default();
-    !version.is_empty() && !version.contains("+skiff")
+    is_version_of_kubelet(version)
 }
 
 /// Returns the size in bytes of each container image on `node`, by image name. An image with

@@ -530,12 +530,24 @@ async fn restrictions_refuse_new_objects_and_leave_stored_ones_updatable() {
     account.2["metadata"]["labels"] = json!({skiff_api::account::LABEL: "ann"});
     let mut default_of_account = service_account("default");
     default_of_account.2["metadata"]["namespace"] = json!("ann");
-    let objects = [namespace("a", false), service_account("default"), account, default_of_account];
+    let node = |name: &str, version: &str| {
+        let status = json!({"nodeInfo": {"kubeletVersion": version}});
+        ("", "nodes", json!({"metadata": {"name": name}, "status": status}))
+    };
+    let objects = [
+        namespace("a", false),
+        service_account("default"),
+        account,
+        default_of_account,
+        node("kubelet", "v1.35.0"),
+        node("agent", "v1.35.0+skiff.0.1.6"),
+    ];
     let chain = chain_with_objects(&objects).await;
 
     let service = json!({"spec": {"externalIPs": ["192.0.2.1"]}});
     let volume = json!({"name": "v", "nfs": {"server": "nas", "path": "/"}});
     let pod = json!({"spec": {"containers": [{"name": "c"}], "volumes": [volume]}});
+    let pod_on = |node: &str| json!({"spec": {"containers": [{"name": "c"}], "nodeName": node}});
     let annotated = |key: &str, value: &str| json!({"metadata": {"annotations": {key: value}}});
     let node_selector = "scheduler.alpha.kubernetes.io/node-selector";
     let isolation = r#"{"ingress": {"isolation": "DefaultDeny"}}"#;
@@ -545,6 +557,9 @@ async fn restrictions_refuse_new_objects_and_leave_stored_ones_updatable() {
         (("ann", "pods"), pod.clone(), "volume v: a pod of a user's namespace"),
         (("a", "pods"), pod.clone(), ""),
         (("ann", "podtemplates"), json!({"template": pod}), ""),
+        (("ann", "pods"), pod_on("kubelet"), "node kubelet runs a kubelet"),
+        (("ann", "pods"), pod_on("agent"), ""),
+        (("a", "pods"), pod_on("kubelet"), ""),
         (("", "namespaces"), annotated(node_selector, "a=b"), node_selector),
         (("", "namespaces"), annotated(node_selector, ""), ""),
         (

@@ -62,7 +62,7 @@ impl Agent {
             ApiError::unavailable(format!("node {node} has not reported an address yet"))
         })?;
         let version = object["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
-        let is_kubelet = !version.is_empty() && !version.contains("+skiff");
+        let is_kubelet = skiff_api::node::is_version_of_kubelet(version);
         let is_in_this_process = objects.own_node.get().is_some_and(|own_node| own_node == node);
         Ok(Self {
             node: node.to_owned(),

@@ -102,7 +102,7 @@ fn kubelet_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let version = &status.node_info.as_ref()?.kubelet_version;
     let addresses =
         status.addresses.iter().flatten().filter_map(|entry| entry.address.parse().ok());
-    (!version.is_empty() && !version.contains("+skiff")).then(|| addresses.collect())
+    skiff_api::node::is_version_of_kubelet(version).then(|| addresses.collect())
 }
 
 fn plan_dns_endpoint_slice(server: SocketAddr) -> Value {

@@ -4,9 +4,10 @@
 //! violates the `warn` level, the client gets a warning. If it violates the `audit` level, an
 //! annotation is added to the audit log. The checks are in [`skiff_api::pod_security`].
 //!
-//! Skiff adds two rules about what a namespace allows its pods. The pods of an account get no
-//! inline `nfs` volume, although the level `baseline` allows one. And a Namespace cannot get an
-//! annotation that asks for a restriction which Skiff does not enforce.
+//! Skiff adds three rules about what a namespace allows its pods. The pods of an account get no
+//! inline `nfs` volume, although the level `baseline` allows one. They cannot choose a node with a
+//! kubelet either. And a Namespace cannot get an annotation that asks for a restriction which Skiff
+//! does not enforce.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use skiff_api::account::{self, NO_INLINE_NFS};
 use skiff_api::messages::POD_SECURITY;
 use skiff_api::meta;
 use skiff_api::namespace::unsupported_restrictions;
+use skiff_api::node::is_version_of_kubelet;
 use skiff_api::pod_security::{Level, Policies, Policy, describe, template, violations};
 use skiff_api::untyped::items;
 
@@ -55,6 +57,7 @@ impl Plugin for PodSecurity {
         };
         if meta::label(&namespace, account::LABEL).is_some() {
             check_volumes_of_account(request, pod)?;
+            check_node_of_account(request, pod)?;
         }
         let (policies, _) = Policies::of(&namespace);
         if is_pod {
@@ -83,6 +86,21 @@ fn check_volumes_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(),
         return Err(request.forbidden(why));
     }
     request.recorder.warn(why);
+    Ok(())
+}
+
+/// Rejects a new pod whose `spec.nodeName` is a node with a kubelet. The scheduler keeps an
+/// account's pods away from such a node, but a pod with this field is never scheduled.
+fn check_node_of_account(request: &Attributes<'_>, pod: &Value) -> Result<(), ApiError> {
+    let Some(name) = pod.pointer("/spec/nodeName").and_then(Value::as_str) else { return Ok(()) };
+    let Some(node) = request.objects.get("", "nodes", "", name) else { return Ok(()) };
+    let version = node.pointer("/status/nodeInfo/kubeletVersion").and_then(Value::as_str);
+    if request.creates("", "pods") && version.is_some_and(is_version_of_kubelet) {
+        return Err(request.forbidden(format!(
+            "node {name} runs a kubelet, which cannot enforce the network rules of a user's \
+             namespace; remove spec.nodeName, or choose another node"
+        )));
+    }
     Ok(())
 }
 
