@@ -1,4 +1,4 @@
-# A registry in the cluster. Its node port makes it localhost:30500 on every node, and Docker
+# A registry in the cluster. A DaemonSet makes it localhost:30500 on every node, and Docker
 # needs no certificate for localhost. Try, on a node:
 #   make example-images    # from a package: ./example-images
 #   docker tag skiff-example/busybox localhost:30500/hello:1
@@ -6,7 +6,7 @@
 #   kubectl run hello --image=localhost:30500/hello:1 --restart=Never -- echo hello
 # On another machine, and for a lab, keep this running:
 #   kubectl port-forward service/registry 30500:5000
-# There is no login: whoever reaches a node can push and pull.
+# There is no login, so only the nodes' own programs and the pods of this namespace can connect.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -62,7 +62,44 @@ kind: Service
 metadata:
   name: registry
 spec:
-  type: NodePort
   selector: {app: registry}
   ports:
-    - {port: 5000, nodePort: 30500}
+    - {port: 5000}
+---
+# Forwards each node's 127.0.0.1:30500 to the Service. A node port would be open to the whole
+# network instead.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: registry-localhost
+spec:
+  selector:
+    matchLabels: {app: registry-localhost}
+  template:
+    metadata:
+      labels: {app: registry-localhost}
+    spec:
+      securityContext: {runAsUser: 65534, runAsGroup: 65534}
+      tolerations:
+        - operator: Exists
+      # nc ignores the signal to stop, because it is the container's first process.
+      terminationGracePeriodSeconds: 1
+      containers:
+        - name: forward
+          image: skiff-example/registry:v1
+          command: [nc, -ll, -p, "5000", -e, nc, registry, "5000"]
+          ports:
+            - {containerPort: 5000, hostIP: 127.0.0.1, hostPort: 30500}
+---
+# Keeps the pods of other namespaces out. A node can always reach its own pods.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: registry
+spec:
+  podSelector:
+    matchExpressions:
+      - {key: app, operator: In, values: [registry, registry-localhost]}
+  ingress:
+    - from:
+        - podSelector: {}

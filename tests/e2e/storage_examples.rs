@@ -50,8 +50,10 @@ fn all_nodes_pull_from_the_registry() {
     const IMAGE: &str = "localhost:30500/hello:1";
     let mut lab = Dockers::up(&[false, false]);
     lab.docker(1).give("skiff-example/registry:v1");
+    lab.docker(2).give("skiff-example/registry:v1");
     lab.kubectl_line("cordon node-2").ok();
     start_example(&lab, "registry/registry.yaml", "deploy/registry");
+    lab.kubectl_line("rollout status daemonset/registry-localhost --timeout=90s").ok();
     let pusher = lab.docker(2);
     pusher.give(BUSYBOX);
     pusher.docker(&["tag", BUSYBOX, IMAGE]).ok();
@@ -66,6 +68,13 @@ fn all_nodes_pull_from_the_registry() {
     for node in NODES {
         lab.wait("the greeting", LIMIT, &["logs", node], |log| log.trim() == "hello");
     }
+
+    // The registry's policy admits only the pods of its namespace, and its pod's own node.
+    let service = lab.kubectl_line("get service registry -o jsonpath={.spec.clusterIP}").ok();
+    let url = format!("http://{}:5000/v2/", service.trim());
+    let fetch = |node| lab.exec(node, &["curl", "-sS", "--fail", "--max-time", "2", &url]).result();
+    eventually("the registry's own node", LIMIT, || fetch("node-1"));
+    assert!(fetch("node-2").is_err());
 }
 
 #[test]
