@@ -10,9 +10,7 @@ use skiff_api::gateway::{CLASS, INGRESS_SERVICE, NAMESPACE, service_name, servic
 use skiff_gateway::table::Port;
 
 pub(crate) use self::hosts::{HostOwners, HostRequest, RefusedHosts, Subdomains};
-use crate::isolation::audience::{
-    Audience, allowed_source_ranges, parse_source_ranges, requested_source_ranges,
-};
+use crate::isolation::audience::{Audience, allowed_source_ranges, source_ranges_of_frontend};
 use crate::kind::{Kind, ObjectKey};
 use crate::memo::Reader;
 use crate::objects::WatchedObjects;
@@ -95,9 +93,9 @@ impl FrontendPortGroup {
         // A Gateway passes its annotations on to its Service. Read them at their origin too,
         // because the Service may not exist yet, or the API server may have refused them.
         let frontend = objects.value(&self.key);
-        let requested = requested_source_ranges(&frontend);
         let service = objects.value(&key_of_exposing_service(&self.key));
-        let ranges = allowed_source_ranges(&service).or_else(|| parse_source_ranges(requested?));
+        let ranges =
+            allowed_source_ranges(&service).or_else(|| source_ranges_of_frontend(&frontend));
         let is_published = service_type(&frontend) != "ClusterIP" || !self.addresses.is_empty();
         match ranges {
             _ if !is_published => Audience::ClusterAnd(Vec::new()),
