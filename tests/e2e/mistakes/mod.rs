@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skiff_tests::{Lab, docker, eventually, repository, run, skiffctl, words};
 
@@ -36,10 +36,16 @@ fn each_gets_its_cause_and_remedy() {
         .map_or_else(|| lab.insert(Lab::up(2)).kubeconfig(), PathBuf::from);
     let next = || cases.lock().unwrap().pop_first();
     let failed = Mutex::new(Vec::new());
+    let diagnoses = Mutex::new(Vec::new());
     let work = || {
         while let Some((name, case)) = next() {
-            if std::panic::catch_unwind(|| run_case(&kubeconfig, &name, &case)).is_err() {
-                failed.lock().unwrap().push(name.clone());
+            let begun = Instant::now();
+            match std::panic::catch_unwind(|| run_case(&kubeconfig, &name, &case)) {
+                Ok(diagnosis) => {
+                    let title = format!("{name} after {:.0?} {}", begun.elapsed(), case.source);
+                    diagnoses.lock().unwrap().push(format!("{title}\n{diagnosis}"));
+                }
+                Err(_) => failed.lock().unwrap().push(name.clone()),
             }
             run(skiffctl(&kubeconfig, &["delete", "namespace", &name, "--wait=false"]), None);
             for line in &case.finally {
@@ -54,6 +60,8 @@ fn each_gets_its_cause_and_remedy() {
     };
     std::thread::scope(|scope| (0..PARALLEL_CASES).for_each(|_| drop(scope.spawn(work))));
     assert_eq!(*failed.lock().unwrap(), [""; 0], "these cases failed");
+    // The right diagnoses come last, so that they cannot bury a failure.
+    println!("{}", diagnoses.lock().unwrap().join("\n"));
 }
 
 fn load_cases(registry: &str) -> BTreeMap<String, Case> {
@@ -78,7 +86,8 @@ fn load_cases(registry: &str) -> BTreeMap<String, Case> {
     all
 }
 
-fn run_case(kubeconfig: &Path, name: &str, case: &Case) {
+/// Waits for the expected diagnosis, and returns it.
+fn run_case(kubeconfig: &Path, name: &str, case: &Case) -> String {
     let call = |line: &str, input: Option<&str>| {
         if let ["docker", arguments @ ..] = &words(line)[..] {
             return docker(arguments);
@@ -96,6 +105,5 @@ fn run_case(kubeconfig: &Path, name: &str, case: &Case) {
     for line in &case.then {
         retry(&|| call(line, None).result());
     }
-    let printed = retry(&|| case.check_diagnosis(&call(case.diagnosis_command(), None)));
-    println!("{name} {}\n{printed}", case.source);
+    retry(&|| case.check_diagnosis(&call(case.diagnosis_command(), None)))
 }
