@@ -7,12 +7,12 @@
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod, Secret};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod, Secret};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::core::{ObjectList, Request};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
-use skiff_api::{gateway, volume};
+use skiff_api::{gateway, mesh, volume};
 use skiff_apiserver::authn::bootstrap_token;
 use skiff_apiserver::authz::node::user_name;
 use skiff_apiserver::node_exposure::NodeExposure;
@@ -32,6 +32,7 @@ pub(super) struct StolenNode {
     join_tokens: Vec<Secret>,
     /// The claims whose files are stored on the node.
     claims: Vec<String>,
+    is_mesh_running: bool,
 }
 
 /// Fails if the cluster knows no node with this name, because the name is then probably mistyped.
@@ -73,6 +74,7 @@ impl StolenNode {
             secrets: secrets.with_context(|| format!("cannot list the Secrets of node {name}"))?,
             join_tokens: system_secrets.list(&of_type).await?,
             claims: stored_claims(client, name).await?,
+            is_mesh_running: is_mesh_running(client).await?,
         })
     }
 
@@ -117,6 +119,12 @@ impl StolenNode {
         }
         for claim in &self.claims {
             println!("  {claim}");
+        }
+        if self.is_mesh_running {
+            println!(
+                "skiff: the mesh certificates of node {name} cannot be revoked; by default, they \
+                 stay valid for up to a day"
+            );
         }
     }
 
@@ -187,6 +195,11 @@ async fn stored_claims(client: &Client, node: &str) -> kube::Result<Vec<String>>
         Some(format!("{}/{}", claim.namespace?, claim.name?))
     });
     Ok(claims.collect())
+}
+
+async fn is_mesh_running(client: &Client) -> kube::Result<bool> {
+    let namespace = Api::<Namespace>::all(client.clone()).get_opt(mesh::NAMESPACE).await?;
+    Ok(namespace.is_some_and(|namespace| namespace.annotations().contains_key(mesh::RUNNING)))
 }
 
 fn secret_text(secret: &Secret, key: &str) -> Option<String> {
