@@ -31,9 +31,12 @@ pub async fn of(client: &Client) -> anyhow::Result<SocketAddr> {
 /// Returns the command that joins a new machine to the cluster through this machine's master.
 /// Advice about the address in the command may follow.
 pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> String {
-    let command = command_without_url(purpose, token, skiff_advice::needs_sudo());
+    let command = match purpose {
+        Purpose::Master => "skiff server --join",
+        Purpose::Node => "skiff agent --server",
+    };
     let Ok(advertised) = of(client).await else {
-        return format!("{command} https://HOST:6443");
+        return format!("{command} https://HOST:6443 --token {token}");
     };
     let advice = match unreachable_address_warning(advertised.ip()) {
         Some(problem) => Some(format!("Warning: {problem}.")),
@@ -42,18 +45,7 @@ pub async fn join_command(client: &Client, purpose: Purpose, token: &str) -> Str
         }
     };
     let advice = advice.map(|text| format!("\n\n{text}")).unwrap_or_default();
-    format!("{command} https://{advertised}{advice}")
-}
-
-/// The token goes into a variable, because every account of a machine can see the arguments of
-/// `skiff` and of `sudo`.
-fn command_without_url(purpose: Purpose, token: &str, needs_sudo: bool) -> String {
-    let sudo = if needs_sudo { "sudo --preserve-env=SKIFF_TOKEN " } else { "" };
-    let command = match purpose {
-        Purpose::Master => "skiff server --join",
-        Purpose::Node => "skiff agent --server",
-    };
-    format!("SKIFF_TOKEN={token} {sudo}{command}")
+    format!("{command} https://{advertised} --token {token}{advice}")
 }
 
 /// Logs a warning if other machines cannot reach this machine at the given address.
@@ -98,18 +90,6 @@ fn other_networks_advice(advertised: IpAddr, reachable: &[(String, IpAddr)]) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_token_is_no_argument_of_the_join_command() {
-        assert_eq!(
-            command_without_url(Purpose::Node, "secret", true),
-            "SKIFF_TOKEN=secret sudo --preserve-env=SKIFF_TOKEN skiff agent --server"
-        );
-        assert_eq!(
-            command_without_url(Purpose::Master, "secret", false),
-            "SKIFF_TOKEN=secret skiff server --join"
-        );
-    }
 
     #[test]
     fn other_networks_are_offered_with_their_flag() {
