@@ -1,4 +1,4 @@
-//! Tests of the findings for small clusters. The namespace `ann` is an account, and `shop` is not.
+//! Tests of the findings for small clusters. The namespace `ann` is an account, and the others are not.
 
 use serde_json::Value;
 
@@ -14,10 +14,12 @@ async fn subjects(extra: Vec<Object>) -> String {
     let mut all = vec![
         (Kind::Namespace, "/ann", format!("metadata: {{labels: {{{}: ann}}}}", account::LABEL)),
         (Kind::Namespace, "/shop", String::new()),
+        (Kind::Namespace, "/blog", String::new()),
         (Kind::Node, "/node-1", node.to_owned()),
         (Kind::GatewayClass, "/skiff", "spec: {controllerName: skiff.dev/gateway}".to_owned()),
         (Kind::Service, "ann/web", web.to_owned()),
         (Kind::Service, "shop/web", web.to_owned()),
+        (Kind::Service, "blog/web", web.to_owned()),
     ];
     all.extend(extra);
     let mut objects = WatchedObjects::default();
@@ -99,10 +101,10 @@ async fn a_route_is_listed_if_it_loses_the_host_of_an_account() {
     };
     let listeners = format!("{}, {}", listener("a", 80), listener("b", 8080));
     let gateway = format!("spec: {{gatewayClassName: skiff, listeners: [{listeners}]}}");
-    for (owner, expected) in [("ann/site", "HTTPRoute shop/wide"), ("shop/site", "")] {
+    for (owner, expected) in [("ann/site", "HTTPRoute blog/wide"), ("shop/site", "")] {
         let objects = vec![
             (Kind::Gateway, "shop/gw", gateway.clone()),
-            route("shop/wide", "a", ""),
+            route("blog/wide", "a", ""),
             route(owner, "b", "site.test"),
         ];
         assert_eq!(subjects(objects).await, expected, "{owner}");
