@@ -120,7 +120,8 @@ fn a_day() {
     let mut laptop = Laptop::start(":", Vec::new());
     laptop.wait_until_cluster_works(OFFLINE_ADDRESS, START_TIMEOUT);
     laptop.change_network_and_check("add_card; join 1", home);
-    assert!(laptop.is_exposed(home, "10.96.0.1", 443));
+    assert!(laptop.is_exposed(home, home, 30080));
+    assert!(!laptop.is_exposed(home, "10.96.0.1", 443));
     assert!(!laptop.is_exposed(home, OFFLINE_ADDRESS, laptop.cluster.port()));
     let ca = laptop.cluster.data_dir().join("pki/ca.crt");
     laptop
@@ -154,8 +155,12 @@ fn a_day() {
 #[test]
 fn with_a_bind_address() {
     let home = "172.30.1.7";
-    step("pods reach an API that other machines do not");
-    let mut laptop = Laptop::start(":", vec![("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned())]);
+    step("pods reach an API that even trusted machines do not");
+    let variables = vec![
+        ("SKIFF_BIND_ADDRESS", "127.0.0.1".to_owned()),
+        ("SKIFF_TRUSTED_NETWORKS", "172.30.1.0/24".to_owned()),
+    ];
+    let mut laptop = Laptop::start(":", variables);
     laptop.wait_until_cluster_works("127.0.0.1", START_TIMEOUT);
     laptop.change_network_and_check("add_card; join 1", "127.0.0.1");
     assert!(laptop.is_exposed(home, "10.96.0.80", 80));
