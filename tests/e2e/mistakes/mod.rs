@@ -4,6 +4,9 @@
 //! Each YAML file in this directory maps names to a [`Case`]. The manifests reproduce what their
 //! sources describe, and the expectations are model-labelled.
 //!
+//! A trace leaves out each log or report that a node does not send within 0.7 s. So this test needs
+//! a machine that is not overloaded, and `scripts/run-tests` runs it alone.
+//!
 //! `MISTAKES=a,b` selects the cases whose name or file name contains one of these words.
 //! `MISTAKES_DIR` specifies another directory of cases. `MISTAKES_KUBECONFIG` specifies a running
 //! cluster to use instead of a new lab.
