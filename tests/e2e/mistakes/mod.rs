@@ -23,7 +23,9 @@ use skiff_tests::{Lab, docker, eventually, repository, run, skiffctl, words};
 
 use case::Case;
 
-const LIMIT: Duration = Duration::from_secs(60);
+/// The longest wait in a case. A new route may first have to wait half a minute for a gateway that
+/// is stopping, and then for the start of the next gateway.
+const LIMIT: Duration = Duration::from_secs(120);
 /// The number of cases that run in parallel.
 const PARALLEL_CASES: usize = 8;
 /// The pause after a failed attempt. It leaves CPU time for the cluster.
