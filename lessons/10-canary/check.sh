@@ -10,7 +10,7 @@ $said"
 # A rough look first. Of 1000 requests, chance moves about ten; more requests settle a doubt.
 gets_a_tenth() {
     share 100 1 30
-    (share 1000 78 118) 2>/dev/null || share 3000 200 365
+    (share 1000 78 118) 2>/dev/null || share 3000 230 365
 }
 # Counting cannot tell a tenth from the eleventh that 100 and 10 give. A split that is not one
 # rule with these two Services is left to the count.
