@@ -26,8 +26,14 @@ class Psql:
         self.terminal = Connection(ours)
 
     def query(self, text: str, seconds: float = PATIENCE) -> str:
-        self.terminal.socket.settimeout(seconds)
+        self.begin(text)
+        return self.result(seconds)
+
+    def begin(self, text: str) -> None:
         self.terminal.send(f"{text};\n\\echo DONE\n".encode())
+
+    def result(self, seconds: float) -> str:
+        self.terminal.socket.settimeout(seconds)
         result = outcome(lambda: self.terminal.read_until(b"DONE\n").decode().strip())
         said = result + self.terminal.unread.decode()
         return next((word for failure, word in FAILURES.items() if failure in said), result)

@@ -97,8 +97,11 @@ def partition_grpc_stream(server: Server) -> str:
 def power_cut_postgres_query(server: Server) -> str:
     session = Psql(server, "tcp_user_timeout=5000 keepalives_idle=2 keepalives_interval=1")
     require("1", session.query("select 1"))
+    # psql must already be waiting for an answer. If the connection times out while psql is idle,
+    # libpq reports the next query's failure as a closed connection.
+    session.begin("select pg_sleep(3600)")
     server.change("power cut")
-    return session.query("select 2", NOTICED)
+    return session.result(NOTICED)
 
 
 @scene("redis", "timed out", phase="power cut")
