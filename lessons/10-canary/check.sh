@@ -32,7 +32,11 @@ weighs_a_tenth() {
         END { if (!is_exact) print found }')
     [ -z "$found" ] || fail "canary has $found; a weight is not a percentage, but is divided by the sum in its rule"
 }
+# The weights come first, so that chance does not decide which advice a student gets.
+has_a_tenth() {
+    weighs_a_tenth
+    gets_a_tenth
+}
 expect "stable has one pod" rolled_out stable 1
 expect "canary has one pod" rolled_out canary 1
-expect "The canary gets about a tenth, and no request fails" gets_a_tenth
-expect "The weights give it exactly 10%" weighs_a_tenth
+expect "The canary gets 10%, and no request fails" has_a_tenth

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Takes a weight for a percentage, and adds the canary's 10 to the 100 of stable.
-# Refused by: exactly 10%
+# Refused by: gets 10%
 skiffctl patch httproute shop --type=merge -p '
 spec:
   rules:

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Puts each backend into a rule of its own, of which only the first serves.
-# Refused by: about a tenth
+# Refused by: gets 10%
 skiffctl patch httproute shop --type=merge -p '
 spec:
   rules:
