@@ -47,6 +47,7 @@ pub mod untyped;
 pub mod validation;
 mod versions;
 pub mod volume;
+pub mod volume_snapshot;
 pub mod volume_transfer;
 pub mod warnings;
 

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use serde::{Deserialize, Serialize};
 
 use crate::volume::volume_annotation;
+use crate::volume_snapshot::Outcome;
 
 /// Annotation of a volume with an unfinished move, import, clone or restore. It keeps pods from
 /// starting on the volume.
@@ -124,6 +125,8 @@ pub enum Report {
     Done(u64),
     /// The agent wrote nothing, because the volume already contains data.
     Kept,
+    /// The agent has performed the requested steps of a snapshot.
+    Stepped(Outcome),
     /// The transfer has failed. The string gives the cause.
     Failed(String),
 }
@@ -133,7 +136,7 @@ impl Report {
     /// succeeded. The error gives the cause of a failure.
     pub fn outcome(answer: &str) -> Result<(), String> {
         match serde_json::from_str(answer.lines().last().unwrap_or_default()) {
-            Ok(Self::Done(_)) => Ok(()),
+            Ok(Self::Done(_) | Self::Stepped(_)) => Ok(()),
             Ok(Self::Kept) => Err("the volume already contains data".into()),
             Ok(Self::Failed(why)) => Err(why),
             Ok(Self::Progress(_)) | Err(_) => {

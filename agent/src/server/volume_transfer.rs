@@ -1,5 +1,5 @@
 //! The routes below `/localVolumes/NAME`, which measure and transfer the data of local and shared
-//! volumes.
+//! volumes, and the routes below `/snapshots/ID`.
 //!
 //! The API server waits only briefly for the start of a response. So for long-running work, the
 //! response starts immediately and has one [`Report`] on each line. The work is cancelled if the
@@ -21,6 +21,7 @@ use futures::{FutureExt, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
+use skiff_api::volume_snapshot::{Assignment, Outcome, Step};
 use skiff_api::volume_transfer::Report;
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
@@ -31,6 +32,8 @@ use crate::volume::transfer::{ReceivedBytes, VolumeTransfers};
 
 /// The interval between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between two lines in the response that keeps a snapshot open.
+const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(10);
 /// After importing an archive into a volume, the agent sends the result to the client. It then
 /// keeps the connection open for this long, so that the client can read the result and disconnect.
 const CLOSE_DELAY: Duration = Duration::from_secs(5);
@@ -47,6 +50,8 @@ struct Asked {
     /// The name of the target volume. Another node wants to copy the data into it.
     target: String,
     overwrite: bool,
+    /// The ID of the snapshot from which the data is read.
+    snapshot: Option<String>,
 }
 
 pub(super) fn volume_transfer_router(transfers: Arc<VolumeTransfers>) -> Router {
@@ -59,6 +64,8 @@ pub(super) fn volume_transfer_router(transfers: Arc<VolumeTransfers>) -> Router 
         .route("/localVolumes/{name}/fetch", put(fetch_volume_data))
         .route("/localVolumes/{name}/import", post(import_volume))
         .route("/localVolumes/{name}/copy", delete(remove_volume_copy))
+        .route("/snapshots/{id}", put(open_snapshot))
+        .route("/snapshots/{id}/steps", put(step_snapshot))
         .route_layer(middleware::from_fn(super::require_api_server))
         .route("/localVolumes/{name}/tar", get(export_volume))
         .route_layer(middleware::from_fn(super::request_log::log_request))
@@ -109,8 +116,37 @@ async fn fetch_volume_data(
 ) -> Body {
     let progress = ReceivedBytes::default();
     progress_report_body(progress.clone(), async move {
-        volumes.fetch_volume(&name, &query.transfer, &progress).await
+        volumes.fetch_volume(&name, &query.transfer, query.snapshot.as_deref(), &progress).await
     })
+}
+
+/// Opens a snapshot, and keeps it open for as long as the caller stays connected.
+async fn open_snapshot(
+    State(volumes): TransfersState,
+    Path(id): Path<String>,
+    Json(assignment): Json<Assignment>,
+) -> Body {
+    let snapshot = match volumes.open_snapshot(id, assignment).await {
+        Ok(snapshot) => snapshot,
+        Err(error) => return report_line(&Report::Failed(format!("{error:#}"))).into(),
+    };
+    // The stream owns the snapshot. It keeps writing, because a failed write reveals a caller whose
+    // machine is gone.
+    let signs_of_life = futures::stream::unfold(snapshot, async |snapshot| {
+        tokio::time::sleep(SIGN_OF_LIFE_INTERVAL).await;
+        Some((Report::Progress(0), snapshot))
+    });
+    let reports = futures::stream::iter([Report::Stepped(Outcome::default())]).chain(signs_of_life);
+    Body::from_stream(reports.map(|report| Ok::<_, Infallible>(report_line(&report))))
+}
+
+async fn step_snapshot(
+    State(volumes): TransfersState,
+    Path(id): Path<String>,
+    Json(steps): Json<Vec<Step>>,
+) -> Body {
+    let work = async move { volumes.step_snapshot(&id, &steps).await.map(Report::Stepped) };
+    progress_report_body(ReceivedBytes::default(), work)
 }
 
 async fn remove_volume_copy(State(volumes): TransfersState, Path(name): Path<String>) -> Body {
@@ -133,7 +169,7 @@ async fn export_volume(
         let checked = volumes.authorize_reading_node(&name, &query.target, &node).await;
         checked.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}")))?;
     }
-    let archive = volumes.export_archive(&name).await;
+    let archive = volumes.export_archive(&name, query.snapshot.as_deref()).await;
     archive.map(Body::from_stream).map_err(|error| (StatusCode::CONFLICT, format!("{error:#}")))
 }
 
@@ -204,5 +240,9 @@ fn progress_report_lines(
             Err(_) => (Report::Progress(progress.load(Ordering::Relaxed)), Some((work, progress))),
         })
     });
-    reports.map(|report| format!("{}\n", serde_json::json!(report))).boxed()
+    reports.map(|report| report_line(&report)).boxed()
+}
+
+fn report_line(report: &Report) -> String {
+    format!("{}\n", serde_json::json!(report))
 }

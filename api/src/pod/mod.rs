@@ -100,6 +100,14 @@ pub fn all_containers(pod: &Pod) -> Vec<Cow<'_, Container>> {
         .collect()
 }
 
+/// Whether any container of the pod mounts the pod's volume `name` with write access.
+pub fn mounts_writable(pod: &Pod, name: &str) -> bool {
+    all_containers(pod).iter().any(|container| {
+        let mut mounts = container.volume_mounts.iter().flatten();
+        mounts.any(|mount| mount.name == name && mount.read_only != Some(true))
+    })
+}
+
 /// Returns the pod's init, main or ephemeral container with the given name.
 pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
     all_containers(pod).into_iter().find(|container| container.name == name)

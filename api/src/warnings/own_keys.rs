@@ -13,6 +13,7 @@ use super::Warnings;
 use super::without_effect::for_each_value_at;
 use crate::field::Path;
 use crate::gateway::{self, authority};
+use crate::volume_snapshot::{DEFAULT_PAUSE_LIMIT, PAUSE_LIMIT, parse_pause_limit};
 use crate::{mesh, meta, node, volume};
 
 /// Says where Skiff looks for one of its `skiff.dev/` settings in an object: in the labels, the
@@ -173,6 +174,9 @@ fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &
     for key in SKIFF_KEYS.iter().filter(|key| key.kinds.contains(&kind)) {
         key.warn_if_key_invalid_or_misplaced(object, path, warnings);
     }
+    if kind == "PersistentVolumeClaim" {
+        check_pause_limit(object, path, warnings);
+    }
     for (_, field, template_kind) in TEMPLATES.iter().filter(|(kinds, ..)| kinds.contains(&kind)) {
         for_each_value_at(object, field, path, &mut |template, template_path| {
             check_object(template_kind, template, Some(template_path), warnings);
@@ -181,6 +185,21 @@ fn check_object(kind: &str, object: &Value, path: Option<&Path<'_>>, warnings: &
             }
         });
     }
+}
+
+/// Warns if a claim's limit for pauses is not a duration.
+fn check_pause_limit(claim: &Value, path: Option<&Path<'_>>, warnings: &mut Warnings) {
+    let field = KeyLocation::Annotation.field_path();
+    for_each_value_at(claim, field, path, &mut |annotations, annotations_path| {
+        let Some(value) = annotations.get(PAUSE_LIMIT).and_then(Value::as_str) else { return };
+        if parse_pause_limit(value).is_none() {
+            let problem = format!(
+                "{value:?} is not a duration, so the limit remains {DEFAULT_PAUSE_LIMIT:?}; use a \
+                 value such as \"30s\""
+            );
+            warnings.add_for_field(&format!("{annotations_path}[{PAUSE_LIMIT}]"), &problem);
+        }
+    });
 }
 
 /// Warns if a workload has the mesh label, but its pod template does not. This is a likely mistake
@@ -316,6 +335,11 @@ mod tests {
                 "StatefulSet",
                 json!({"spec": {"volumeClaimTemplates": [claim]}}),
                 "spec.volumeClaimTemplates[0].metadata.annotations[",
+            ),
+            (
+                "PersistentVolumeClaim",
+                json!({"metadata": {"annotations": {PAUSE_LIMIT: "long"}}}),
+                "is not a duration, so the limit remains 5s",
             ),
             ("Pod", json!({"spec": {"volumes": [volume]}}), "spec.volumes[0].ephemeral."),
             (

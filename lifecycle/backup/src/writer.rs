@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
@@ -22,6 +23,7 @@ use skiff_client::Delays;
 use skiff_files::output::Output;
 use skiff_files::progress::Progress;
 use skiff_files::room::{Guarded, Room};
+use skiff_snapshot::{Group, Snapshot};
 
 use crate::Messages;
 use crate::archive::{EMPTY_TAR, OBJECTS_MEMBER, volume_member_name};
@@ -60,6 +62,8 @@ pub(crate) struct BackupTarWriter<'a> {
     client: &'a Client,
     part: &'a File,
     tar: tar::Builder<Guarded<&'a File>>,
+    /// The disk space for the backup, which a snapshot on the same disk must share.
+    room: Room,
     output: &'a Output,
     /// If the backup is written to a stream, each volume is first collected in a temporary file.
     /// This is the number of bytes that have already been moved from that file to the stream.
@@ -71,8 +75,8 @@ pub(crate) struct BackupTarWriter<'a> {
     /// The volumes in the file, in the order in which they were written. Each volume comes with the
     /// offset at which its tar member starts.
     saved: Vec<(PersistentVolume, u64)>,
-    /// One error for each volume that did not fit on the backup disk.
-    too_large: Vec<anyhow::Error>,
+    /// One error for each volume that is missing from the backup and gets no further attempt.
+    given_up: Vec<anyhow::Error>,
     /// The disk space that must be left for future backups. It is `Some` only for a scheduled
     /// backup. If a volume does not fit, a scheduled backup skips it, but any other backup fails
     /// completely.
@@ -94,13 +98,14 @@ impl<'a> BackupTarWriter<'a> {
         Self {
             client,
             part,
-            tar: tar::Builder::new(room.guard(part)),
+            tar: tar::Builder::new(room.clone().guard(part)),
+            room,
             output,
             streamed: 0,
             skipped,
             done: HashSet::new(),
             saved: Vec::new(),
-            too_large: Vec::new(),
+            given_up: Vec::new(),
             rotation,
             nodes: Vec::new(),
             messages,
@@ -116,11 +121,60 @@ impl<'a> BackupTarWriter<'a> {
             pending = sort_smallest_first(self.client, pending, &self.nodes).await;
         }
         let mut failures = Vec::new();
-        for volume in pending {
-            failures.extend(self.add_volume_to_backup_if_it_fits(volume).await?);
-            self.flush_volume_to_stream()?;
+        while let Some(volume) = pending.first() {
+            match Group::find(self.client, volume, &pending[1..], &self.nodes).await? {
+                Some(group) => {
+                    let is_member =
+                        |volume: &mut PersistentVolume| group.volumes.contains(&volume.name_any());
+                    let members = pending.extract_if(.., is_member).collect();
+                    self.add_group(&group, members).await?;
+                }
+                None => failures.extend(self.add_volume(pending.remove(0), None).await?),
+            }
         }
         Ok(failures)
+    }
+
+    /// Adds volumes that pods write to, from one snapshot. Each volume gets only this attempt.
+    /// Another attempt would pause the pods again, and would show another instant.
+    async fn add_group(
+        &mut self,
+        group: &Group,
+        members: Vec<PersistentVolume>,
+    ) -> anyhow::Result<()> {
+        self.done.extend(group.volumes.iter().cloned());
+        let room = self.room.left()?;
+        let device = self.part.metadata()?.dev();
+        let max_bytes = |node: &Node| volumes::stores_on_device(node, device).then_some(room);
+        let snapshot = match Snapshot::take(self.client, group, &max_bytes).await {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                let failure = |volume| anyhow!("cannot save {}: {error:#}", shown(volume));
+                self.given_up.extend(members.iter().map(failure));
+                return Ok(());
+            }
+        };
+        if let Some(pause) = snapshot.as_ref().and_then(|snapshot| snapshot.pause) {
+            (self.messages.say)(&group.describe_pause(pause));
+        }
+        let id = snapshot.as_ref().map(|snapshot| snapshot.id.clone());
+        for volume in members {
+            let failure = self.add_volume(volume, id.as_deref()).await?;
+            self.given_up.extend(failure);
+        }
+        Ok(())
+    }
+
+    /// Adds one volume, from the snapshot with this ID if there is one. Returns `Some(error)` if the
+    /// volume cannot be read, so that the backup can continue without it.
+    async fn add_volume(
+        &mut self,
+        volume: PersistentVolume,
+        snapshot: Option<&str>,
+    ) -> anyhow::Result<Option<anyhow::Error>> {
+        let failure = self.add_volume_to_backup_if_it_fits(volume, snapshot).await?;
+        self.flush_volume_to_stream()?;
+        Ok(failure)
     }
 
     /// Lists the volumes whose files are not in this backup yet and should be added. Also tells the
@@ -169,14 +223,14 @@ impl<'a> BackupTarWriter<'a> {
         Ok(pending)
     }
 
-    /// Adds one volume to the tar file. Returns `Some(error)` if the volume cannot be read, so that
-    /// the backup can continue without it.
+    /// Adds one volume to the tar file, and removes it again if it leaves too little disk space.
     async fn add_volume_to_backup_if_it_fits(
         &mut self,
         volume: PersistentVolume,
+        snapshot: Option<&str>,
     ) -> anyhow::Result<Option<anyhow::Error>> {
         let start = self.part.stream_position()?;
-        let mut result = self.add_volume_with_retries(volume.clone()).await;
+        let mut result = self.add_volume_with_retries(volume.clone(), snapshot).await;
         let has_member = self.part.stream_position()? > start;
         if result.is_ok() && !has_member {
             return result;
@@ -220,7 +274,7 @@ impl<'a> BackupTarWriter<'a> {
         let Some((volume, start)) = self.saved.pop() else { return Err(error) };
         self.truncate(start)?;
         self.done.insert(volume.name_any());
-        self.too_large.push(anyhow!(
+        self.given_up.push(anyhow!(
             "{} does not fit on the backup disk ({}); use a larger disk, or exclude the volume \
              with {}",
             shown(&volume),
@@ -253,14 +307,14 @@ impl<'a> BackupTarWriter<'a> {
 
     /// Appends the file `objects`, which contains the API objects, and finishes the tar file.
     /// Returns the number of bytes that were already sent to the output stream, and the errors of
-    /// the volumes that did not fit.
+    /// the volumes that were given up.
     pub(crate) fn finish(mut self, mut objects: File) -> anyhow::Result<(u64, Vec<anyhow::Error>)> {
         while let Err(error) = self.tar.append_file(OBJECTS_MEMBER, &mut objects) {
             self.remove_last_volume_if_disk_is_full(error.into())?;
             objects.rewind()?;
         }
         self.tar.finish()?;
-        Ok((self.streamed, self.too_large))
+        Ok((self.streamed, self.given_up))
     }
 
     /// If the output is a stream, moves the finished volume from the temporary file into the
@@ -280,12 +334,15 @@ impl<'a> BackupTarWriter<'a> {
     async fn add_volume_with_retries(
         &mut self,
         mut volume: PersistentVolume,
+        snapshot: Option<&str>,
     ) -> anyhow::Result<Option<anyhow::Error>> {
         let api = Api::<PersistentVolume>::all(self.client.clone());
         let start = self.part.stream_position()?;
         let mut attempts = 0_usize;
         let error = loop {
-            let Err(error) = self.append_volume_archive(&volume).await else { return Ok(None) };
+            let Err(error) = self.append_volume_archive(&volume, snapshot).await else {
+                return Ok(None);
+            };
             // An I/O error comes from the backup's own disk, so another attempt would not help.
             if error.is::<io::Error>() {
                 return Err(error.context(format!("cannot write the files of {}", shown(&volume))));
@@ -311,12 +368,19 @@ impl<'a> BackupTarWriter<'a> {
 
     /// Appends the archive of a volume to the tar file. After an error, the file may end with a
     /// partial archive.
-    async fn append_volume_archive(&mut self, volume: &PersistentVolume) -> anyhow::Result<()> {
+    async fn append_volume_archive(
+        &mut self,
+        volume: &PersistentVolume,
+        snapshot: Option<&str>,
+    ) -> anyhow::Result<()> {
         let name = volume.name_any();
         let shown = shown(volume);
         match Transfer::of(volume) {
             // Skip an unfinished clone. After a restore, its controller starts the cloning again.
-            Some(Transfer::Clone { .. }) => return Ok(()),
+            Some(Transfer::Clone { .. }) => {
+                (self.messages.say)(&format!("skipped {shown}, which is still being cloned"));
+                return Ok(());
+            }
             Some(Transfer::Restore) => bail!(blocked(volume).unwrap_or_default()),
             _ => {}
         }
@@ -335,24 +399,21 @@ impl<'a> BackupTarWriter<'a> {
             true => Some(Progress::on_terminal(agent.usage().await.unwrap_or(0))),
             false => None,
         };
-        let exported = agent
-            .export(&mut member, &move |bytes| {
+        let bytes = agent
+            .export(snapshot, &mut member, &move |bytes| {
                 progress.iter().for_each(|progress| progress.show(bytes))
             })
             .await?;
         member.finish()?.finish()?;
         // If the volume's directory is lost, an older agent sends an empty archive, as if the
         // volume had never been used.
-        let is_lost = exported.bytes == EMPTY_TAR.len() as u64 && was_created(volume);
+        let is_lost = bytes == EMPTY_TAR.len() as u64 && was_created(volume);
         ensure!(
             !is_lost,
             "the volume's directory is missing on node {}; mount the disk that contains it",
             home.name_any()
         );
-        (self.messages.say)(&format!("saved {shown}, {} bytes", exported.bytes));
-        if let Some(changes) = exported.changes {
-            (self.messages.warn)(&format!("files of {shown} changed during the backup: {changes}"));
-        }
+        (self.messages.say)(&format!("saved {shown}, {bytes} bytes"));
         self.done.insert(name);
         Ok(())
     }

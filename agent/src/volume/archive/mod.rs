@@ -8,10 +8,11 @@
 //! truncated archive as complete, splits binary attributes at line feeds, and does not support
 //! POSIX sparse files.
 
-mod changes;
 mod header;
 mod pack;
+mod snapshot;
 mod unpack;
+mod walk;
 
 use std::fs::File;
 use std::io::{self, BufReader, Write};
@@ -21,6 +22,7 @@ use rustix::fs::{Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
 
 pub(super) use pack::{TarArchiveWriter, estimate_archive_size};
+pub(super) use snapshot::{Round, TreeSnapshot};
 pub(super) use unpack::unpack;
 
 /// Copies the tree `from` into the new directory `to`. The copy fails if the tree changes
@@ -36,12 +38,7 @@ pub(super) fn copy_tree(
         let mut send = |piece: bytes::Bytes| writer.write_all(&piece);
         let mut packer = TarArchiveWriter::new(&mut send);
         packer.add_tree(from)?;
-        match packer.finish()?.summary(500) {
-            Some(files) => Err(io::Error::other(format!(
-                "cannot copy the directory, because files changed during the copy: {files}"
-            ))),
-            None => Ok(()),
-        }
+        packer.finish()
     };
     std::thread::scope(|scope| {
         let packing = std::thread::Builder::new().spawn_scoped(scope, pack)?;

@@ -10,7 +10,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::*;
 
-const CREATE_TREE_SCRIPT: &str = r#"
+pub(super) const CREATE_TREE_SCRIPT: &str = r#"
 long=$(printf %0200d 0); mkdir -p empty d/$long/$long; seq 300000 > d/$long/$long/big
 echo a > "$(printf 'new\nline \377')"; : > ./-; mkfifo pipe; echo b > tool
 ln d/$long/$long/big d/$long/hard; ln -s /$long dangling; ln -s .. d/up; truncate -s 2M hole
@@ -19,7 +19,7 @@ for at in $(seq 1 2 61); do echo x | dd of=sparse bs=32K seek=$at status=none; d
 chmod 4711 tool; chmod 3770 . d; touch -h -d @-1.5 tool; touch -h -d @1000.000000001 dangling d"#;
 const ATTRIBUTE: (&str, &[u8]) = ("user.a=%3D", b"\0\n\xff");
 
-fn run_shell(dir: &Path, script: &str) -> Vec<u8> {
+pub(super) fn run_shell(dir: &Path, script: &str) -> Vec<u8> {
     let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
@@ -34,7 +34,7 @@ fn pack_to_bytes(dir: &Path) -> Vec<u8> {
     archive
 }
 
-fn unpack_to_temp_dir(mut archive: &[u8]) -> io::Result<TempDir> {
+pub(super) fn unpack_to_temp_dir(mut archive: &[u8]) -> io::Result<TempDir> {
     let dir = tempdir()?;
     unpack(&mut archive, &File::open(dir.path())?, &mut |_| Ok(())).map(|_| dir)
 }
@@ -82,39 +82,35 @@ fn a_tree_survives() {
 }
 
 #[test]
-fn files_that_change_meanwhile_are_named() {
-    for (change, expected) in [
+fn a_tree_that_changes_meanwhile_is_refused() {
+    for (change, named_file) in [
         ("cat big d/e/file", None),
-        ("echo next > big", Some(r#""./big" (shrank, filled with zeros)"#)),
-        ("echo more >> big", Some(r#""./big""#)),
-        ("echo x | dd of=big conv=notrunc", Some(r#""./big""#)),
-        (": > d/e/file", Some(r#""./d/e/file""#)),
-        ("mv d/e/file d", Some(r#""./d/e/""#)),
-        ("rm d/e/file; rmdir d/e d", Some(r#" (removed or renamed, left out), "./""#)),
-        ("mv d old; ln -s old d", Some(r#""./""#)),
-        ("cd d; touch $(seq -f %099g 500); : > ../big", Some("zeros)")),
-        ("cd d; touch $(seq 500)", Some(", and 401 more")),
+        ("echo next > big", Some("./big")),
+        ("echo more >> big", Some("./big")),
+        ("echo x | dd of=big conv=notrunc", Some("./big")),
+        (": > d/e/file", Some("./d/e/file")),
+        ("mv d/e/file d", Some("./d/")),
+        ("rm d/e/file; rmdir d/e d", Some("./")),
+        ("mv d old; ln -s old d", Some("./")),
     ] {
         let tree = tempdir().unwrap();
         run_shell(tree.path(), "seq 200000 > big; mkdir -p d/e; echo a > d/e/file");
-        let mut archive = Vec::new();
-        let mut send = |piece: bytes::Bytes| {
+        let mut is_first_chunk = true;
+        let mut send = |_| {
             // Make the change after the first chunk, which ends inside the file `big`. Sleep first,
             // because file timestamps have a coarse resolution.
-            if archive.is_empty() {
+            if std::mem::take(&mut is_first_chunk) {
                 run_shell(tree.path(), &format!("sleep 0.03; {change}"));
             }
-            io::Write::write_all(&mut archive, &piece)
+            Ok(())
         };
-        let mut packer = TarArchiveWriter::new(&mut send);
-        packer.add_tree(&File::open(tree.path()).unwrap()).unwrap();
-        match (packer.finish().unwrap().summary(4096), expected) {
-            (Some(summary), Some(part)) => {
-                assert!(summary.contains(part) && summary.len() < 4096, "{summary}")
+        let packed = TarArchiveWriter::new(&mut send).add_tree(&File::open(tree.path()).unwrap());
+        match (packed.map_err(|error| error.to_string()), named_file) {
+            (Err(error), Some(file)) => {
+                assert!(error.contains(file) && error.contains("changed"), "{change}: {error}");
             }
-            (summary, _) => assert_eq!(summary.as_deref(), expected, "{change}"),
+            (packed, _) => assert!(packed.is_ok() && named_file.is_none(), "{change}: {packed:?}"),
         }
-        unpack_to_temp_dir(&archive).unwrap();
     }
 }
 

@@ -8,6 +8,7 @@
 //! nothing.
 
 mod room;
+mod snapshots;
 mod space;
 mod stream;
 
@@ -31,10 +32,12 @@ use skiff_client::Api;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
+use super::archive::TarArchiveWriter;
 use super::local::{self, StoredVolume};
 use super::mounts::in_host_namespace;
 use super::{archive, claims, mount_points, persistent, run_blocking};
 use crate::images::peers::ClusterPeers;
+use crate::pause::PodPauses;
 
 pub(crate) use space::DiskSpace;
 use space::{DiskBudget, not_enough_space_error};
@@ -60,6 +63,8 @@ pub(crate) struct VolumeTransfers {
     allocating: Mutex<()>,
     extra_space: room::FileSystemEnlargements,
     pub(crate) space: DiskSpace,
+    snapshots: snapshots::Snapshots,
+    pauses: PodPauses,
     /// Notified when a new volume may have appeared on the disk, so that its claim is recorded.
     changed: Notify,
 }
@@ -73,7 +78,13 @@ struct TransferPermit {
 }
 
 impl VolumeTransfers {
-    pub(crate) fn new(client: kube::Client, node: &str, ca_pem: &str, space: DiskSpace) -> Self {
+    pub(crate) fn new(
+        client: kube::Client,
+        node: &str,
+        ca_pem: &str,
+        space: DiskSpace,
+        pauses: PodPauses,
+    ) -> Self {
         Self {
             peers: ClusterPeers::new(client.clone(), node, ca_pem),
             client,
@@ -83,6 +94,8 @@ impl VolumeTransfers {
             allocating: Mutex::default(),
             extra_space: room::FileSystemEnlargements::default(),
             space,
+            snapshots: Mutex::default(),
+            pauses,
             changed: Notify::new(),
         }
     }
@@ -135,24 +148,15 @@ impl VolumeTransfers {
         Ok(run_blocking(move || has_files(&stored)).await?)
     }
 
-    /// Returns the content of a volume of this node as a streamed tar archive.
+    /// Returns the content of a volume of this node as a streamed tar archive. The content comes
+    /// from the snapshot with this ID. Without a snapshot, the stream fails if a file changes.
     pub(crate) async fn export_archive(
         self: &Arc<Self>,
         name: &str,
+        snapshot: Option<&str>,
     ) -> anyhow::Result<ArchiveStream> {
-        let volume = self.read_volume_of_this_node(name).await?;
-        let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
-        if matches!(Transfer::of(&volume), Some(Transfer::Clone { .. } | Transfer::Restore)) {
-            bail!(blocked(&volume).unwrap_or_default());
-        }
-        if let Some(local) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) {
-            let is_here = skiff_files::is_same_place(Path::new(&local.path), stored.path());
-            ensure!(
-                is_here,
-                "the volume's path is {}, which is outside the node's data directory",
-                local.path
-            );
-        }
+        let (volume, stored) = self.read_exportable_volume(name).await?;
+        let snapshot = snapshot.map(|id| self.find_snapshot(id)).transpose()?;
         let opened = stored.clone();
         let root = run_blocking(move || open_volume_dir(&opened)).await?;
         let this = self.clone();
@@ -172,7 +176,36 @@ impl VolumeTransfers {
             ensure!(is_same, "the volume was replaced or released while its files were being read");
             Ok(())
         };
-        Ok(stream::pack_into_stream(root, confirm))
+        let name = name.to_owned();
+        Ok(stream::pack_into_stream(move |archive: &mut TarArchiveWriter<'_>| {
+            match (snapshot, root) {
+                (Some(snapshot), _) => snapshot.add_to(&name, archive)?,
+                (None, Some(root)) => archive.add_tree(&root)?,
+                (None, None) => {}
+            }
+            confirm()
+        }))
+    }
+
+    /// Reads the PersistentVolume, and fails unless this node has the volume's complete content.
+    async fn read_exportable_volume(
+        &self,
+        name: &str,
+    ) -> anyhow::Result<(PersistentVolume, StoredVolume)> {
+        let volume = self.read_volume_of_this_node(name).await?;
+        let stored = StoredVolume::from_object(&volume, &self.volumes_dir)?;
+        if matches!(Transfer::of(&volume), Some(Transfer::Clone { .. } | Transfer::Restore)) {
+            bail!(blocked(&volume).unwrap_or_default());
+        }
+        if let Some(local) = volume.spec.as_ref().and_then(|spec| spec.local.as_ref()) {
+            let is_here = skiff_files::is_same_place(Path::new(&local.path), stored.path());
+            ensure!(
+                is_here,
+                "the volume's path is {}, which is outside the node's data directory",
+                local.path
+            );
+        }
+        Ok((volume, stored))
     }
 
     /// Checks that `node` may read the volume `name` in order to fill the volume `target`. For a
@@ -197,16 +230,18 @@ impl VolumeTransfers {
     }
 
     /// Copies the data of a volume that is being moved or cloned to this node. If the data does not
-    /// fit into the new file system, tries again with a larger one.
+    /// fit into the new file system, tries again with a larger one. The source of a clone may be in
+    /// a snapshot.
     pub(crate) async fn fetch_volume(
         self: &Arc<Self>,
         name: &str,
         transfer: &str,
+        snapshot: Option<&str>,
         progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
         loop {
             let steps = self.extra_space.step_count(name);
-            let fetched = self.try_fetch_volume(name, transfer, progress).await;
+            let fetched = self.try_fetch_volume(name, transfer, snapshot, progress).await;
             if fetched.is_ok() || self.extra_space.step_count(name) <= steps {
                 return fetched;
             }
@@ -218,6 +253,7 @@ impl VolumeTransfers {
         self: &Arc<Self>,
         name: &str,
         transfer: &str,
+        snapshot: Option<&str>,
         progress: &ReceivedBytes,
     ) -> anyhow::Result<Report> {
         let permit = self.acquire_permit(name, transfer).await?;
@@ -241,8 +277,8 @@ impl VolumeTransfers {
             home.with_context(|| format!("the node that stores volume {source} no longer exists"))?;
         let copy = async {
             let chunks = match home.name_any() == self.node {
-                true => self.export_archive(&source).await?,
-                false => self.download_archive(home, &source, name).await?,
+                true => self.export_archive(&source, snapshot).await?,
+                false => self.download_archive(home, &source, name, snapshot).await?,
             };
             self.replace_content_from_archive(permit, Some(&original), chunks, progress).await
         };
@@ -415,8 +451,10 @@ impl VolumeTransfers {
         home: &Node,
         name: &str,
         target: &str,
+        snapshot: Option<&str>,
     ) -> anyhow::Result<ArchiveStream> {
-        let path = format!("/localVolumes/{name}/tar?target={target}");
+        let snapshot = snapshot.map(|id| format!("&snapshot={id}")).unwrap_or_default();
+        let path = format!("/localVolumes/{name}/tar?target={target}{snapshot}");
         let (head, body) = self.peers.get_from_agent(home, &path).await?.into_parts();
         if head.status.is_success() {
             return Ok(stream::stream_from_response(body));

@@ -1,6 +1,5 @@
 //! Passes archives between network connections and the blocking threads that pack and unpack them.
 
-use std::fs::File;
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,18 +26,10 @@ pub(crate) type ArchiveStream = BoxStream<'static, io::Result<Bytes>>;
 /// A shared counter of the bytes that a transfer has received so far.
 pub(crate) type ReceivedBytes = Arc<AtomicU64>;
 
-/// Returns a stream with a tar archive of the directory `root`. If `root` is `None`, the archive is
-/// empty. The archive gets its end marker only if `confirm` succeeds.
-///
-/// Up to two blocks of `TRAILER_BYTES` follow the archive:
-/// 1. A list of the files that changed while they were read. It is left out if no file has changed.
-/// 2. A [`Report`] that tells whether the archive was written successfully.
-///
-/// A client that does not expect the list treats it as a part of the archive. That is harmless,
-/// because `tar` stops reading at the end marker.
+/// Returns a stream with the tar archive that `pack` fills. The archive gets its end marker only if
+/// `pack` succeeds. A block of `TRAILER_BYTES` follows, with a [`Report`] that tells the result.
 pub(super) fn pack_into_stream(
-    root: Option<File>,
-    confirm: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
+    pack: impl FnOnce(&mut TarArchiveWriter<'_>) -> anyhow::Result<()> + Send + 'static,
 ) -> ArchiveStream {
     let (chunks_tx, chunks_rx) = mpsc::channel::<Bytes>(CHANNEL_CAPACITY);
     // This thread exits when the returned stream is dropped, because sending then fails.
@@ -51,14 +42,7 @@ pub(super) fn pack_into_stream(
                 .map_err(|_| io::Error::other("the receiver of the archive has disconnected"))
         };
         let mut packer = TarArchiveWriter::new(&mut send);
-        let packed = root.iter().try_for_each(|root| packer.add_tree(root));
-        let packed = packed.map_err(anyhow::Error::from).and_then(|()| confirm());
-        let finished = packed.and_then(|()| Ok(packer.finish()?)).and_then(|changes| {
-            if let Some(list) = changes.summary(TRAILER_BYTES) {
-                send(pad_block_after_archive(list.into_bytes()))?;
-            }
-            Ok(())
-        });
+        let finished = pack(&mut packer).and_then(|()| Ok(packer.finish()?));
         let report = match finished {
             Ok(()) => Report::Done(sent),
             Err(error) => {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Request;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 use skiff_api::node::{is_hollow, is_ready};
@@ -25,6 +25,7 @@ use skiff_api::volume::{
     LOCAL_PROVISIONER, PROVISIONED_BY, SIZE_ENFORCED, is_built_in, is_home, size_limit,
 };
 use skiff_api::volume_transfer::{Report, TRANSFER, Transfer, blocked, url};
+use skiff_snapshot::{Group, Snapshot};
 
 use super::local::LocalProvisioner;
 use super::{bound, bound_claim_uid};
@@ -126,8 +127,15 @@ impl VolumePreparationController {
             return Err(Error::Unfinished(why));
         }
         self.record_event(claim, Normal, "Provisioning", format!("Copying volume {source}"));
-        if let Some(response) = self.send_request_to_node_of_volume(volume, "/fetch").await? {
-            let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
+        let failed = |why| Error::Unfinished(format!("cannot copy volume {source}: {why}"));
+        // Check the clone's node first, so that the source's pods are not paused for nothing.
+        self.ready_node_of(volume)?;
+        let snapshot = self.take_snapshot(&before).await;
+        let snapshot = snapshot.map_err(|error| failed(format!("{error:#}")))?;
+        let query = snapshot.as_ref().map(|snapshot| format!("&snapshot={}", snapshot.id));
+        let query = query.unwrap_or_default();
+        let fetch = self.send_request_to_node_of_volume(volume, "/fetch", &query);
+        if let Some(response) = fetch.await? {
             Report::outcome(&response).map_err(failed)?;
         }
         // Check that the source's files did not change while they were being copied. Deleting,
@@ -138,6 +146,17 @@ impl VolumePreparationController {
             return Err(Error::Unfinished(format!("volume {source} changed during the copy")));
         }
         Ok(true)
+    }
+
+    /// Takes a snapshot of the source of a clone, if a pod writes to it.
+    async fn take_snapshot(&self, source: &PersistentVolume) -> anyhow::Result<Option<Snapshot>> {
+        let client = &self.context.client;
+        let nodes = self.context.caches.nodes.all();
+        let nodes = Vec::from_iter(nodes.iter().map(|node| Node::clone(node)));
+        match Group::find(client, source, &[], &nodes).await? {
+            Some(group) => Snapshot::take(client, &group, &|_| None).await,
+            None => Ok(None),
+        }
     }
 
     /// Expands the volume's file system if it has one. Then updates the capacity of the
@@ -200,28 +219,35 @@ impl VolumePreparationController {
     /// volume has no size limit.
     async fn reserve_space(&self, volume: &PersistentVolume) -> Result<(), Error> {
         let Some(bytes) = size_limit(volume) else { return Ok(()) };
-        self.send_request_to_node_of_volume(volume, &format!("/size/{bytes}")).await.map(drop)
+        self.send_request_to_node_of_volume(volume, &format!("/size/{bytes}"), "").await.map(drop)
+    }
+
+    /// Returns the node that stores the volume. Fails unless that node is ready.
+    fn ready_node_of(&self, volume: &PersistentVolume) -> Result<Arc<Node>, Error> {
+        let mut nodes = self.context.caches.nodes.all().into_iter();
+        nodes.find(|node| is_home(volume, node) && is_ready(node)).ok_or_else(|| {
+            let name = meta::name(&volume.metadata);
+            Error::Unfinished(format!("the node of volume {name} is not ready; start that node"))
+        })
     }
 
     /// Sends the request `action` to the node that stores the volume, and returns the response.
-    /// Returns `None` for a hollow (simulated) node, which has no files.
+    /// `more_query` is appended to the query of a transfer. Returns `None` for a hollow (simulated)
+    /// node, which has no files.
     async fn send_request_to_node_of_volume(
         &self,
         volume: &PersistentVolume,
         action: &str,
+        more_query: &str,
     ) -> Result<Option<String>, Error> {
         let name = meta::name(&volume.metadata);
-        let nodes = self.context.caches.nodes.all();
-        let Some(node) = nodes.iter().find(|node| is_home(volume, node) && is_ready(node)) else {
-            return Err(Error::Unfinished(format!(
-                "the node of volume {name} is not ready; start that node"
-            )));
-        };
-        if is_hollow(node) {
+        let node = self.ready_node_of(volume)?;
+        if is_hollow(&node) {
             return Ok(None);
         }
         let node = meta::name(&node.metadata);
-        let request = Request::put(url(node, name, action, Transfer::of(volume).as_ref()));
+        let url = url(node, name, action, Transfer::of(volume).as_ref());
+        let request = Request::put(url + more_query);
         let request =
             request.body(Vec::new()).map_err(|error| Error::Invalid(error.to_string()))?;
         match self.context.client.request_text(request).await {

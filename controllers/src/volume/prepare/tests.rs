@@ -1,6 +1,5 @@
 //! Tests of the volume preparer: size limits, clones and expansion.
 
-use k8s_openapi::api::core::v1::Node;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -26,15 +26,6 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A callback that receives the number of bytes that have been transferred so far.
 type ProgressCallback<'a> = &'a (dyn Fn(u64) + Sync);
 
-/// The result of exporting a volume as a tar file.
-pub struct Exported {
-    /// The size of the tar file in bytes.
-    pub bytes: u64,
-    /// A list, for the user, of the files that changed during the export. `None` if no file
-    /// changed.
-    pub changes: Option<String>,
-}
-
 /// A client for the agent of one node. All its requests are about one volume.
 pub struct Agent {
     client: Client,
@@ -96,22 +87,26 @@ impl Agent {
         .map(drop)
     }
 
-    /// Writes the volume's files to `out` as a tar file. The error is an [`std::io::Error`] only if
-    /// writing to `out` has failed.
+    /// Writes the volume's files to `out` as a tar file, and returns the file's size. The files
+    /// come from the snapshot with this ID. Without a snapshot, the export fails if a file changes.
+    /// The error is an [`std::io::Error`] only if writing to `out` has failed.
     pub async fn export(
         &self,
+        snapshot: Option<&str>,
         out: &mut dyn Write,
         progress: ProgressCallback<'_>,
-    ) -> anyhow::Result<Exported> {
-        let response = self.send_request(Request::get(self.action_url("/tar", None))).await?;
+    ) -> anyhow::Result<u64> {
+        let query = snapshot.map(|id| format!("?snapshot={id}")).unwrap_or_default();
+        let url = format!("{}{query}", self.action_url("/tar", None));
+        let response = self.send_request(Request::get(url)).await?;
         let mut pieces = response.into_body().into_data_stream();
         let mut unwritten = Vec::<u8>::new();
         let mut written = 0;
         while let Ok(Ok(Some(piece))) = timeout(SILENCE_TIMEOUT, pieces.try_next()).await {
             unwritten.extend_from_slice(&piece);
             // Do not write the last bytes yet, because they may not belong to the tar file. After
-            // the tar file, the agent may send a list of changed files, and it always ends with a
-            // status report.
+            // the tar file, an agent of release 0.1.6 may send a list of changed files. Every agent
+            // ends with a status report.
             let ready = unwritten.len().saturating_sub(2 * TRAILER_BYTES);
             out.write_all(&unwritten[..ready])?;
             unwritten.drain(..ready);
@@ -128,12 +123,15 @@ impl Agent {
         // The agent's final status report has been removed from the data. The bytes before it are
         // either the end of the tar file, or a list of files that changed during the export. The
         // tar file ends with zeros, and the list ends with spaces.
-        if last.ends_with(b" ") {
-            let changes = String::from_utf8_lossy(last.trim_ascii_end()).into_owned();
-            return Ok(Exported { bytes: written, changes: Some(changes) });
-        }
+        ensure!(
+            !last.ends_with(b" "),
+            "node {} cannot pause pods until you upgrade Skiff there, and these files changed \
+             while they were being copied: {}",
+            self.node,
+            String::from_utf8_lossy(last.trim_ascii_end())
+        );
         out.write_all(last)?;
-        Ok(Exported { bytes, changes: None })
+        Ok(bytes)
     }
 
     /// Sends a tar archive to the agent, which unpacks it as the volume's new content. Returns the

@@ -19,12 +19,12 @@ use skiff_api::volume::{HOME, LOCAL_VOLUMES_DIR, home, is_home};
 use skiff_api::volume_transfer::{RESTORE_ON, TRANSFER, Transfer};
 use skiff_client::Api;
 
-pub use agent::{Agent, Exported};
+pub use agent::Agent;
 pub use endangered::Endangered;
 pub(crate) use endangered::{reclaim_policy, was_kept_after_claim_deletion};
 pub use holds::wait_for_removed_pods;
-pub(crate) use nodes::query_other_nodes_for_files;
 pub use nodes::{names, node_named};
+pub(crate) use nodes::{query_other_nodes_for_files, stores_on_device};
 pub use target::{check_room, targets};
 pub use users::{attempt, is_running, pods_of};
 

@@ -64,3 +64,12 @@ pub(super) async fn get_text_with_timeout(client: &Client, path: String) -> Opti
     let response = client.request_text(http::Request::get(path).body(Vec::new()).ok()?);
     tokio::time::timeout(NODE_REQUEST_TIMEOUT, response).await.ok()?.ok()
 }
+
+/// Whether the node runs on this machine, and stores its volumes on the file system `device`.
+pub(crate) fn stores_on_device(node: &Node, device: u64) -> bool {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    let dir = node.annotations().get(LOCAL_VOLUMES_DIR);
+    info.is_some_and(|info| info.boot_id == boot_id.trim())
+        && dir.is_some_and(|dir| std::fs::metadata(dir).is_ok_and(|dir| dir.dev() == device))
+}

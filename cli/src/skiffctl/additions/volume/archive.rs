@@ -9,16 +9,17 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::ResourceExt;
 use kube::api::PostParams;
+use kube::{Client, ResourceExt};
 use skiff_api::volume::{SELECTED_NODE, is_built_in};
 use skiff_api::volume_transfer::Transfer;
 use skiff_backup::Messages;
 use skiff_client::Api;
 use skiff_files::output::Output;
 use skiff_files::room::Thresholds;
+use skiff_snapshot::{Group, Snapshot};
 
 use super::mark::{
     attempt, check_volume_unused, is_running, pods_of, run_until_ctrl_c,
@@ -67,19 +68,15 @@ pub(super) struct ImportArgs {
 pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow::Result<()> {
     let client = session.client()?;
     let volume = find_volume(session, &args.claim).await?;
-    let agent = Agent::new(client, home_among(&volume, &volumes::nodes(client).await?)?, &volume)?;
-    if check_volume_unused(client, &volume).await.is_err() {
-        warn(&format!(
-            "{} is in use; if its files change during the export, the archive may be inconsistent",
-            shown(&volume)
-        ));
-    }
+    let nodes = volumes::nodes(client).await?;
+    let agent = Agent::new(client, home_among(&volume, &nodes)?, &volume)?;
+    let export = Export { client, volume: &volume, nodes: &nodes, agent };
     if args.file == Path::new("-") {
         ensure!(
             !std::io::stdout().is_terminal(),
             "cannot write an archive to a terminal; specify a file, or redirect standard output"
         );
-        return export_to_writer(&agent, &mut std::io::stdout(), false).await.map(drop);
+        return export.write_to(&mut std::io::stdout(), false).await.map(drop);
     }
     // If this machine is a node, the export must not fill its disk so far that pods are evicted. A
     // machine without a data directory, such as a laptop, has no pods to evict.
@@ -87,53 +84,66 @@ pub(super) async fn export_volume(session: &Session, args: ExportArgs) -> anyhow
         dir if dir.exists() => skiff_backup::thresholds(client, dir).await,
         _ => Thresholds::default(),
     };
-    let saved = run_until_ctrl_c(export_volume_to_file(&agent, &args.file, &thresholds)).await;
+    let saved = run_until_ctrl_c(export.write_to_file(&args.file, &thresholds)).await;
     let bytes = saved.with_context(|| format!("cannot write {}", args.file.display()))?;
     eprintln!("{} ({}) exported to {}", shown(&volume), size(bytes), args.file.display());
     Ok(())
 }
 
-async fn export_volume_to_file(
-    agent: &Agent,
-    path: &Path,
-    thresholds: &Thresholds,
-) -> anyhow::Result<u64> {
-    let compress =
-        path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
-    let mut output = Output::open(path)?;
-    if let Output::Stream(stream) = &mut output {
-        return export_to_writer(agent, stream, compress).await;
-    }
-    let mut part = output.part()?;
-    let room = thresholds.room(path)?;
-    let bytes = export_to_writer(agent, &mut room.guard(part.as_file_mut()), compress).await?;
-    output.publish(part)?;
-    Ok(bytes)
+/// A volume that is about to be exported.
+struct Export<'a> {
+    client: &'a Client,
+    volume: &'a PersistentVolume,
+    nodes: &'a [Node],
+    agent: Agent,
 }
 
-/// Streams the volume's archive to `out`, and returns the number of exported bytes.
-async fn export_to_writer(
-    agent: &Agent,
-    out: &mut dyn Write,
-    compress: bool,
-) -> anyhow::Result<u64> {
-    // Measuring the size fails if a pod moves a directory at the same time. The export still works
-    // then, so ignore that error.
-    let progress = Progress::new(agent.usage().await.unwrap_or(0));
-    let show = |bytes: u64| progress.show(bytes);
-    let exported = if compress {
-        let mut out = GzEncoder::new(&mut *out, Compression::fast());
-        let exported = agent.export(&mut out, &show).await?;
-        out.finish().map(|_| exported)?
-    } else {
-        agent.export(&mut *out, &show).await?
-    };
-    out.flush()?;
-    drop(progress);
-    if let Some(changes) = exported.changes {
-        warn(&format!("files changed during the export: {changes}"));
+impl Export<'_> {
+    async fn write_to_file(&self, path: &Path, thresholds: &Thresholds) -> anyhow::Result<u64> {
+        let compress =
+            path.extension().is_some_and(|extension| extension == "gz" || extension == "tgz");
+        let mut output = Output::open(path)?;
+        if let Output::Stream(stream) = &mut output {
+            return self.write_to(stream, compress).await;
+        }
+        let mut part = output.part()?;
+        let room = thresholds.room(path)?;
+        let bytes = self.write_to(&mut room.guard(part.as_file_mut()), compress).await?;
+        output.publish(part)?;
+        Ok(bytes)
     }
-    Ok(exported.bytes)
+
+    /// Streams the volume's archive to `out`, and returns the number of exported bytes.
+    async fn write_to(&self, out: &mut dyn Write, compress: bool) -> anyhow::Result<u64> {
+        let snapshot = self.take_snapshot().await;
+        let snapshot = snapshot.with_context(|| format!("cannot copy {}", shown(self.volume)))?;
+        let id = snapshot.as_ref().map(|snapshot| snapshot.id.as_str());
+        // Measuring the size fails if a pod moves a directory at the same time. The export still
+        // works then, so ignore that error.
+        let progress = Progress::new(self.agent.usage().await.unwrap_or(0));
+        let show = |bytes: u64| progress.show(bytes);
+        let bytes = if compress {
+            let mut out = GzEncoder::new(&mut *out, Compression::fast());
+            let bytes = self.agent.export(id, &mut out, &show).await?;
+            out.finish().map(|_| bytes)?
+        } else {
+            self.agent.export(id, &mut *out, &show).await?
+        };
+        out.flush()?;
+        Ok(bytes)
+    }
+
+    /// Takes a snapshot of the volume if a pod writes to it.
+    async fn take_snapshot(&self) -> anyhow::Result<Option<Snapshot>> {
+        let Some(group) = Group::find(self.client, self.volume, &[], self.nodes).await? else {
+            return Ok(None);
+        };
+        let snapshot = Snapshot::take(self.client, &group, &|_| None).await?;
+        if let Some(pause) = snapshot.as_ref().and_then(|snapshot| snapshot.pause) {
+            eprintln!("{}", group.describe_pause(pause));
+        }
+        Ok(snapshot)
+    }
 }
 
 pub(super) async fn import_volume(session: &Session, args: ImportArgs) -> anyhow::Result<()> {
