@@ -4,9 +4,13 @@
 //! one timestamp per line.
 
 use bytes::Bytes;
+use jiff::Timestamp;
 
-use super::repeated_lines::{TIMESTAMP_PREFIX_LEN, parse_leading_timestamp};
 use crate::runtime::Output;
+
+/// The length of Docker's timestamp at the start of a log line, such as
+/// `2026-01-01T00:00:00.000000000Z`, including the space after it.
+const TIMESTAMP_PREFIX_LEN: usize = 31;
 
 /// Removes the timestamps from the middle of long log lines. Docker splits a long line into several
 /// chunks, and puts a timestamp before each chunk. This filter keeps only the line's first
@@ -39,6 +43,11 @@ fn strip_timestamp_if_mid_line(mid_line: &mut bool, bytes: Bytes) -> Bytes {
     } else {
         bytes
     }
+}
+
+fn parse_leading_timestamp(bytes: &[u8]) -> Option<Timestamp> {
+    let prefix = std::str::from_utf8(bytes.get(..TIMESTAMP_PREFIX_LEN)?).ok()?;
+    prefix.strip_suffix(' ')?.parse().ok()
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ mod convert;
 mod errors;
 mod exit_watch;
 mod files;
+mod follow;
 mod line_times;
 mod list;
 mod load;
@@ -26,7 +27,6 @@ mod log_frames;
 mod mock_server;
 mod open_files;
 mod pull;
-mod repeated_lines;
 mod streams;
 mod terminal;
 

@@ -1,5 +1,6 @@
 //! Opens Docker's streams for logs, exec and attach. The module `terminal` sends the requests for
-//! all logs, and for the streams of a process that has a terminal.
+//! all logs, and for the streams of a process that has a terminal. The module `follow` reads a
+//! followed log from its files.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use futures::{StreamExt, TryStreamExt, future, stream, stream::BoxStream};
 use tokio::time::sleep;
 
 use super::{Docker, convert, errors::to_runtime_error, log_frames, terminal};
-use super::{line_times::OneTimestampPerLine, repeated_lines::RepeatedLineFilter};
+use super::{follow::FollowedLog, line_times::OneTimestampPerLine};
 use crate::runtime::{
     AttachOptions, ExecOptions, LogOptions, Output, Result, RuntimeError, Session, State,
 };
@@ -31,29 +32,34 @@ pub(super) async fn open_log_stream(
     options: &LogOptions,
 ) -> Result<BoxStream<'static, Result<Output>>> {
     let (client, api) = docker.client_and_api_version().await?;
-    if has_terminal(&client, id).await? {
-        let log = terminal::open_raw_log(&docker.socket, api, id, options).await?;
+    let details = client.inspect_container(id, None).await.map_err(to_runtime_error)?;
+
+    let log_path = details.log_path.unwrap_or_default();
+    if options.follow
+        && let Some(log) = FollowedLog::open(&docker.socket, log_path.into(), options).await?
+    {
+        // Ask for the last line, because it may have been written after the files were opened.
+        let new_lines = LogOptions {
+            follow: true,
+            tail: Some(1),
+            stdout: true,
+            stderr: true,
+            ..LogOptions::default()
+        };
+        let activity = terminal::open_raw_log(&docker.socket, api, id, &new_lines).await?;
+        return Ok(log.into_stream(activity));
+    }
+
+    let log = terminal::open_raw_log(&docker.socket, api, id, options).await?;
+    if details.config.is_some_and(|config| config.tty == Some(true)) {
         return Ok(log.map_ok(Output::Stdout).boxed());
     }
-    let mut repeat_filter = options.follow.then(|| RepeatedLineFilter::new(options.timestamps));
-    let mut timestamp_filter = options.timestamps.then(OneTimestampPerLine::default);
-    // The filter recognizes a repeated line by its timestamp.
-    let timestamps = options.timestamps || repeat_filter.is_some();
-    let options = LogOptions { timestamps, ..options.clone() };
-    let log = terminal::open_raw_log(&docker.socket, api, id, &options).await?;
     let pieces = log_frames::split_into_frames(log);
-    let without_repeats = pieces.filter_map(move |piece| {
-        future::ready(match (piece, &mut repeat_filter) {
-            (Ok(piece), Some(repeat_filter)) => repeat_filter.drop_if_repeated(piece).map(Ok),
-            (piece, _) => Some(piece),
-        })
-    });
-    Ok(Box::pin(without_repeats.map(move |piece| match &mut timestamp_filter {
-        Some(timestamp_filter) => {
-            piece.map(|piece| timestamp_filter.remove_timestamp_inside_line(piece))
-        }
-        None => piece,
-    })))
+    if !options.timestamps {
+        return Ok(pieces.boxed());
+    }
+    let mut timestamp_filter = OneTimestampPerLine::default();
+    Ok(pieces.map_ok(move |piece| timestamp_filter.remove_timestamp_inside_line(piece)).boxed())
 }
 
 pub(super) async fn start_exec_session(
