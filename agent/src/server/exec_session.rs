@@ -73,8 +73,11 @@ pub(super) async fn copy_session_streams(
             pending::<()>().await;
         }
     };
+    // Keep the output open until the command is killed. If Docker cannot write to it, Docker reports
+    // the command as ended although its process still runs.
+    let mut finished = pin!(finished);
     tokio::select! {
-        status = finished => return Some(status),
+        status = &mut finished => return Some(status),
         () = abandoned => {}
     }
     // The client has disconnected. Kill its command, because the command might otherwise run

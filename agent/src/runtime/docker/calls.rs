@@ -370,7 +370,17 @@ impl Runtime for Docker {
     }
 
     async fn end_exec(&self, session: &str) -> Result<()> {
-        let exec = self.client().await?.inspect_exec(session).await.map_err(to_runtime_error)?;
+        // Docker opens a session before it starts the process, so there may be nothing to kill yet.
+        let client = self.client().await?;
+        let starting = streams::wait_for_exec_pid(&client, session);
+        let Ok(started) = tokio::time::timeout(CALL_TIMEOUT, starting).await else {
+            return Err(RuntimeError::Unavailable(
+                "Docker did not start the command in time".into(),
+            ));
+        };
+        started?;
+
+        let exec = client.inspect_exec(session).await.map_err(to_runtime_error)?;
         let pid = exec.pid.and_then(|pid| i32::try_from(pid).ok());
 
         // Docker's API cannot kill an exec session, so kill its process directly.
@@ -495,5 +505,37 @@ impl Docker {
             Terminal::Exec(session) => client.inspect_exec(session).await.ok()?.pid,
             Terminal::Container(id) => client.inspect_container(id, None).await.ok()?.state?.pid,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::runtime::docker::mock_server;
+
+    #[tokio::test]
+    async fn ending_an_exec_session_waits_until_its_process_has_started() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let inspections = AtomicUsize::new(0);
+        let server = mock_server::serve(listener, |uri| {
+            if !uri.path().contains("/exec/") {
+                return (200, json!({}));
+            }
+            // The process with the id 1 is never killed.
+            let pid = i32::from(inspections.fetch_add(1, Ordering::Relaxed) >= 3);
+            (200, json!({"Running": true, "Pid": pid, "ContainerID": "0123456789abcdef"}))
+        });
+        let docker = Docker::new(socket);
+        tokio::select! {
+            () = server => panic!("the server has stopped"),
+            result = docker.end_exec("e1") => result.unwrap(),
+        }
+        assert!(inspections.load(Ordering::Relaxed) > 3);
     }
 }
