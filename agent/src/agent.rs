@@ -30,6 +30,7 @@ use crate::metrics::Metrics;
 use crate::namespace_lock::NamespaceLock;
 use crate::node::{Health, NodeAgent};
 use crate::oom_score;
+use crate::pause::PodPauses;
 use crate::plugins;
 use crate::pod::context::Context;
 use crate::pod::manager::Manager;
@@ -143,6 +144,7 @@ struct Agent<'a> {
     recorder: Recorder,
     node: Arc<NodeAgent>,
     workers: Arc<PodWorkers>,
+    pauses: PodPauses,
     images: Images,
     /// Publishes the reason why the pod network is not ready, or `None` when it is ready.
     network_tx: watch::Sender<Option<String>>,
@@ -172,6 +174,14 @@ impl<'a> Agent<'a> {
             "missed exits",
             async move { docker.watch_for_missed_exits().await },
         );
+
+        // Resume paused pods before the registration, which waits for the API server.
+        let workers = Arc::new(PodWorkers::default());
+        let pauses =
+            PodPauses::new(runtime.clone(), workers.pause_gates.clone(), &config, tasks.token());
+        pauses.resume_interrupted().await;
+        tasks.spawn("pauses", pauses.clone().resume_all_at_shutdown());
+
         let metrics = Metrics::new().context("cannot set up metrics")?;
         let name = &config.node_name;
         let (recorder, events) = Recorder::new(client.clone(), name.clone(), tasks.token());
@@ -191,7 +201,6 @@ impl<'a> Agent<'a> {
             shutdown_rx: Some(shutdown_tx.subscribe()),
         };
         tasks.spawn("node", node.clone().run(registered, health, api_back.clone(), tasks.token()));
-        let workers = Arc::new(PodWorkers::default());
         workers.unsafe_sysctls.get_or_init(|| options.allowed_unsafe_sysctls);
         if options.pods_per_shim > 1 {
             workers.shim_groups.get_or_init(|| ShimGroups::new(options.pods_per_shim));
@@ -206,6 +215,7 @@ impl<'a> Agent<'a> {
             recorder,
             node,
             workers,
+            pauses,
             images,
             network_tx,
             shutdown_tx,
@@ -267,7 +277,7 @@ impl<'a> Agent<'a> {
             client.clone(),
             issuer,
             Arc::new(backend),
-            space,
+            server::VolumeAccess { space, pauses: self.pauses.clone() },
             tasks.token(),
         );
         let log_failure = |error: anyhow::Error| {

@@ -11,6 +11,7 @@
 //! - [`images`] pulls images from a registry or from another node.
 //! - [`volume`] prepares volumes, and [`env`](mod@env) prepares environment variables.
 //! - [`probe`] runs probes.
+//! - [`pause`] pauses pods while their volumes are copied.
 //! - [`skiff_pod_network`] gives each pod an address.
 //! - `mesh` adds pods to the service mesh. It is an `add_on`.
 //! - [`cgroup`] limits the resources of a pod as a whole.
@@ -57,6 +58,7 @@ pub mod name;
 mod namespace_lock;
 pub mod node;
 pub mod oom_score;
+pub mod pause;
 mod plugins;
 pub mod pod;
 pub mod probe;

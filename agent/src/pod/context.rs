@@ -33,6 +33,7 @@ use crate::images::Images;
 use crate::metrics::Metrics;
 use crate::node::NodeFacts;
 use crate::node::Pressures;
+use crate::pause::PauseGate;
 use crate::probe::Probes;
 use crate::runtime::Runtime;
 use skiff_api::pod::uid;
@@ -123,6 +124,11 @@ pub struct Context {
 }
 
 impl Context {
+    /// Returns the gate at which work on `pod` waits while the pod is paused.
+    pub(super) fn pause_gate(&self, pod: &Pod) -> PauseGate {
+        self.pods.pause_gates.of(uid(pod))
+    }
+
     /// Returns the values that identify the owner of the pod's containers. These are the ID of the
     /// agent's data directory, the node's name and the pod.
     pub fn owner<'a>(&'a self, pod: &'a Pod) -> Owner<'a> {

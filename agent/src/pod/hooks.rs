@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 
+use crate::pause::PauseBlocker;
 use crate::probe::exec::{begin, ended};
 use crate::probe::http;
 use crate::runtime::{Runtime, RuntimeError};
@@ -17,16 +18,23 @@ use crate::runtime::{Runtime, RuntimeError};
 /// If an HTTPS hook gets a plain HTTP response, the request is repeated without TLS. In that case
 /// the result is `Ok(Some(message))`, and the message is meant for an Event. Any other success is
 /// `Ok(None)`.
-pub async fn run(
+///
+/// `blocker` is released as soon as the hook has begun, because a hook may run forever.
+pub(super) async fn run(
     runtime: &dyn Runtime,
     id: &str,
     hook: &LifecycleHandler,
     host: Option<IpAddr>,
     container: &Container,
+    blocker: PauseBlocker,
 ) -> Result<Option<String>, String> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let run = async { ended(runtime, begin(runtime, id, &command).await?).await };
+        let run = async {
+            let session = begin(runtime, id, &command).await?;
+            let session_id = session.id.clone();
+            blocker.release_when_started(runtime, &session_id, ended(runtime, session)).await
+        };
         let (code, output) = run.await.map_err(|error: RuntimeError| error.to_string())?;
         return match code {
             0 => Ok(None),
@@ -43,6 +51,7 @@ pub async fn run(
             }
         };
     }
+    drop(blocker);
     if let Some(http_get) = &hook.http_get {
         let request = http::Request::of(http_get, host, container, http::Purpose::Hook)?;
         return match http::get_following_redirects(&request, Duration::MAX).await {
@@ -96,7 +105,8 @@ mod tests {
     async fn run_http_hook(get: serde_json::Value) -> Result<Option<String>, String> {
         let hook = serde_json::from_value(json!({"httpGet": get})).unwrap();
         let host = Some(IpAddr::from([127, 0, 0, 1]));
-        run(&FakeRuntime::new(), "a", &hook, host, &Container::default()).await
+        let blocker = crate::pause::PauseGate::default().block_pauses().await;
+        run(&FakeRuntime::new(), "a", &hook, host, &Container::default(), blocker).await
     }
 
     #[tokio::test]

@@ -37,7 +37,7 @@ pub mod context;
 pub mod container;
 pub mod disk_limits;
 pub mod files;
-pub mod hooks;
+mod hooks;
 pub mod image_users;
 pub mod objects;
 pub mod read_write_once_pod;

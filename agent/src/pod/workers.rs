@@ -20,6 +20,7 @@ use super::inbox::Inbox;
 use super::model::Disruption;
 use super::shim_groups::ShimGroups;
 use crate::add_on::AddOn;
+use crate::pause::PauseGates;
 use crate::probe::Health;
 use crate::volume::Drivers;
 
@@ -43,6 +44,8 @@ pub struct PodWorkers {
     pub(crate) unsafe_sysctls: OnceLock<&'static [String]>,
     /// Chooses the shims of new sandboxes. It is set only if several pods share a shim.
     pub(crate) shim_groups: OnceLock<ShimGroups>,
+    /// Keeps the pauses of pods apart from the workers' other actions.
+    pub(crate) pause_gates: PauseGates,
     /// The pod network. It is set as soon as the agent has opened the network.
     pub(crate) network: OnceLock<Arc<PodNetwork>>,
 }

@@ -268,6 +268,7 @@ mod tests {
 
     fn probe_target(id: &str, host: Option<IpAddr>) -> Target {
         Target {
+            pause_gate: Default::default(),
             age: Duration::ZERO,
             about: crate::events::About::default(),
             container: Default::default(),

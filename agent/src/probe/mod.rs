@@ -14,6 +14,9 @@
 //! the earliest run is due. Each run gets its own task, so a slow probe does not delay the others.
 //! `check.rs` performs one run, and `state.rs` counts the results.
 //!
+//! The time during which a pod is paused does not exist for its probes. A pause postpones all
+//! scheduled runs by its length, and a run that overlaps a pause is repeated.
+//!
 //! Network probes connect from the node to any `host` that they specify. Only admission can reject
 //! a `host`, through a Pod Security level of version v1.34 or later.
 
@@ -42,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::events::{About, Recorder, Severity};
 use crate::metrics::probes;
+use crate::pause::PauseGate;
 use crate::runtime::Runtime;
 use check::{Outcome, PreparedProbe};
 pub use health::{Health, KillRequest};
@@ -94,6 +98,8 @@ pub struct Target {
     /// How long the container has been running when probing begins. A probe's `initialDelaySeconds`
     /// counts from the container's start.
     pub age: Duration,
+    /// Tells when the container's pod is paused.
+    pub pause_gate: PauseGate,
 }
 
 /// A callback that is called whenever the health of a container changes. Its arguments are the
@@ -245,40 +251,52 @@ impl ProbeScheduler {
 
     /// Spawns the task that runs one probe once.
     fn start_run(&mut self, scheduled: ScheduledRun, now: Instant) {
-        let ScheduledRun { container_id, kind, registration, .. } = scheduled;
+        let kind = scheduled.kind;
 
         // Skip the run if its probe was stopped or replaced after the run was scheduled.
-        let Some(probed) = self.containers.get(&container_id) else { return };
-        if probed.registration != registration || !probed.probe_states.contains_key(&kind) {
+        let Some(probed) = self.containers.get(&scheduled.container_id) else { return };
+        if probed.registration != scheduled.registration || !probed.probe_states.contains_key(&kind)
+        {
             return;
         }
         let Some(probe) = probe_spec(&probed.target.container, kind) else { return };
 
         // Prepare and run the probe inside the helpers `catch` and `guard`, which turn a panic into
         // an error. A bug then affects only this one execution of the probe.
-        let name = format!("probe of container {container_id}");
+        let name = format!("probe of container {}", scheduled.container_id);
         let prepared =
             catch(Work::Pod, || name.clone(), || PreparedProbe::new(probe, &probed.target));
         let runtime = self.runtime.clone();
-        self.running.spawn(async move {
+        let pause_gate = probed.target.pause_gate.clone();
+        let run = async move {
             let result = match prepared {
                 Ok(probe) => guard(Work::Pod, || name.clone(), probe.run(runtime.as_ref())).await,
                 Err(panicked) => Err(panicked),
             };
-            let outcome = result.unwrap_or_else(|panicked| Outcome::Unknown(panicked.to_string()));
-            FinishedProbeRun { container_id, kind, registration, started_at: now, outcome }
+            result.unwrap_or_else(|panicked| Outcome::Unknown(panicked.to_string()))
+        };
+        self.running.spawn(async move {
+            let outcome = pause_gate.run_unless_paused(scheduled.paused_time, Box::pin(run)).await;
+            FinishedProbeRun { scheduled, started_at: now, outcome }
         });
     }
 
     /// Updates a container's health with the result of a probe run, and schedules the next run.
     fn handle_probe_result(&mut self, finished: FinishedProbeRun) {
-        let FinishedProbeRun { container_id, kind, registration, started_at, outcome } = finished;
+        let FinishedProbeRun { scheduled, started_at, outcome } = finished;
+        let ScheduledRun { due_at, registration, container_id, kind, paused_time } = scheduled;
 
         // Ignore the result if the probe was stopped or replaced while it ran.
         let Some(probed) = self.containers.get_mut(&container_id) else { return };
         if probed.registration != registration {
             return;
         }
+        let Some(outcome) = outcome else {
+            // Postpone the run by the time that the pod has been paused since it was scheduled.
+            let delay = probed.paused_time_since(paused_time);
+            self.queue.schedule_run(probed, kind, after(due_at, delay));
+            return;
+        };
         let age = probed.age_at(started_at);
         let Some(state) = probed.probe_states.get_mut(&kind) else { return };
         record_metric_and_event(&self.recorder, &probed.target, kind, &outcome);
@@ -341,6 +359,8 @@ struct ProbedContainer {
     target: Target,
     /// The time at which the probing of this container began.
     registered_at: Instant,
+    /// The pod's total paused time at `registered_at`.
+    paused_time_at_registration: Duration,
     /// A unique number that the container got when its probing began. Each scheduled probe carries
     /// a copy of this number. If the probing begins again, the container gets a new number, so that
     /// outdated probes can be recognized and ignored.
@@ -361,12 +381,27 @@ impl ProbedContainer {
             }
         }
         let health = target.known.clone();
-        Self { target, registered_at: Instant::now(), registration, health, probe_states }
+        let registered_at = Instant::now();
+        let paused_time_at_registration = target.pause_gate.paused_time();
+        Self {
+            target,
+            registered_at,
+            paused_time_at_registration,
+            registration,
+            health,
+            probe_states,
+        }
     }
 
-    /// Returns how long the container has been running at `time`.
+    /// Returns how long the container has been running at `time`, without its pauses.
     fn age_at(&self, time: Instant) -> Duration {
-        self.target.age.saturating_add(time.duration_since(self.registered_at))
+        let age = self.target.age.saturating_add(time.duration_since(self.registered_at));
+        age.saturating_sub(self.paused_time_since(self.paused_time_at_registration))
+    }
+
+    /// Returns how long the pod has been paused since its total paused time was `earlier_total`.
+    fn paused_time_since(&self, earlier_total: Duration) -> Duration {
+        self.target.pause_gate.paused_time().saturating_sub(earlier_total)
     }
 
     /// Schedules the first run of the startup probe if the container is still starting. Otherwise,
@@ -423,7 +458,9 @@ impl ScheduledProbeQueue {
     fn schedule_run(&mut self, probed: &ProbedContainer, kind: ProbeKind, due_at: Instant) {
         let container_id = probed.target.id.clone();
         let registration = probed.registration;
-        self.heap.push(Reverse(ScheduledRun { due_at, registration, container_id, kind }));
+        let paused_time = probed.target.pause_gate.paused_time();
+        let run = ScheduledRun { due_at, registration, container_id, kind, paused_time };
+        self.heap.push(Reverse(run));
     }
 
     /// Returns the time at which the next probe must run, or `None` if the queue is empty.
@@ -450,19 +487,18 @@ struct ScheduledRun {
     registration: u64,
     container_id: String,
     kind: ProbeKind,
+    /// The pod's total paused time when the run was scheduled.
+    paused_time: Duration,
 }
 
 /// The result of one run of a probe.
 struct FinishedProbeRun {
-    container_id: String,
-    kind: ProbeKind,
-    /// The number that the container got when its probing began. If the container has another
-    /// number by now, this result is outdated and is ignored.
-    registration: u64,
+    scheduled: ScheduledRun,
     /// The time at which this execution of the probe started. The probe's period counts from this
     /// time.
     started_at: Instant,
-    outcome: Outcome,
+    /// This is `None` if a pause of the pod has prevented or disturbed the run.
+    outcome: Option<Outcome>,
 }
 
 /// Returns the request to kill a container whose startup or liveness probe has failed too often.
@@ -618,6 +654,7 @@ mod tests {
                 host: None,
                 known,
                 age: Duration::ZERO,
+                pause_gate: PauseGate::default(),
             })
             .await;
         while health_rx.recv().await.unwrap().ready != Some(true) {}
@@ -652,7 +689,8 @@ mod tests {
         let age = Duration::from_secs(900);
         let started_at = Instant::now();
         runtime.set_exec_code("ask", 1);
-        probes.watch(Target { about, container, id, host: None, known, age }).await;
+        let pause_gate = PauseGate::default();
+        probes.watch(Target { about, container, id, host: None, known, age, pause_gate }).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         runtime.set_exec_code("ask", 0);
         assert_eq!(health_rx.recv().await, Some(Health { ready: Some(true), ..Health::default() }));
@@ -678,7 +716,8 @@ mod tests {
         let known = initial_health(&container, None);
         let about = About::default();
         let age = Duration::ZERO;
-        probes.watch(Target { about, container, id, host: None, known, age }).await;
+        let pause_gate = PauseGate::default();
+        probes.watch(Target { about, container, id, host: None, known, age, pause_gate }).await;
         let probe_count =
             || runtime.calls().iter().filter(|call| call.starts_with("exec ")).count();
         tokio::time::sleep(Duration::from_secs(95)).await;
@@ -719,10 +758,47 @@ mod tests {
         let about = About::default();
         let age = Duration::from_secs(50);
         let started_at = Instant::now();
-        probes.watch(Target { about, container, id, host: None, known, age }).await;
+        let pause_gate = PauseGate::default();
+        probes.watch(Target { about, container, id, host: None, known, age, pause_gate }).await;
         let time_until_kill = killed_rx.recv().await.unwrap() - started_at;
         assert_eq!(time_until_kill.as_secs(), 10 + (1 + 3) * 5, "the first failure does not count");
         cancel.cancel();
         task.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_of_a_pause_does_not_exist_for_probes() {
+        // Each run takes 5 s and fails. Without a pause, the runs begin after 10 s and 20 s, and the
+        // second run kills the container after 25 s.
+        for (name, pause_begins, seconds_until_kill) in
+            [("in the initial delay", 2, 25 + 4), ("during a run", 23, 23 + 4 + 5)]
+        {
+            let (runtime, id) = runtime_with_running_container().await;
+            let dir = tempfile::tempdir().unwrap();
+            let config = crate::Config::new("n1", dir.path());
+            let gates = crate::pause::PauseGates::default();
+            let pause_gate = gates.of("uid");
+            let cancel = CancellationToken::new();
+            let pauses =
+                crate::pause::PodPauses::new(runtime.clone(), gates, &config, cancel.clone());
+            let (health_tx, mut health_rx) = mpsc::unbounded_channel();
+            let report: Report =
+                Arc::new(move |_: &str, _: &str, health| drop(health_tx.send(health)));
+            let (probes, task) = Probes::new(runtime, Recorder::silent(), report, cancel);
+            tokio::spawn(task);
+            let container: Container = from_json(json!({"name": "c", "livenessProbe":
+                {"exec": {"command": ["sleep"]}, "initialDelaySeconds": 10, "periodSeconds": 10,
+                 "timeoutSeconds": 5, "failureThreshold": 1}}));
+            let known = initial_health(&container, None);
+            let about = About::default();
+            let age = Duration::ZERO;
+            let started_at = Instant::now();
+            probes.watch(Target { about, container, id, host: None, known, age, pause_gate }).await;
+
+            tokio::time::sleep(Duration::from_secs(pause_begins)).await;
+            let _pause = pauses.pause(&["uid".to_owned()], Duration::from_secs(4)).await.unwrap();
+            assert!(health_rx.recv().await.unwrap().kill_request.is_some(), "{name}");
+            assert_eq!(started_at.elapsed().as_secs(), seconds_until_kill, "{name}");
+        }
     }
 }

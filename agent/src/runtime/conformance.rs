@@ -87,6 +87,14 @@ async fn check_container_life_cycle(fixture: &Fixture) {
     let used = runtime.disk_use(&id).await.unwrap();
     assert!(used.layer_bytes + used.log_bytes < 1 << 20, "it wrote nothing: {used:?}");
 
+    assert_eq!(runtime.pausable_ids(&fixture.labels).await.unwrap(), [id.as_str()]);
+    assert!(runtime.pause(&id).await.unwrap());
+    assert!(!runtime.pause(&id).await.unwrap(), "it is already paused");
+    assert!(runtime.pausable_ids(&fixture.labels).await.unwrap().is_empty());
+    assert!(runtime.inspect(&id).await.unwrap().is_running());
+    assert!(runtime.unpause(&id).await.unwrap());
+    assert!(!runtime.unpause(&id).await.unwrap(), "it is not paused");
+
     assert_eq!(running.limits, limits);
     runtime.lift_cpu_limit(&id).await.unwrap();
     let left = Limits { cpu_quota_us: None, ..limits };
@@ -105,6 +113,7 @@ async fn check_container_life_cycle(fixture: &Fixture) {
     };
     assert!(started <= finished);
 
+    assert!(!runtime.pause(&id).await.unwrap(), "it has exited");
     runtime.kill(&id, "SIGTERM").await.expect("killing what does not run is fine");
     runtime.remove(&id).await.unwrap();
     runtime.remove(&id).await.expect("removing twice is fine");

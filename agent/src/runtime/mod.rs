@@ -174,6 +174,18 @@ pub trait Runtime: Send + Sync + 'static {
     /// Use this only for containers that run Skiff's own image, such as sandboxes.
     async fn kill_now(&self, container: &Container);
 
+    /// Returns the ids of the running containers that have all of these labels, except for sandboxes
+    /// and containers that are already paused.
+    async fn pausable_ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>>;
+
+    /// Freezes all processes of a container, which still counts as running. Returns `false` if the
+    /// container has exited, was removed, or is already paused.
+    async fn pause(&self, id: &str) -> Result<bool>;
+
+    /// Lets the processes of a paused container continue. Returns `false` if the container has
+    /// exited, was removed, or is not paused.
+    async fn unpause(&self, id: &str) -> Result<bool>;
+
     /// Kills a container if it is running, and removes it together with its anonymous volumes.
     async fn remove(&self, id: &str) -> Result<()>;
 
@@ -247,7 +259,8 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(true)
     }
 
-    /// Kills the process of an exec session whose result nobody waits for any more.
+    /// Kills the process of an exec session whose result nobody waits for any more. If the process
+    /// is still starting, this waits for it.
     async fn end_exec(&self, session: &str) -> Result<()>;
 
     /// Attaches to the input and output of a running container's first process. The output stream

@@ -21,6 +21,7 @@ use super::configz;
 use crate::config::{Config, ContainerOptions};
 use crate::images::Images;
 use crate::layout::Layout;
+use crate::pause::PauseGate;
 use crate::pod::workers::PodWorkers;
 use crate::runtime::{Container, Runtime, RuntimeError, State, labels};
 use crate::usage::Meter;
@@ -66,6 +67,11 @@ pub trait Backend: Send + Sync + 'static {
         container: &str,
         previous: bool,
     ) -> Result<Container, BackendError>;
+
+    /// Returns the gate at which work on the pod with this UID waits while the pod is paused.
+    fn pause_gate(&self, _uid: &str) -> PauseGate {
+        PauseGate::default()
+    }
 
     /// Connects to `port` on the loopback address inside the pod.
     async fn dial(&self, namespace: &str, pod: &str, port: u16) -> Result<TcpStream, BackendError>;
@@ -283,6 +289,10 @@ impl Backend for Node {
         })?;
         let stream = reply_rx.await.map_err(io::Error::other)??;
         Ok(TcpStream::from_std(stream)?)
+    }
+
+    fn pause_gate(&self, uid: &str) -> PauseGate {
+        self.workers.as_ref().map(|(workers, _)| workers.pause_gates.of(uid)).unwrap_or_default()
     }
 
     fn address(&self, namespace: &str, pod: &str) -> Option<IpAddr> {

@@ -23,7 +23,8 @@ use super::{
     upgrade::{self, InvalidQuery, RequestedUpgrade},
     websocket::ExecSubprotocol,
 };
-use crate::runtime::{AttachOptions, ExecOptions, Session, Terminal, TerminalSize};
+use crate::pause::PauseGate;
+use crate::runtime::{AttachOptions, ExecOptions, Session, Terminal, TerminalSize, labels};
 
 /// The number of output messages that may wait for the client. When the queue is full, the process
 /// has to wait.
@@ -106,6 +107,7 @@ struct SessionRequest {
     kind: SessionKind,
     /// The container's id.
     container: String,
+    pause_gate: PauseGate,
     wanted: SessionOptions,
 }
 
@@ -149,14 +151,16 @@ async fn serve_exec_or_attach(
         Err(error) => return (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     };
     let container = match node.container(&namespace, &pod, &name, false).await {
-        Ok(container) if container.is_running() => container.id,
+        Ok(container) if container.is_running() => container,
         Ok(_) => {
             let message = format!("container {name:?} in pod {pod:?} is not running");
             return BackendError::BadState(message).into_response();
         }
         Err(error) => return error.into_response(),
     };
-    upgrade_and_run_session(node, SessionRequest { kind, container, wanted }, request)
+    let pause_gate = node.pause_gate(container.label(labels::POD_UID));
+    let job = SessionRequest { kind, container: container.id, pause_gate, wanted };
+    upgrade_and_run_session(node, job, request)
 }
 
 fn upgrade_and_run_session(node: SharedBackend, job: SessionRequest, request: Request) -> Response {
@@ -209,17 +213,19 @@ async fn run_session(
     incoming: byte_queue::Receiver<Incoming>,
     outgoing: mpsc::Sender<Outgoing>,
 ) {
+    // Docker opens no session in a paused container.
+    let blocker = job.pause_gate.block_pauses().await;
     let status = match start_runtime_session(node, job).await {
         Ok((session, terminal)) => {
-            copy_session_streams(
-                node.runtime(),
-                &job.wanted,
-                session,
-                &terminal,
-                incoming,
-                &outgoing,
-            )
-            .await
+            let runtime = node.runtime();
+            let copying =
+                copy_session_streams(runtime, &job.wanted, session, &terminal, incoming, &outgoing);
+            if let Terminal::Exec(session_id) = &terminal {
+                blocker.release_when_started(runtime, session_id, Box::pin(copying)).await
+            } else {
+                drop(blocker);
+                copying.await
+            }
         }
         Err(error) => Some(internal_error_status(&error.to_string())),
     };
@@ -233,7 +239,7 @@ async fn start_runtime_session(
     node: &dyn Backend,
     job: &SessionRequest,
 ) -> Result<(Session, Terminal), BackendError> {
-    let SessionRequest { kind, container, wanted } = job;
+    let SessionRequest { kind, container, wanted, .. } = job;
     match kind {
         SessionKind::Exec => {
             let options = ExecOptions {

@@ -63,6 +63,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use crate::pause::PodPauses;
 use crate::tls::{self, Caller, CallingNode, ServingCertificate};
 use crate::volume::transfer::{DiskSpace, VolumeTransfers};
 use anonymous::{AnonymousConnection, AnonymousConnections};
@@ -93,6 +94,13 @@ pub struct Settings {
     pub addresses: Vec<IpAddr>,
 }
 
+/// What the transfers of volumes need from the node.
+pub(crate) struct VolumeAccess {
+    /// Tells how much disk space must stay free, according to the node's eviction thresholds.
+    pub(crate) space: DiskSpace,
+    pub(crate) pauses: PodPauses,
+}
+
 /// Runs the agent's HTTPS server on `listener` until it is cancelled. First obtains a serving
 /// certificate, and later renews the certificate before it expires. `client` must authenticate to
 /// the API server as this node.
@@ -104,19 +112,19 @@ pub async fn run(
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let space = DiskSpace::new(&settings.data_dir, Default::default(), None);
-    run_with_options(listener.into(), settings, client, None, backend, space, cancel).await
+    let volumes = VolumeAccess { space, pauses: PodPauses::without_pods(&settings.data_dir) };
+    run_with_options(listener.into(), settings, client, None, backend, volumes, cancel).await
 }
 
 /// Runs the server like [`run`], but with more options. `issuer` can issue the serving certificate
-/// without the API. `space` tells transfers of volumes how much disk space must stay free,
-/// according to the node's eviction thresholds.
+/// without the API.
 pub(crate) async fn run_with_options(
     listener: Listeners,
     settings: Settings,
     client: kube::Client,
     issuer: Option<Issuer>,
     backend: Arc<dyn Backend>,
-    space: DiskSpace,
+    volumes: VolumeAccess,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let signer =
@@ -132,7 +140,8 @@ pub(crate) async fn run_with_options(
         client.clone(),
         &settings.node_name,
         &settings.ca_pem,
-        space,
+        volumes.space,
+        volumes.pauses,
     ));
     let master =
         master::VolumeRequestVerifier { client: client.clone(), node: settings.node_name.clone() };

@@ -50,8 +50,11 @@ pub async fn start(ctx: &Context, pod: &Pod, start: &Start) -> Result<Container,
         ctx.recorder.pod(pod, Some(&start.name), severity, reason, message);
     };
 
-    // Get the image, and compute the container's parameters for the runtime.
+    // Get the image. The later steps may write to the pod's volumes, so they wait for a pause's end.
     let image = find_container_image(ctx, pod, &desired).await?;
+    let _blocker = ctx.pause_gate(pod).block_pauses().await;
+
+    // Compute the container's parameters for the runtime.
     let spec = match build_container_spec(ctx, pod, &desired, start, &image).await {
         Ok(spec) => spec,
         Err(failed) => {

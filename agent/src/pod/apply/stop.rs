@@ -171,6 +171,10 @@ pub async fn stop(ctx: &Context, pod: &Pod, stop: Stop) -> Result<Option<Contain
     let name = name.as_str();
     let id = id.as_str();
 
+    // Docker resumes a paused container when it sends a signal. A pause would also use up a part of
+    // the grace period.
+    let _blocker = ctx.pause_gate(pod).block_pauses().await;
+
     // A stop has a message only if its purpose is a restart.
     if !message.is_empty() {
         write_stop_record(ctx, pod, name, id, &message).await;
@@ -270,7 +274,8 @@ pub async fn run_hook(
         _ => ips.first().copied(),
     };
     let container = container_named(pod, name).unwrap_or_default();
-    let warning = hooks::run(ctx.runtime.as_ref(), id, hook, pod_ip, &container).await?;
+    let blocker = ctx.pause_gate(pod).block_pauses().await;
+    let warning = hooks::run(ctx.runtime.as_ref(), id, hook, pod_ip, &container, blocker).await?;
     if let Some(warning) = warning {
         ctx.recorder.pod(pod, None, Severity::Warning, "LifecycleHTTPFallback", warning);
     }

@@ -14,6 +14,7 @@ mod faults;
 mod features;
 mod lifecycle;
 mod numbers;
+mod pauses;
 mod restarts;
 mod seccomp;
 mod shims;
@@ -55,6 +56,7 @@ use crate::images::Images;
 use crate::metrics::Metrics;
 use crate::node::NodeFacts;
 use crate::node::Pressures;
+use crate::pause::PauseGates;
 use crate::probe::Probes;
 use crate::runtime::fake::FakeRuntime;
 use crate::runtime::{Runtime, labels, sandbox_image};
@@ -122,6 +124,7 @@ struct TestNode<R> {
     bus_address: Option<String>,
     logind: Option<FakeLogind>,
     offers: Offers,
+    pause_gates: PauseGates,
     dir: tempfile::TempDir,
     name: &'static str,
     agent: Option<(CancellationToken, JoinSet<()>)>,
@@ -157,6 +160,7 @@ impl<R: Runtime> TestNode<R> {
             bus_address: None,
             logind: None,
             offers: Offers::default(),
+            pause_gates: PauseGates::default(),
             dir: tempfile::tempdir().unwrap(),
             name: "n1",
             agent: None,
@@ -185,7 +189,8 @@ impl<R: Runtime> TestNode<R> {
         let client = self.api.client();
         let (recorder, events) = Recorder::new(client.clone(), "n1".into(), cancel.clone());
         tasks.spawn(events);
-        let workers = Arc::new(PodWorkers::default());
+        let pause_gates = self.pause_gates.clone();
+        let workers = Arc::new(PodWorkers { pause_gates, ..PodWorkers::default() });
         workers.drivers.register(self.driver.clone());
         if let Some(pods_per_shim) = self.pods_per_shim {
             workers.shim_groups.get_or_init(|| ShimGroups::new(pods_per_shim));

@@ -260,6 +260,8 @@ impl Worker {
 
         let gate = self.student_approval_gate(NodeChangingJob::Resize { name: &name });
         self.spawn_job(gate.run(async move {
+            // To change limits, runc may freeze and thaw the container.
+            let _blocker = ctx.pause_gate(&pod).block_pauses().await;
             let result = apply::resize(&ctx, &pod, &id, &limits).await;
             JobResult::Resize { name, id, result: result.map_err(AgentStepError::from) }
         }));

@@ -97,7 +97,9 @@ impl Worker {
 
         self.probed_containers.insert(id.clone());
         let about = About::pod(&self.pod, Some(&container.name));
-        self.ctx.probes.watch(Target { about, container, id, host, known: health, age }).await;
+        let pause_gate = self.ctx.pause_gate(&self.pod);
+        let target = Target { about, container, id, host, known: health, age, pause_gate };
+        self.ctx.probes.watch(target).await;
     }
 
     /// Returns the address that a container's probes connect to, or `None` if it is not known yet.

@@ -222,6 +222,18 @@ impl Runtime for Docker {
         self.wait_until_docker_sees_exit(&container.id, EXIT_TIMEOUT).await;
     }
 
+    async fn pausable_ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
+        self.list_pausable(labels).await
+    }
+
+    async fn pause(&self, id: &str) -> Result<bool> {
+        self.change_paused(id, true).await
+    }
+
+    async fn unpause(&self, id: &str) -> Result<bool> {
+        self.change_paused(id, false).await
+    }
+
     async fn remove(&self, id: &str) -> Result<()> {
         self.wait_for_unnoticed_exit(id).await;
 

@@ -26,6 +26,7 @@ mod log_frames;
 #[cfg(test)]
 mod mock_server;
 mod open_files;
+mod pause;
 mod pull;
 mod streams;
 mod terminal;
@@ -41,7 +42,7 @@ use super::{
 use crate::blocking;
 use crate::layout::Layout;
 pub(super) use convert::image_dir;
-use errors::{ignore_not_found, to_runtime_error};
+use errors::to_runtime_error;
 pub(crate) use files::{log_file_of, log_files_size};
 pub(crate) use list::ContainerWithPodFiles;
 
@@ -197,29 +198,5 @@ impl Docker {
             Ok(Some(statistics)) => Ok(statistics),
             Ok(None) | Err(_) => Err(no_statistics()),
         }
-    }
-
-    /// Pauses or resumes all processes of a container. Succeeds without a change if the container
-    /// has exited, was removed, or already has the requested state.
-    pub async fn set_paused(&self, id: &str, paused: bool) -> Result<()> {
-        let client = self.client().await?;
-        let result = if paused {
-            client.pause_container(id).await
-        } else {
-            client.unpause_container(id).await
-        };
-        let Err(change_error) = result else { return Ok(()) };
-
-        // Docker also reports an error if there was nothing to do, and its status code does not
-        // show that. So look at the container's state.
-        let state = match client.inspect_container(id, None).await {
-            Ok(response) => response.state.unwrap_or_default(),
-            Err(inspect_error) => return ignore_not_found(Err(inspect_error)),
-        };
-        let is_running = state.running == Some(true);
-        if !is_running || state.paused == Some(paused) {
-            return Ok(());
-        }
-        Err(to_runtime_error(change_error))
     }
 }

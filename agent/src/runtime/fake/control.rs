@@ -69,6 +69,16 @@ impl FakeRuntime {
         self.inner.lock().create_time = time;
     }
 
+    /// Sets how long it takes to pause a container.
+    pub fn slow_pauses(&self, time: Duration) {
+        self.inner.lock().pause_time = time;
+    }
+
+    /// Whether the container `id` is paused.
+    pub fn is_paused(&self, id: &str) -> bool {
+        self.inner.lock().paused_ids.contains(id)
+    }
+
     /// Sets how long it takes to stop a container.
     pub fn slow_stops(&self, time: Duration) {
         self.inner.lock().stop_time = time;

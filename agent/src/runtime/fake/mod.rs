@@ -54,6 +54,8 @@ struct FakeRuntimeState {
     failing_updates: Option<String>,
     refuses_security_options: bool,
     closed_shim: Option<String>,
+    paused_ids: BTreeSet<String>,
+    pause_time: Duration,
     stop_time: Duration,
     create_time: Duration,
     disk_use_time: Duration,
@@ -126,6 +128,7 @@ impl FakeRuntime {
 
     fn mark_as_exited(&self, id: &str, exit_code: i32, oom_killed: bool) {
         let mut inner = self.inner.lock();
+        inner.paused_ids.remove(id);
         let Some(container) = inner.containers.get_mut(id) else { return };
         let State::Running { started, .. } = container.state else { return };
         container.state = State::Exited {
@@ -326,6 +329,30 @@ impl Runtime for FakeRuntime {
         }
     }
 
+    async fn pausable_ids(&self, labels: &BTreeMap<String, String>) -> Result<Vec<String>> {
+        let mut containers = self.running(labels).await?;
+        containers.retain(|container| {
+            let is_sandbox = container.label(super::labels::CONTAINER) == super::labels::SANDBOX;
+            !is_sandbox && !self.is_paused(&container.id)
+        });
+        Ok(containers.into_iter().map(|container| container.id).collect())
+    }
+
+    async fn pause(&self, id: &str) -> Result<bool> {
+        let delay = self.record_call_and_lock("pause", id)?.pause_time;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        let mut inner = self.inner.lock();
+        let is_running = inner.find_running(id).is_ok();
+        Ok(is_running && inner.paused_ids.insert(id.to_owned()))
+    }
+
+    async fn unpause(&self, id: &str) -> Result<bool> {
+        let was_paused = self.record_call_and_lock("unpause", id)?.paused_ids.remove(id);
+        Ok(was_paused)
+    }
+
     async fn remove(&self, id: &str) -> Result<()> {
         let found = self.record_call_and_lock("remove", id)?.find_container(id).cloned();
         let Ok(container) = found else { return Ok(()) };
@@ -464,6 +491,9 @@ impl Runtime for FakeRuntime {
         }
         let mut inner = self.record_call_and_lock("exec", id)?;
         inner.find_running(id)?;
+        if inner.paused_ids.contains(id) {
+            return Err(RuntimeError::Conflict(format!("Container {id} is paused")));
+        }
         inner.id_counter += 1;
         let program = options.command.first().cloned().unwrap_or_default();
         let code = inner.exec_codes.get(&program).copied().unwrap_or(0);

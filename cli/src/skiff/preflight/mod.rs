@@ -78,6 +78,8 @@ pub(super) async fn check_node_and_lock_namespace(
     }
     let lock = NamespaceLock::take()?;
     require_free_port(bind, args.agent_port, "--agent-port")?;
+    // No other agent runs here. Do not keep its pods paused while the node waits for a master.
+    skiff_agent::pause::resume_interrupted_pauses(data_dir, &args.docker_socket).await;
     Ok(lock)
 }
 
