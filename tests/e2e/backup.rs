@@ -36,10 +36,18 @@ fn backup_and_restore() {
     kubectl("create configmap after --from-literal=a=1").ok();
     let newest = revision();
 
-    step("bad backups and targets are refused in one line");
+    step("a backup of only the objects says so");
     let spare = tempfile::tempdir().unwrap();
+    let objects = spare.path().join("objects");
+    let mut command = skiff(&["backup", "--volumes=false", "--data-dir"]);
+    command.arg(lab.path()).arg(&objects);
+    let output = run(command, None);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    assert!(output.stderr.contains("no files of volumes"), "{}", output.stderr);
+
+    step("bad backups and targets are refused in one line");
     let damaged = spare.path().join("damaged");
-    let mut content = std::fs::read(&file).unwrap();
+    let mut content = std::fs::read(&objects).unwrap();
     let middle = content.len() / 2;
     content[middle] ^= 1;
     std::fs::write(&damaged, content).unwrap();

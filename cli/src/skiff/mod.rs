@@ -197,7 +197,7 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Token(args) => run_with_text_log("warn", token::run(args)),
         Command::Member(args) => run_with_text_log("warn", member::run(args)),
         Command::Status(args) => run_with_text_log("warn", status::run(args)),
-        Command::Backup(args) => run_with_text_log("warn", backup::run(args, matches)),
+        Command::Backup(args) => run_with_text_log("warn", backup::run(args)),
         Command::Restore(args) => {
             let given = matches.subcommand().map_or(matches, |(_, given)| given);
             run_with_text_log(repair::LOG_FILTER, restore::run(&args, given))

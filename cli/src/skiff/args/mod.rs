@@ -79,7 +79,7 @@ pub enum Command {
     Member(MemberArgs),
     /// Show the masters, the cluster's age and the state of its certificates
     Status(StatusArgs),
-    /// Write a backup of the cluster's state to a file
+    /// Write a backup of the cluster's objects and volumes to a file
     Backup(BackupArgs),
     /// Restore a cluster or a single volume from a backup
     Restore(RestoreArgs),
@@ -527,10 +527,19 @@ pub enum TokenCommand {
 
 /// The arguments of `skiff backup`.
 #[derive(Debug, Args)]
-#[command(arg = super::commands::backup::volumes_flag(), arg = super::commands::backup::skip_volume_flag())]
 pub struct BackupArgs {
     /// The backup file to write; an existing file is replaced only when the backup is complete
     pub file: PathBuf,
+    /// Include the files of the volumes that Skiff stores
+    ///
+    /// With --volumes=false, the backup contains only the objects.
+    #[arg(long, value_name = "BOOL", env = "SKIFF_VOLUMES", action = clap::ArgAction::Set,
+          num_args = 0..=1, require_equals = true, default_value = "true",
+          default_missing_value = "true", hide_possible_values = true)]
+    pub volumes: bool,
+    /// Leave out the files of NAMESPACE/CLAIM or pv/NAME
+    #[arg(long, value_name = "NAME", env = "SKIFF_SKIP_VOLUME", value_delimiter = ',')]
+    pub skip_volume: Vec<String>,
     /// The master to which the command sends its requests.
     #[command(flatten)]
     pub master: MasterArgs,
@@ -720,6 +729,22 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn a_backup_includes_the_volumes_unless_it_is_told_not_to() {
+        for (line, has_volumes, skipped) in [
+            ("skiff backup file", true, 0),
+            ("skiff backup --volumes file", true, 0),
+            ("skiff backup file --volumes", true, 0),
+            ("skiff backup --volumes=false file", false, 0),
+            ("skiff backup --skip-volume a/b --skip-volume pv/c file", true, 2),
+        ] {
+            let command = Cli::try_parse_from(line.split(' ')).unwrap().command;
+            let Command::Backup(args) = command else { panic!("{line}") };
+            assert_eq!(args.file, PathBuf::from("file"), "{line}");
+            assert_eq!((args.volumes, args.skip_volume.len()), (has_volumes, skipped), "{line}");
+        }
     }
 
     #[test]

@@ -1,38 +1,23 @@
-//! `skiff backup`: saves the cluster's state in one file.
+//! `skiff backup`: saves the cluster's objects and volumes in one file.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
-use clap::{Arg, ArgAction, ArgMatches};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
 use skiff_backup::{Backup, Messages, Written};
+use skiff_client::Api;
 use skiff_files::output::is_stdout;
 use skiff_store::Contents;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::member::RESPONSE_TIMEOUT;
 use crate::skiff::access;
 use crate::skiff::args::BackupArgs;
 
-const VOLUMES_FLAG: &str = "volumes";
-const SKIP_VOLUME_FLAG: &str = "skip-volume";
-
-/// Builds the flag `--volumes`. The flag is not a field of `BackupArgs`, because other crates
-/// construct that struct with a literal, and a new field would break them.
-pub(crate) fn volumes_flag() -> Arg {
-    let flag = Arg::new(VOLUMES_FLAG).long(VOLUMES_FLAG).action(ArgAction::SetTrue);
-    flag.help("Include the files of the volumes that Skiff provisions")
-}
-
-/// Builds the flag `--skip-volume`.
-pub(crate) fn skip_volume_flag() -> Arg {
-    let flag = Arg::new(SKIP_VOLUME_FLAG)
-        .long(SKIP_VOLUME_FLAG)
-        .value_name("NAME")
-        .action(ArgAction::Append);
-    flag.requires(VOLUMES_FLAG).help("Leave out the files of NAMESPACE/CLAIM or pv/NAME")
-}
-
-pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<()> {
+pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
     let dir = &args.master.data_dir;
     let file = args.file.display();
     let client = access::admin_client(dir)?;
@@ -42,12 +27,9 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
     }
     let written = async {
         let thresholds = skiff_backup::thresholds(&client, dir).await;
-        let mut backup = Backup::open(client, &args.file, messages)?;
-        if let Some((_, flags)) =
-            skiff.subcommand().filter(|(_, flags)| flags.get_flag(VOLUMES_FLAG))
-        {
-            let skipped = flags.get_many::<String>(SKIP_VOLUME_FLAG).into_iter().flatten().cloned();
-            backup = backup.with_volumes(skipped.collect())?;
+        let mut backup = Backup::open(client.clone(), &args.file, messages)?;
+        if args.volumes {
+            backup = backup.with_volumes(args.skip_volume.clone())?;
         }
         remove_files_on_signal(backup.parts())?;
         backup.write(&thresholds).await
@@ -64,10 +46,13 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
             None => "received an incomplete backup".to_owned(),
         };
         bail!(
-            "the backup lacks {} volume(s): {file} {result}; use --{SKIP_VOLUME_FLAG} to leave a \
+            "the backup lacks {} volume(s): {file} {result}; use --skip-volume to leave a \
              volume out",
             failures.len()
         );
+    }
+    if !args.volumes {
+        report_omitted_claims(&client).await;
     }
     (messages.say)(&format!(
         "backup of {keys} objects at revision {revision}, {bytes} bytes, in {file}"
@@ -85,6 +70,18 @@ pub(crate) async fn run(args: BackupArgs, skiff: &ArgMatches) -> anyhow::Result<
         ),
     }
     Ok(())
+}
+
+/// Tells the user that the backup has no volumes, and names the claims that it therefore lacks.
+async fn report_omitted_claims(client: &Client) {
+    eprintln!("skiff: the backup has no files of volumes, because of --volumes=false");
+    let api = Api::<PersistentVolumeClaim>::all(client.clone());
+    let listed = tokio::time::timeout(RESPONSE_TIMEOUT, api.list(&ListParams::default())).await;
+    let Ok(Ok(claims)) = listed else { return };
+    for claim in claims {
+        let namespace = claim.namespace().unwrap_or_default();
+        eprintln!("skiff: skipped claim {namespace}/{}", claim.name_any());
+    }
 }
 
 /// Returns the callbacks that print the messages of a backup or a restore to the terminal.
