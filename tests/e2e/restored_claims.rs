@@ -78,7 +78,7 @@ fn a_restored_pod_waits_for_late_and_newer_nodes() {
 
     step("the pods move after the backup");
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
-    lab.exec("master-1", &[&program, "backup", &file, "--data-dir", dir]).ok();
+    lab.exec("master-1", &[&program, "backup", "--volumes=false", &file, "--data-dir", dir]).ok();
     lab.kubectl_line("delete pods --all").ok();
     lab.lab(&["add"]).ok();
     lab.apply(&CLAIMS.map(|[claim, .., node]| exclusive_writer_pod(claim, node, gate)));

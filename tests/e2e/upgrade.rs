@@ -89,8 +89,10 @@ fn an_upgrade_and_the_way_back_fail_no_request() {
     append_to_volume_file(&lab, "old", "first");
     let backup = lab.path().with_file_name("backup").to_str().unwrap().to_owned();
     let master = lab.path().join("master-1").to_str().unwrap().to_owned();
-    lab.exec("master-1", &[old_binary.to_str().unwrap(), "backup", &backup, "--data-dir", &master])
-        .ok();
+    // Back up only the objects. An earlier release does that anyway, and ignores the variable.
+    let only_objects = ["env", "SKIFF_VOLUMES=false"];
+    let back_up = [old_binary.to_str().unwrap(), "backup", &backup, "--data-dir", &master];
+    lab.exec("master-1", &[&only_objects[..], &back_up[..]].concat()).ok();
     let containers = || shop.kubectl("get pods -o jsonpath={..containerID}").ok();
     let before = containers();
     let rate = if old_binary == new_binary { RESTART_RATE } else { SERVICE_RATE };

@@ -57,7 +57,11 @@ fn back_up(world: &SoakLab, step: &Step, flags: &[&str]) -> PathBuf {
         let program = world.binary_of(&master);
         let dir = world.lab.path().join(&master);
         let line = [path_str(&program), "backup", path_str(&file), "--data-dir", path_str(&dir)];
-        let result = world.lab.exec(&master, &[&line, flags].concat()).result();
+        // Only `flags` may add the volumes. An earlier release refuses `--volumes=false`, but it
+        // ignores the variable.
+        let only_objects = ["env", "SKIFF_VOLUMES=false"];
+        let command = [&only_objects[..], &line[..], flags].concat();
+        let result = world.lab.exec(&master, &command).result();
         assert_eq!(file.exists(), result.is_ok(), "only a success makes the file: {result:?}");
         result
     });

@@ -133,7 +133,7 @@ fn back_up_and_restore(lab: &Lab, round: usize) {
     let dir = data.to_str().unwrap();
     let program = skiff(&[]).get_program().to_str().unwrap().to_owned();
     let services = kubectl(lab, "get services -o name");
-    lab.exec("master-1", &[&program, "backup", file, "--data-dir", dir]).ok();
+    lab.exec("master-1", &[&program, "backup", "--volumes=false", file, "--data-dir", dir]).ok();
     for time in ["first", "second"] {
         lab.lab(&["stop", "master-1"]).ok();
         std::fs::rename(data.join("store"), spare.path().join(time)).unwrap();
