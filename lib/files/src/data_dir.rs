@@ -1,8 +1,8 @@
 //! Lists the files that Skiff creates in a data directory, and removes them.
 //!
 //! A data directory may be a disk that also contains the user's files, even inside the directories
-//! `volumes` and `pki`. A purge therefore removes only files with known names, and keeps everything
-//! else.
+//! `volumes`, `pki` and `backups`. A purge therefore removes only files with known names, and keeps
+//! everything else.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -14,12 +14,16 @@ use crate::remove::{mount_id, remove_tree};
 /// The name of the file that a process locks while it uses the data directory.
 pub const LOCK_FILE: &str = "skiff.lock";
 
+/// The subdirectory for a master's scheduled backups, unless `--backup-dir` names another place.
+pub const BACKUPS_DIR: &str = "backups";
+
 /// The subdirectories of the data directory that contain the paths in [`ENTRIES`].
-pub(crate) const DIRECTORIES: [&str; 6] = ["pods", "volumes", "network", "agent", "store", "pki"];
+pub(crate) const DIRECTORIES: [&str; 7] =
+    ["pods", "volumes", "network", "agent", "store", "pki", BACKUPS_DIR];
 
 /// The files and directory trees that Skiff creates in a data directory. A `?` matches one
-/// hexadecimal digit. The Debian package's `postrm` script runs without the Skiff binary, so the
-/// script contains a copy of this list.
+/// hexadecimal digit, and a `*` matches any text inside a file's name. The Debian package's
+/// `postrm` script runs without the Skiff binary, so the script contains a copy of this list.
 const ENTRIES: &str = "
 pods/????????-????-????-????-???????????? pods/????????????????????????????????
 pods/.????????-????-????-????-???????????? pods/.????????????????????????????????
@@ -30,6 +34,9 @@ network/agent-former-settings network/agent-former-settings-ipv6 network/proxy-f
 agent/pki agent/serving agent/images.json agent/node-name agent/pod-cidr agent/instance.json
 agent/kubelet agent/log agent/devices.json agent/shared agent/last-node-name network/dns.json
 agent/host
+backups/skiff-????????-*-????????T??????Z.backup backups/.skiff-*.part
+backups/skiff-????????-*-????????T??????Z.volumes.tar
+backups/skiff-????????-*-????????T??????Z.volumes.tar.incomplete
 store/log store/snapshot store/state store/state.sums store/state.busy store/state.tmp store/LOCK
 store/FORMAT store/MEMBER store/FORCED store/REPLACED store/RESTORING store/volumes
 store.restoring pki.restoring
@@ -58,18 +65,32 @@ const NEEDED_BY_STORE: [&str; 9] = [
 /// Returns true if Skiff creates a file or directory at `path`, which is relative to the data
 /// directory. This includes the temporary files `NAME.new`, `NAME.PID.new` and `NAME.tmp`.
 pub fn is_ours(path: &str) -> bool {
-    let is_number = |text: &str| text.parse::<u32>().is_ok();
-    ENTRIES.split_whitespace().any(|entry| {
-        let Some((name, suffix)) = path.split_at_checked(entry.len()) else { return false };
-        let byte_matches = |(expected, actual): (u8, u8)| match expected {
-            b'?' => matches!(actual, b'0'..=b'9' | b'a'..=b'f'),
-            _ => expected == actual,
-        };
-        let pid = suffix.strip_prefix('.').and_then(|rest| rest.strip_suffix(".new"));
-        let name_matches = entry.bytes().zip(name.bytes()).all(byte_matches);
-        let is_known_suffix = matches!(suffix, "" | ".new" | ".tmp") || pid.is_some_and(is_number);
-        name_matches && is_known_suffix
+    let without_new = path.strip_suffix(".new");
+    let without_pid = without_new.and_then(|rest| {
+        let (name, pid) = rest.rsplit_once('.')?;
+        pid.parse::<u32>().is_ok().then_some(name)
+    });
+    let names = [Some(path), path.strip_suffix(".tmp"), without_new, without_pid];
+    names.into_iter().flatten().any(|name| {
+        ENTRIES.split_whitespace().any(|entry| matches_pattern(entry.as_bytes(), name.as_bytes()))
     })
+}
+
+/// Whether `path` matches `pattern`, which is one of [`ENTRIES`].
+fn matches_pattern(pattern: &[u8], path: &[u8]) -> bool {
+    match (pattern, path) {
+        ([], []) => true,
+        ([b'*', later @ ..], [first, rest @ ..]) => {
+            matches_pattern(later, path) || (*first != b'/' && matches_pattern(pattern, rest))
+        }
+        ([b'?', later @ ..], [first, rest @ ..]) => {
+            matches!(first, b'0'..=b'9' | b'a'..=b'f') && matches_pattern(later, rest)
+        }
+        ([expected, later @ ..], [first, rest @ ..]) => {
+            expected == first && matches_pattern(later, rest)
+        }
+        _ => false,
+    }
 }
 
 /// Lists Skiff's files and directory trees in `data_dir`, except for the lock file. The search
@@ -183,6 +204,28 @@ mod tests {
                     .filter(|file| disk.join(file).exists());
                 assert_eq!(left.collect::<Vec<_>>(), user_files, "{implementation}");
             }
+        }
+    }
+
+    #[test]
+    fn a_purge_tells_scheduled_backups_from_the_users_backups() {
+        let scheduled = [
+            "skiff-aa82eabd-master-1-20270105T030000Z.backup",
+            "skiff-aa82eabd-pi.home-20270105T030000Z.volumes.tar",
+            "skiff-aa82eabd-a-20270105T030000Z.volumes.tar.incomplete",
+            ".skiff-Xy12zA.part",
+        ];
+        let by_user =
+            ["photos.tar", "skiff.backup", "skiff-aa82eabd-a-20270105T030000Z.backup.gpg"];
+        for (implementation, purge) in PURGE_IMPLEMENTATIONS.iter().enumerate() {
+            let dir = tempfile::tempdir().unwrap();
+            let backups = dir.path().join(BACKUPS_DIR);
+            touch(&dir.path().join(LOCK_FILE));
+            scheduled.iter().chain(&by_user).for_each(|file| touch(&backups.join(file)));
+            purge(dir.path());
+            let all = scheduled.into_iter().chain(by_user);
+            let left = Vec::from_iter(all.filter(|file| backups.join(file).exists()));
+            assert_eq!(left, by_user, "{implementation}");
         }
     }
 

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use crate::data_dir::{DIRECTORIES, LOCK_FILE, is_ours};
+use crate::data_dir::{BACKUPS_DIR, DIRECTORIES, LOCK_FILE, is_ours};
 
 const GROUP_BITS: u32 = 0o070;
 const OTHER_BITS: u32 = 0o007;
@@ -37,7 +37,13 @@ pub fn close_data_dir(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     for name in names_in(data_dir)? {
         let path = data_dir.join(&name);
         if DIRECTORIES.contains(&name.as_str()) && path.is_dir() {
-            if !close_subdirectory(&path, &name)? {
+            let is_closed = match close_subdirectory(&path, &name) {
+                // The backups may be on a NAS or a FAT disk, which refuses to change owners and
+                // modes. That must not keep the master from starting.
+                Err(_) if name == BACKUPS_DIR => false,
+                closed => closed?,
+            };
+            if !is_closed {
                 still_open.push(path);
             }
         } else if name == LOCK_FILE || is_ours(&name) {
@@ -170,6 +176,14 @@ mod tests {
             let modes = entries.map(|entry| mode_of(dir.path().join(entry)));
             assert_eq!(modes, [expected, 0o700, 0o700, 0o755, 0o600, 0o755], "{other_entry}");
         }
+    }
+
+    #[test]
+    fn a_directory_with_only_backups_is_closed() {
+        let dir = tempfile::tempdir().unwrap();
+        create_open(dir.path(), &["./", "backups/"]);
+        assert_eq!(close_data_dir(dir.path()).unwrap(), [] as [PathBuf; 0]);
+        assert_eq!([mode_of(&dir), mode_of(dir.path().join(BACKUPS_DIR))], [0o700, 0o700]);
     }
 
     #[test]

@@ -189,7 +189,8 @@ fn close_data_dir(data_dir: &Path) -> io::Result<()> {
         let dir = dir.display();
         let warning = format!(
             "other accounts of this machine can reach the data in {dir}, because that directory \
-             also contains your files; move those files elsewhere, and then restart Skiff"
+             also contains your files, or its disk refuses to change permissions; move those files \
+             elsewhere or mount the disk only for root, and then restart Skiff"
         );
         machine_problems::warn("DataDirectoryOpen", warning);
     }
