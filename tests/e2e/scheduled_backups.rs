@@ -87,6 +87,10 @@ fn one_volume_does_not_stop_the_backups_of_the_others() {
     let inbox = LocalClaim::create(&lab, "inbox");
     let media = LocalClaim::create(&lab, "media");
     db.write_and_await_backup("monday", &backups);
+    await_status(&lab, "the copy of each claim", |status| {
+        let mut lines = status.lines().filter(|line| line.starts_with("volumes   copy "));
+        lines.any(|line| line.ends_with("default/db, default/inbox, default/media"))
+    });
 
     step("an emptied volume keeps its last copy, but the old copies of other volumes are deleted");
     inbox.write_and_await_backup("letter", &backups);

@@ -20,3 +20,4 @@ pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod up;
 pub(crate) mod user;
+mod volume_copies;

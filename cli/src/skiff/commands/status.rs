@@ -1,5 +1,5 @@
-//! `skiff status`: shows the masters with their disks and backups, the age of the cluster, and when
-//! its certificates expire.
+//! `skiff status`: shows the masters with their disks and backups, the copies of the volumes, the
+//! age of the cluster, and when its certificates expire.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
@@ -12,6 +12,7 @@ use skiff_lifecycle::disk::former;
 use skiff_lifecycle::peers;
 
 use super::member::{NO_QUORUM_ADVICE, RESPONSE_TIMEOUT, format_member_table, is_state_in_etcd};
+use super::volume_copies::{self, ClaimStatus};
 use crate::skiff::access;
 use crate::skiff::args::StatusArgs;
 use crate::skiff::certificates::{self, Certificate, format_time_between};
@@ -36,11 +37,18 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
             print!("{set_aside_lines}")
         }
     })?;
-    let (created, masters) =
-        tokio::join!(cluster_creation_time(&client), fetch_master_reports(&client));
+    let (created, masters, stored) = tokio::join!(
+        cluster_creation_time(&client),
+        fetch_master_reports(&client),
+        tokio::time::timeout(RESPONSE_TIMEOUT, volume_copies::list_volumes(&client))
+    );
+    let volumes = match stored {
+        Ok(Ok(stored)) => volume_copies::find_copies(&stored, &masters),
+        _ => Vec::new(),
+    };
     let certificates = certificates::read_certificates(&args.master.data_dir);
     if args.output.is_some() {
-        let status = Status { status, former, created, certificates, masters };
+        let status = Status { status, former, created, certificates, masters, volumes };
         println!("{}", serde_json::to_string_pretty(&status)?);
         return Ok(());
     }
@@ -50,9 +58,11 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         println!("cluster   {} old", format_time_between(created, now));
     }
     let certificates = certificate_table(&certificates, now);
+    let volume_lines = volume_copies::format_lines(&volumes, &masters, &args.master.data_dir, now);
+    let report_lines = format_report_lines(&masters, now) + &volume_lines;
     if is_state_in_etcd(&group) {
         println!("store     etcd\nterm      {}\nrevision  {}", group.term, group.revision);
-        print!("{}{set_aside_lines}\n{certificates}", format_report_lines(&masters, now));
+        print!("{report_lines}{set_aside_lines}\n{certificates}");
         return Ok(());
     }
     let leader = group.members.iter().find(|member| member.leader && has_quorum != Some(false));
@@ -68,11 +78,7 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
         group.state_bytes >> 10,
         group.sync_micros
     );
-    print!(
-        "{}{set_aside_lines}\n{}\n{certificates}",
-        format_report_lines(&masters, now),
-        format_member_table(&group)
-    );
+    print!("{report_lines}{set_aside_lines}\n{}\n{certificates}", format_member_table(&group));
     if has_quorum == Some(false) {
         eprintln!("skiff: {NO_QUORUM_ADVICE}");
     }
@@ -91,11 +97,12 @@ struct Status {
     created: Option<Timestamp>,
     certificates: Vec<Certificate>,
     masters: Vec<Report>,
+    volumes: Vec<ClaimStatus>,
 }
 
 /// Returns the time at which the cluster was created. Returns `None` if it cannot be read, for
 /// example without a quorum.
-async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
+pub(crate) async fn cluster_creation_time(client: &Client) -> Option<Timestamp> {
     let api = Api::<Namespace>::all(client.clone());
     let namespace =
         tokio::time::timeout(RESPONSE_TIMEOUT, api.get("kube-system")).await.ok()?.ok()?;
@@ -127,13 +134,17 @@ fn format_report_lines(masters: &[Report], now: Timestamp) -> String {
             );
         }
         for Backups { file, time, error, last_copies, .. } in backups.iter().chain(volume_backups) {
-            text += &match file.as_ref().zip(*time) {
+            let line = match file.as_ref().zip(*time) {
                 Some((file, time)) => {
                     format!("backup    {name}: {} ago, {file}\n", format_time_between(time, now))
                 }
                 None if error.is_some() => format!("backup    {name}: no complete backup\n"),
                 None => format!("backup    {name}: none yet\n"),
             };
+            // Before the first backup, both kinds of backups have the same line.
+            if !text.ends_with(&line) {
+                text += &line;
+            }
             for last_copy in last_copies {
                 text += &format!("kept      {name}: {last_copy}\n");
             }
