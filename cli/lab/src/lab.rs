@@ -294,6 +294,7 @@ impl Lab {
                 command.args(self.plan.cluster_cidr.map(|cidr| format!("--cluster-cidr={cidr}")));
                 command.args(self.plan.service_cidr.map(|cidr| format!("--service-cidr={cidr}")));
                 command.env("SKIFF_WITHOUT", self.without()?);
+                command.envs(&self.plan.backup_variables);
                 if token.is_some() {
                     command.args(["--join", &self.join_url()]);
                 }

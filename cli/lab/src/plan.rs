@@ -1,6 +1,7 @@
 //! The plan of a lab contains the names and addresses of its machines. The plan is derived from the
 //! lab's directory and size, and is saved in `DIR/lab.json`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -112,6 +113,9 @@ pub struct Plan {
     pub cluster_cidr: Option<Cidrs>,
     /// The address ranges of Services, which the masters receive as `--service-cidr`.
     pub service_cidr: Option<Cidrs>,
+    /// The masters' flags for scheduled backups, as environment variables with their values.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub backup_variables: BTreeMap<String, String>,
     /// The lab's machines, in this order: the masters, the nodes, and the machine of the hollow
     /// nodes.
     pub machines: Vec<Machine>,
@@ -152,6 +156,7 @@ impl Plan {
             hollow: 0,
             cluster_cidr: None,
             service_cidr: None,
+            backup_variables: BTreeMap::new(),
             machines: Vec::new(),
         };
         plan.grow(size)?;

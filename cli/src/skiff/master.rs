@@ -23,9 +23,11 @@ use skiff_lifecycle::start::{self, Opened, Settings};
 use skiff_store::Store;
 use tracing::warn;
 
+use super::args::backups::BackupPlan;
 use super::args::master::MasterOptions;
 use super::args::{CommonArgs, ServerArgs, etcd_url};
 use super::commands::agent::server_addresses;
+use super::commands::status::cluster_creation_time;
 use super::preflight::{overlaps, reachability};
 use super::supervise::Supervisor;
 
@@ -43,6 +45,7 @@ pub(crate) struct ControlPlane {
     address: IpAddr,
     name: String,
     options: MasterOptions,
+    backups: Option<BackupPlan>,
 }
 
 /// The name and the address that identify this master to the other masters.
@@ -66,6 +69,8 @@ impl ControlPlane {
     ) -> anyhow::Result<Option<Self>> {
         let settings =
             build_startup_settings_from_flags(data_dir, &identity, args, &options).await?;
+        let is_test_cluster = skiff_lab::is_machine() || options.is_api_only;
+        let backups = args.cluster.backups.plan(data_dir, is_test_cluster)?;
         let MasterIdentity { name, address, runs_node } = identity;
         // Watch for a change of address before the store is opened, because a master with a wrong
         // address may never reach a quorum.
@@ -118,7 +123,7 @@ impl ControlPlane {
         }
         let watch = start::watch(data_dir.clone(), store.clone(), api.successor());
         supervisor.spawn_cancellable("store", watch.map(Err));
-        Ok(Some(Self { api, info, store, data_dir, address, name, options }))
+        Ok(Some(Self { api, info, store, data_dir, address, name, options, backups }))
     }
 
     /// Waits until the cluster's initial objects exist, which needs a quorum. From then on, the
@@ -136,12 +141,19 @@ impl ControlPlane {
         start::record(&self.data_dir, &self.store)?;
         self.api.register();
         let client = self.api.unreviewed_client(skiff_apiserver::user::UserInfo::loopback());
-        if let Some((settings, generations)) = self.options.backups.clone() {
-            let nodes = Generations::new(client.clone(), self.data_dir.clone(), generations);
+        if let Some(plan) = self.backups.clone() {
+            let BackupPlan { mut settings, volume_backups, is_requested } = plan;
+            let client = client.clone();
+            let nodes = Generations::new(client.clone(), self.data_dir.clone(), volume_backups);
             let dir = store_dir(&self.data_dir);
             let name = self.name.clone();
             let api = self.api.clone();
             supervisor.spawn_cancellable("scheduled backups", async move {
+                if !is_requested {
+                    // A new cluster has nothing to save yet, so it waits for its first night. If
+                    // the machine is off during that night, its next start makes the backup.
+                    settings.first_after = cluster_creation_time(&client).await;
+                }
                 api.back_up_with(settings, &name, dir, Some(&nodes)).await;
                 Ok(())
             });

@@ -168,9 +168,6 @@ fn run_command(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if let Err(error) = cli.check() {
         return Ok(report_failure(&anyhow::Error::msg(error), EXIT_USAGE));
     }
-    if let Err(error) = args::backups::require_backup_dir(matches, install::master_setting) {
-        return Ok(report_failure(&error, EXIT_USAGE));
-    }
     let containers = || args::container::read_container_options(matches);
     match cli.command {
         Command::Up(args) => {

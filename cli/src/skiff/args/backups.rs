@@ -1,61 +1,89 @@
 //! Flags for a master's scheduled backups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail, ensure};
-use clap::{Arg, ArgMatches, value_parser};
+use clap::{Args, value_parser};
 use skiff_api::validation::cron::Schedule;
 use skiff_apiserver::scheduled_backups::{Settings, next};
+use skiff_files::data_dir::BACKUPS_DIR;
 
-const DIR_FLAG: &str = "backup-dir";
-const SCHEDULE_FLAG: &str = "backup-schedule";
-const KEEP_FLAG: &str = "backup-keep";
-const VOLUMES_FLAG: &str = "backup-volumes";
+/// The environment variable of the flag `--backups`.
+pub(crate) const SWITCH_VARIABLE: &str = "SKIFF_BACKUPS";
+/// The default of `--backup-volumes`.
+pub(crate) const DEFAULT_VOLUME_BACKUPS: u16 = 3;
+/// The default of `--backup-keep`.
+const DEFAULT_OBJECT_BACKUPS: u16 = 14;
 
-/// Defines the `--backup-…` flags for scheduled backups. The flags are not fields of `ClusterArgs`,
-/// because a new field would break other crates that construct `ClusterArgs` with a struct literal.
-pub(crate) fn flags() -> [Arg; 4] {
-    let flag = |name, value, variable| Arg::new(name).long(name).value_name(value).env(variable);
-    [
-        flag(DIR_FLAG, "DIR", "SKIFF_BACKUP_DIR")
-            .value_parser(value_parser!(PathBuf))
-            .help("Write backups of the cluster's objects to this directory, on a schedule"),
-        flag(SCHEDULE_FLAG, "CRON", "SKIFF_BACKUP_SCHEDULE").value_parser(parse_schedule).help(
-            "Schedule of the backups in --backup-dir, written as in a CronJob [default: \
-             @every 12h]",
-        ),
-        flag(KEEP_FLAG, "N", "SKIFF_BACKUP_KEEP")
-            .value_parser(value_parser!(u16).range(1..))
-            .help("Number of scheduled backups that this master keeps [default: 14]"),
-        flag(VOLUMES_FLAG, "N", "SKIFF_BACKUP_VOLUMES").value_parser(value_parser!(u16)).help(
-            "Also write backups that include the files of volumes, and keep N of those \
-             backups [default: 0]",
-        ),
-    ]
+/// The default of `--backup-schedule`.
+const NIGHTLY: &str = "0 3 * * *";
+/// The default of `--backup-schedule` for a master with `--backup-dir`. Its administrator relies on
+/// a backup that is at most 12 hours old.
+const TWICE_A_DAY: &str = "0 3,15 * * *";
+
+/// The flags that configure a master's scheduled backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct ScheduledBackupArgs {
+    /// Make backups on a schedule [default: true, but a lab needs one of the backup flags]
+    ///
+    /// --backups=false turns all scheduled backups off, whatever the other backup flags say.
+    #[arg(long, value_name = "BOOL", env = SWITCH_VARIABLE, num_args = 0..=1,
+          default_missing_value = "true", hide_possible_values = true)]
+    pub backups: Option<bool>,
+    /// Directory for the scheduled backups [default: `backups` in the data directory]
+    #[arg(long, value_name = "DIR", env = "SKIFF_BACKUP_DIR")]
+    pub backup_dir: Option<PathBuf>,
+    /// Schedule of the backups, written as in a CronJob [default: at 03:00, and with --backup-dir
+    /// also at 15:00]
+    #[arg(long, value_name = "CRON", env = "SKIFF_BACKUP_SCHEDULE", value_parser = parse_schedule)]
+    pub backup_schedule: Option<Schedule>,
+    /// Number of backups without volumes that each master keeps [default: 14]
+    #[arg(long, value_name = "N", env = "SKIFF_BACKUP_KEEP",
+          value_parser = value_parser!(u16).range(1..))]
+    pub backup_keep: Option<u16>,
+    /// Number of backups with volumes that each master keeps; 0 leaves the volumes out [default: 3]
+    #[arg(long, value_name = "N", env = "SKIFF_BACKUP_VOLUMES")]
+    pub backup_volumes: Option<u16>,
 }
 
-/// Fails if one of the other backup flags is given without `--backup-dir`. For `skiff install`, the
-/// directory may also come from the config file or from the installed service, whose flags
-/// `installed` looks up.
-pub(crate) fn require_backup_dir(
-    skiff: &ArgMatches,
-    installed: fn(&str) -> Option<String>,
-) -> anyhow::Result<()> {
-    let levels = std::iter::successors(Some(skiff), |level| Some(level.subcommand()?.1));
-    let given = levels.last().unwrap_or(skiff);
-    let has = |flag: &str| given.try_contains_id(flag).unwrap_or(false);
-    let Some(flag) = [SCHEDULE_FLAG, KEEP_FLAG, VOLUMES_FLAG].into_iter().find(|flag| has(flag))
-    else {
-        return Ok(());
-    };
-    let in_config = || {
-        super::config_file::read_flag_value(given.get_one::<PathBuf>("config")?, DIR_FLAG).ok()?
-    };
-    let is_install = skiff.subcommand_name() == Some("install");
-    let has_dir =
-        has(DIR_FLAG) || (is_install && in_config().or_else(|| installed(DIR_FLAG)).is_some());
-    ensure!(has_dir, "--{flag} needs --{DIR_FLAG} DIR");
-    Ok(())
+/// The scheduled backups that a master makes.
+#[derive(Clone)]
+pub(crate) struct BackupPlan {
+    pub(crate) settings: Settings,
+    /// The number of backups with volumes to keep.
+    pub(crate) volume_backups: u16,
+    /// Whether the user has given a backup flag. The first backup is then made at once, so that the
+    /// user sees whether the flags work.
+    pub(crate) is_requested: bool,
+}
+
+impl ScheduledBackupArgs {
+    /// Fills in the defaults. Returns `None` if the master makes no scheduled backups. The master
+    /// of a test cluster makes them only on request.
+    pub(crate) fn plan(
+        &self,
+        data_dir: &Path,
+        is_test_cluster: bool,
+    ) -> anyhow::Result<Option<BackupPlan>> {
+        let is_requested = *self != Self::default();
+        let is_on = self.backups.unwrap_or(is_requested || !is_test_cluster);
+        if !is_on {
+            return Ok(None);
+        }
+        let schedule = match (&self.backup_schedule, &self.backup_dir) {
+            (Some(schedule), _) => schedule.clone(),
+            (None, Some(_)) => Schedule::parse(TWICE_A_DAY)?,
+            (None, None) => Schedule::parse(NIGHTLY)?,
+        };
+        let settings = Settings {
+            dir: self.backup_dir.clone().unwrap_or_else(|| data_dir.join(BACKUPS_DIR)),
+            schedule,
+            keep: self.backup_keep.unwrap_or(DEFAULT_OBJECT_BACKUPS),
+            first_after: None,
+        };
+        let volume_backups = self.backup_volumes.unwrap_or(DEFAULT_VOLUME_BACKUPS);
+        Ok(Some(BackupPlan { settings, volume_backups, is_requested }))
+    }
 }
 
 fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
@@ -67,7 +95,7 @@ fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     let means_never = text.ends_with("@every 0") || text.contains("@every -");
     ensure!(
         !means_never,
-        "the period must be positive; to turn scheduled backups off, leave out --{DIR_FLAG}"
+        "the period must be positive; to turn scheduled backups off, use --backups=false"
     );
     match next(&schedule, skiff_clock::now()) {
         _ if text.contains("TZ=") => bail!(
@@ -79,36 +107,47 @@ fn parse_schedule(text: &str) -> anyhow::Result<Schedule> {
     }
 }
 
-/// Returns the settings for scheduled backups, and the number of backups with volumes to keep.
-/// Returns `None` if `--backup-dir` is not given.
-pub(crate) fn read_backup_settings(given: &ArgMatches) -> Option<(Settings, u16)> {
-    let settings = Settings {
-        dir: given.get_one::<PathBuf>(DIR_FLAG)?.clone(),
-        schedule: given.get_one(SCHEDULE_FLAG).cloned().unwrap_or(Schedule::Every(12 * 3600)),
-        keep: given.get_one(KEEP_FLAG).copied().unwrap_or(14),
-    };
-    Some((settings, given.get_one(VOLUMES_FLAG).copied().unwrap_or(0)))
-}
-
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+    use crate::skiff::args::{Cli, Command};
+
+    fn plan_of(flags: &str, is_test_cluster: bool) -> Option<BackupPlan> {
+        let words = ["skiff", "server"].into_iter().chain(flags.split_whitespace());
+        let command = Cli::try_parse_from(words).unwrap().command;
+        let Command::Server(args) = command else { panic!("{flags}") };
+        args.cluster.backups.plan(Path::new("/data"), is_test_cluster).unwrap()
+    }
 
     #[test]
-    fn only_an_installation_may_leave_out_the_directory() {
-        for (line, expected) in [
-            ("skiff up --backup-keep 3", [false, false]),
-            ("skiff server --backup-volumes 3 --backup-dir b", [true, true]),
-            ("skiff install up --backup-volumes 3", [false, true]),
-            ("skiff status", [true, true]),
+    fn only_a_test_cluster_needs_a_flag_for_backups() {
+        for (flags, in_real_cluster, in_test_cluster) in [
+            ("", true, false),
+            ("--backups", true, true),
+            ("--backup-keep 3", true, true),
+            ("--backups=false", false, false),
+            ("--backups=false --backup-dir /usb", false, false),
         ] {
-            let skiff = <crate::skiff::args::Cli as clap::CommandFactory>::command();
-            let given = skiff.try_get_matches_from(line.split(' ')).unwrap();
-            let results = [
-                require_backup_dir(&given, |_| None),
-                require_backup_dir(&given, |_| Some("b".into())),
-            ];
-            assert_eq!(results.map(|result| result.is_ok()), expected, "{line}");
+            assert_eq!(plan_of(flags, false).is_some(), in_real_cluster, "{flags}");
+            assert_eq!(plan_of(flags, true).is_some(), in_test_cluster, "{flags}");
+        }
+    }
+
+    #[test]
+    fn the_defaults_save_the_volumes_every_night() {
+        for (flags, dir, schedule, volume_backups) in [
+            ("", "/data/backups", NIGHTLY, 3),
+            ("--backup-volumes 0", "/data/backups", NIGHTLY, 0),
+            ("--backup-dir /usb", "/usb", TWICE_A_DAY, 3),
+            ("--backup-dir /usb --backup-schedule @weekly", "/usb", "@weekly", 3),
+        ] {
+            let plan = plan_of(flags, false).unwrap();
+            assert_eq!(plan.settings.dir, Path::new(dir), "{flags}");
+            assert_eq!(plan.settings.schedule, Schedule::parse(schedule).unwrap(), "{flags}");
+            assert_eq!(plan.volume_backups, volume_backups, "{flags}");
+            assert_eq!(plan.is_requested, !flags.is_empty(), "{flags}");
         }
     }
 

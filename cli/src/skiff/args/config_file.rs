@@ -295,6 +295,14 @@ mod tests {
     }
 
     #[test]
+    fn the_file_turns_backups_off() {
+        for file in ["backups: false\n", "backups: off\n"] {
+            let args = parse_up_with_config(file, &["skiff", "up"], None).unwrap();
+            assert_eq!(args.cluster.backups.backups, Some(false), "{file}");
+        }
+    }
+
+    #[test]
     fn a_repeatable_flag_adds_to_the_list_of_the_file() {
         let args = parse_up_with_config("tls-san: [a, b]\n", &["skiff", "up", "--tls-san=c"], None)
             .unwrap();

@@ -30,7 +30,6 @@ pub(crate) struct MasterOptions {
     pub(crate) limits: Limits,
     pub(crate) without: Without,
     pub(crate) election_timeout: Duration,
-    pub(crate) backups: Option<(skiff_apiserver::scheduled_backups::Settings, u16)>,
     pub(crate) bind: Option<IpAddr>,
     pub(crate) is_api_only: bool,
     /// The settings that are saved in backups. The names of the master and its node are filled in
@@ -53,7 +52,6 @@ impl MasterOptions {
             limits: limits::read_limits(skiff),
             without: without::read_omitted_components(skiff).unwrap_or_default(),
             election_timeout: given.get_one(ELECTION_TIMEOUT).copied().unwrap_or_default(),
-            backups: super::backups::read_backup_settings(given),
             bind,
             is_api_only,
             recovery: recovery_settings(skiff),

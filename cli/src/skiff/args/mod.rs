@@ -3,7 +3,7 @@
 //! variable takes precedence over the file.
 
 pub(crate) mod api_only;
-pub(crate) mod backups;
+pub mod backups;
 pub mod config_file;
 pub(crate) mod container;
 pub mod etcd_url;
@@ -22,6 +22,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use ipnet::IpNet;
 use skiff_ip::{Cidrs, Ips};
 
+use backups::ScheduledBackupArgs;
 use etcd_url::EtcdUrl;
 use resources::ResourceArgs;
 use shutdown::ShutdownArgs;
@@ -144,7 +145,7 @@ pub struct CommonArgs {
 /// The flags that configure a cluster. Only masters take these flags.
 #[derive(Debug, Clone, Args)]
 #[command(args = limits::flags(), arg = without::flag())]
-#[command(args = backups::flags(), arg = master::election_flag())]
+#[command(arg = master::election_flag())]
 pub struct ClusterArgs {
     /// Port of the API server
     #[arg(long, value_name = "PORT", env = "SKIFF_API_PORT", default_value_t = 6443)]
@@ -172,6 +173,9 @@ pub struct ClusterArgs {
     /// The flags that choose between the built-in store and an external etcd.
     #[command(flatten)]
     pub store: StoreArgs,
+    /// The flags that configure the scheduled backups.
+    #[command(flatten)]
+    pub backups: ScheduledBackupArgs,
 }
 
 /// The flags that set the address ranges of a cluster's pods and Services.
@@ -615,6 +619,9 @@ pub enum LabCommand {
         /// The flags that set the address ranges of pods and Services.
         #[command(flatten)]
         ranges: RangeArgs,
+        /// The flags that configure the masters' scheduled backups. The lab keeps these settings.
+        #[command(flatten)]
+        backups: ScheduledBackupArgs,
     },
     /// Show the lab's machines and their state
     Status {

@@ -25,6 +25,7 @@ use clap::CommandFactory;
 use skiff_files::Access;
 use skiff_lifecycle::{disk, join};
 
+use crate::skiff::args::backups::SWITCH_VARIABLE;
 use crate::skiff::args::{Cli, DATA_DIR, InstallArgs, ServiceCommand};
 use crate::skiff::commands::agent::server_addresses;
 use crate::skiff::node::master_health;
@@ -254,7 +255,18 @@ fn settings_from_command_line(
         );
     }
     let text = settings::merge_variables(read_settings(service)?.as_deref(), &variables);
-    Ok((variables, settings::variables_to_unset(command, given, &text)?))
+    let unset = settings::variables_to_unset(command, given, &text)?;
+    let sets_backup_flag = variables.iter().any(|(name, _)| name.starts_with("SKIFF_BACKUP_"));
+    let backups_stay_off = !unset.iter().any(|name| name == SWITCH_VARIABLE)
+        && settings::variable_value(&text, SWITCH_VARIABLE).is_some_and(|value| value == "false");
+    if sets_backup_flag && backups_stay_off {
+        eprintln!(
+            "warning: the service makes no backups, because it has --backups=false; \
+             `skiff install {} --backups` turns them on",
+            service.command()
+        );
+    }
+    Ok((variables, unset))
 }
 
 /// Writes the flags to the service's settings file. Returns whether the service must restart to use

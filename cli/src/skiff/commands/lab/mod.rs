@@ -1,6 +1,7 @@
 //! `skiff lab`: runs a test cluster of many simulated machines on this computer.
 //!
-//! - `up` starts the machines, and `resize` adds and removes machines.
+//! - `up` starts the machines, and `resize` adds and removes machines. `backups` remembers the
+//!   masters' backup flags.
 //! - `faults` stops, kills and partitions machines. `power` cuts their power or freezes them.
 //! - `guests` vacates machines, and runs the user's own programs on them.
 //! - `states` saves the lab, and resets it to a saved state.
@@ -11,6 +12,7 @@
 
 pub(super) mod up;
 
+mod backups;
 mod faults;
 mod guests;
 mod power;
@@ -73,7 +75,7 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let args = LabArgs::from_arg_matches(matches)?;
-    if let LabCommand::Up { masters, nodes, hollow, docker_socket, ranges } = args.command {
+    if let LabCommand::Up { masters, nodes, hollow, docker_socket, ranges, .. } = args.command {
         preflight::require_nft()?;
         let given = |flag, value| {
             (flags.value_source(flag) != Some(ValueSource::DefaultValue)).then_some(value)
@@ -85,8 +87,9 @@ pub(crate) fn run(matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             nodes,
             given("hollow", hollow),
         )?;
-        let lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
+        let mut lab = Lab::create(&args.dir, size, docker_socket.as_deref(), &program)?;
         crate::skiff::args::without::save_omitted_components_in_lab(&lab, matches)?;
+        backups::save_backup_flags(&mut lab, flags)?;
         if let Some(paths) = flags.get_many::<PathBuf>(SHARE) {
             lab.share(&Vec::from_iter(paths.cloned()))?;
         }
