@@ -177,6 +177,8 @@ pub fn http_status_in(message: &str) -> Option<u16> {
 
 // Phrases in messages about volumes and evictions.
 
+/// The end of the advice for a volume whose node is lost for good.
+pub const HOW_TO_RESTORE: &str = "`sudo skiff check` on a master prints the restore command";
 /// Part of the message about a volume that is already attached to another node.
 pub const MULTI_ATTACH: &str = "Multi-Attach";
 /// Part of the message about a kind of volume that the node cannot provide.

@@ -20,6 +20,7 @@ pub mod object;
 
 pub mod cluster;
 pub mod facts;
+pub mod lost_volume;
 pub mod reader;
 pub mod trace;
 pub mod traffic;

@@ -23,6 +23,7 @@ mod network;
 mod pod;
 
 mod admission;
+mod lost_volumes;
 mod permissions;
 mod scheduling;
 mod storage;
@@ -79,6 +80,8 @@ pub struct Scope<'a> {
     /// All pods that belong to the traced object. The pods in the worst state come first, and among
     /// equal states, the newest pods.
     pods: Vec<&'a Object>,
+    /// The pods that are left out of `pods` because they are terminating.
+    terminating_pods: Vec<&'a Object>,
     /// Maximum number of pods that the `skiffctl trace` report describes in detail.
     max_pods: usize,
     services: Vec<&'a Object>,
@@ -140,7 +143,9 @@ impl<'a> Scope<'a> {
                 .filter(|pod| services.iter().any(|service| service.selects_pod(pod)))
                 .collect(),
         };
+        let mut terminating_pods = Vec::new();
         if root.kind != Kind::Pod {
+            terminating_pods.extend(pods.iter().copied().filter(|pod| pod.is_terminating()));
             // Leave out terminating pods, and failed pods that another pod has replaced.
             let has_others = pods.iter().any(|pod| pod.status.phase != "Failed");
             let is_replaced =
@@ -171,7 +176,7 @@ impl<'a> Scope<'a> {
                     .filter(selects_nothing),
             );
         }
-        Some(Self { cluster, root, intermediate, pods, max_pods, services })
+        Some(Self { cluster, root, intermediate, pods, terminating_pods, max_pods, services })
     }
 
     /// Returns the namespace of the traced object.
@@ -228,6 +233,10 @@ impl<'a> Scope<'a> {
         steps.extend(network::build_network_trace_steps(self, answers));
         sort_and_time_steps(&mut steps);
         steps.iter_mut().for_each(|step| self.prefix_advice_with_object(step));
+        // A lost volume matters more than all other failures, so it becomes the last step with its
+        // state. The sort is stable.
+        steps.extend(lost_volumes::steps(self));
+        steps.sort_by_key(|step| step.state);
         steps
     }
 

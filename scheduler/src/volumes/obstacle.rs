@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
-use skiff_api::messages::BLOCKING_CLAIM;
+use skiff_api::messages::{BLOCKING_CLAIM, HOW_TO_RESTORE};
 use skiff_api::volume::{LOCAL_PROVISIONER, PROVISIONED_BY, class_of_claim, is_built_in};
 use skiff_api::volume_transfer::blocked;
 use skiff_client::Change;
@@ -189,11 +189,11 @@ impl Volumes {
         // Skip a volume that is being transferred, because the transfer is reported with a separate
         // message.
         let volume = self.local_volume_of(claim).filter(|volume| blocked(volume).is_none())?;
-        let (namespace, name) = claim_key(claim);
-        let restore_command =
-            format!("`skiff restore BACKUP --volume {namespace}/{name} --node NODE`");
         let Some(volume_node) = nodes.iter().find(|node| is_accessible_from(volume, node)) else {
-            let fix = format!("let that node join again, or run {restore_command}");
+            let fix = format!(
+                "let that node join again, because it holds the only copy of the claim. If the \
+                 node is lost for good, {HOW_TO_RESTORE}"
+            );
             return Some(("has its data on a node that has left the cluster".to_owned(), fix));
         };
         let name = volume_node.name();
@@ -212,8 +212,11 @@ impl Volumes {
         });
         let (state, fix) = match refusals.first()? {
             _ if is_down => {
-                let start = format!("start {name}; then the volume can be moved ({command})");
-                ("not ready", format!("{start}. If {name} is lost, run {restore_command}"))
+                let fix = format!(
+                    "start {name}, because it holds the only copy of the claim; then the volume \
+                     can be moved ({command}). If {name} is lost for good, {HOW_TO_RESTORE}"
+                );
+                ("not ready", fix)
             }
             Refusal::Cordoned => {
                 ("cordoned", format!("move the volume ({command}), or run kubectl uncordon {name}"))

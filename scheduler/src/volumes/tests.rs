@@ -337,11 +337,12 @@ fn a_stranded_local_volume_is_reported_with_a_fix() {
             json!({"unschedulable": true}),
             "move the volume (skiffctl volume move data --to a -n default)",
         ),
-        ("b", down, "start b"),
+        ("b", down, "start b, because it holds the only copy of the claim"),
         (
             "gone",
             json!({}),
-            "let that node join again, or run `skiff restore BACKUP --volume default/data --node",
+            "let that node join again, because it holds the only copy of the claim. If the node \
+             is lost for good, `sudo skiff check` on a master prints the restore command",
         ),
     ];
     for (host, spec, expected) in cases {

@@ -2,6 +2,7 @@
 //! area. The objects are written in YAML, as a user would write them.
 
 mod containers;
+mod lost_volumes;
 mod permissions;
 mod references;
 mod scheduling;

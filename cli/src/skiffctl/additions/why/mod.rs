@@ -3,6 +3,7 @@
 
 pub(crate) mod connect;
 pub(crate) mod diagnosis;
+mod lost_volumes;
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -57,7 +58,13 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
     let kind = session.kinds().await?.find(type_name)?;
     let object = match session.get(&kind.object_path(&session.namespace, name)).await {
         Ok(object) => object,
-        Err(error) => return Err(suggest::add_not_found_hint(session, kind, name, error).await),
+        Err(error) => {
+            // Volumes can still depend on a Node that was deleted.
+            if args.output.is_none() && errors::is_not_found(&error) {
+                print!("{}", lost_volumes::describe(session, kind, name).await);
+            }
+            return Err(suggest::add_not_found_hint(session, kind, name, error).await);
+        }
     };
     if let Some(format) = args.output {
         let answer =
@@ -99,7 +106,14 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<()> 
             };
             println!("Nothing else was checked: {cause}");
         }
-        Err(error) => print!("{}", diagnosis::render_conditions_table(&object).ok_or(error)?),
+        Err(error) => {
+            let losses = lost_volumes::describe(session, kind, name).await;
+            let conditions = diagnosis::render_conditions_table(&object);
+            if losses.is_empty() && conditions.is_none() {
+                return Err(error);
+            }
+            print!("{}{losses}", conditions.unwrap_or_default());
+        }
     }
     Ok(())
 }
