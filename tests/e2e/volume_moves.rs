@@ -623,7 +623,17 @@ fn archives_and_backups_bring_data_back() {
             .refused()
             .contains("default/lost --node node-2 --data-dir")
     );
-    restore_with("--volume default/lost --node node-2").ok();
+    for target in ["pod/lost", "pvc/lost", "node/node-1"] {
+        let answer = run(skiffctl(&lab.kubeconfig(), &["why", target]), None).ok();
+        assert!(answer.contains("holds the only copy of claim default/lost"), "{answer}");
+    }
+    // The checks of Docker do not matter here, so they get a socket that does not exist.
+    let check = format!("{program} check --data-dir {master} --docker-socket {file}.sock -o json");
+    let findings = lab.exec("master-1", &words(&check)).stdout;
+    let printed =
+        findings.split('`').find(|part| part.contains("--volume default/lost --node node-2"));
+    let arguments = printed.and_then(|command| command.strip_prefix("skiff ")).expect(&findings);
+    run(skiff(&words(arguments)), None).ok();
     lost_volume.wait_for_pod_output("logs", "kept");
     lab.lab(&["start", "node-1"]).ok();
     assert_eq!(

@@ -152,6 +152,12 @@ pub(super) fn find_keys_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
+/// Returns the data directory of the master that has the cluster's keys. All directories of a lab
+/// lead to the same master.
+pub(super) fn find_master_dir(dir: &Path) -> Option<PathBuf> {
+    Some(find_keys_dir(dir).ok()?.parent()?.to_owned())
+}
+
 /// Reads the CA from a directory of keys, without renewing the CA's certificate.
 pub(super) fn read_ca(keys: &Path) -> anyhow::Result<CertificateAuthority> {
     let read = |name: &str| fs::read_to_string(keys.join(name));

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
+use kube::Client;
 use kube::api::ListParams;
 use skiff_apiserver::master_reports::{self, Report};
 use skiff_apiserver::recovery::RecoveryKey;
@@ -13,21 +14,22 @@ use skiff_client::Api;
 use tokio::time::timeout;
 
 use super::REQUEST_TIMEOUT;
+use super::cluster::ClusterState;
 use super::finding::Finding;
+use super::schedules::{self, BoundClaim, SUBJECT};
 use crate::skiff::access;
 use crate::skiff::certificates::format_time_between;
 use crate::skiff::commands::install;
 
-const SUBJECT: &str = "backups";
-
 /// Checks the backups of all masters. Their reports are requested through the master whose data
-/// directory is `dir`.
-pub(super) async fn check_scheduled_backups(dir: &Path) -> Vec<Finding> {
-    let fetch_reports = async {
+/// directory is `dir`. `cluster` is `None` if the cluster's objects cannot be read.
+pub(super) async fn check_scheduled_backups(
+    dir: &Path,
+    cluster: Option<&ClusterState>,
+) -> Vec<Finding> {
+    let fetch_reports_and_events = async {
         let client = access::admin_client(dir)?;
-        let request = http::Request::get(master_reports::PATH).body(Vec::new())?;
-        let reports: Vec<Report> =
-            serde_json::from_str(&timeout(REQUEST_TIMEOUT, client.request_text(request)).await??)?;
+        let reports = fetch_reports(&client).await?;
         let failed =
             ListParams::default().fields(&format!("reason={FAILED},involvedObject.kind=Node"));
         // Ignore an error from listing the Events about failed backups. Listing Events needs a
@@ -37,11 +39,28 @@ pub(super) async fn check_scheduled_backups(dir: &Path) -> Vec<Finding> {
                 .await;
         anyhow::Ok((reports, events.ok().and_then(Result::ok).unwrap_or_default()))
     };
-    let Ok((reports, events)) = fetch_reports.await else {
+    let Ok((reports, events)) = fetch_reports_and_events.await else {
         return Vec::from_iter(stopped_master_finding(dir));
     };
+    if is_in_lab(dir) && reports.iter().all(|report| report.backups.is_none()) {
+        return vec![Finding::ok(SUBJECT, "a lab makes scheduled backups only on request")];
+    }
+    let claims = cluster.map(|cluster| schedules::bound_claims(&cluster.volumes, &cluster.claims));
+    let claims = claims.unwrap_or_default();
     let key = RecoveryKey::of_master(dir).ok().flatten().map(|key| key.id());
-    findings_from_reports(&reports, &events, key.as_deref(), Timestamp::now())
+    findings_from_reports(&reports, &events, &claims, key.as_deref(), Timestamp::now())
+}
+
+/// Fetches the reports of all masters that answer. The first report is from the client's master.
+pub(super) async fn fetch_reports(client: &Client) -> anyhow::Result<Vec<Report>> {
+    let request = http::Request::get(master_reports::PATH).body(Vec::new())?;
+    let json = timeout(REQUEST_TIMEOUT, client.request_text(request)).await??;
+    Ok(serde_json::from_str(&json)?)
+}
+
+/// Returns whether `dir` is the directory of a lab, or of one of a lab's machines.
+fn is_in_lab(dir: &Path) -> bool {
+    ["lab.json", "../lab.json"].iter().any(|file| dir.join(file).exists())
 }
 
 /// Turns the masters' backup reports into findings. The first report is from this machine, and
@@ -49,37 +68,13 @@ pub(super) async fn check_scheduled_backups(dir: &Path) -> Vec<Finding> {
 fn findings_from_reports(
     reports: &[Report],
     failures: &[Event],
+    claims: &[BoundClaim],
     key: Option<&str>,
     now: Timestamp,
 ) -> Vec<Finding> {
-    let mut findings = Vec::new();
+    let mut findings = schedules::findings(reports, claims, now);
     let mut masters_without_key = Vec::new();
-    for (index, Report { name, backups, volume_backups, .. }) in reports.iter().enumerate() {
-        for (kind, backups) in [("objects", backups), ("volumes", volume_backups)] {
-            let Some(backups) = backups else { continue };
-            let last = match backups.time {
-                Some(time) => {
-                    format!("{name} saved the {kind} {} ago", format_time_between(time, now))
-                }
-                None => format!("{name} has no complete backup of the {kind}"),
-            };
-            let fix = "remove the cause of this error; the master tries again at the next scheduled \
-                 time";
-            findings.push(match &backups.error {
-                Some(error) => Finding::error(
-                    SUBJECT,
-                    format!("{last}, and its last attempt has failed: {error}"),
-                    fix,
-                ),
-                None if backups.time.is_none() => Finding::warning(
-                    SUBJECT,
-                    last,
-                    "wait for the first scheduled backup; if none appears, check the master's \
-                     disk",
-                ),
-                None => Finding::ok(SUBJECT, last),
-            });
-        }
+    for (index, Report { name, backups, .. }) in reports.iter().enumerate() {
         let lacks_key = |backups: &master_reports::Backups| match index {
             0 => key.is_none(),
             _ => backups.time.is_some() && backups.recovery_key.is_none(),
@@ -101,7 +96,7 @@ fn findings_from_reports(
     }
     findings.extend(check_recovery_keys_match(reports, key));
     if findings.is_empty() {
-        let fix = "give a master --backup-dir DIR, and --backup-volumes N for the files of volumes";
+        let fix = "give a master the flag --backups";
         findings.push(Finding::warning(
             SUBJECT,
             "no running master has a schedule for backups",
@@ -162,7 +157,11 @@ fn check_recovery_keys_match(reports: &[Report], local_key: Option<&str>) -> Opt
 /// answer requests, so that backup is looked up in the backup directory.
 fn stopped_master_finding(dir: &Path) -> Option<Finding> {
     install::master_dir().filter(|installed| installed == dir)?;
-    let backups = install::master_setting("backup-dir")?;
+    if install::master_setting("backups").is_some_and(|value| value == "false") {
+        return None;
+    }
+    let default_dir = dir.join(skiff_files::data_dir::BACKUPS_DIR).display().to_string();
+    let backups = install::master_setting("backup-dir").unwrap_or(default_dir);
     let files = std::fs::read_dir(&backups).into_iter().flatten().flatten().map(|file| file.path());
     let newest = files
         .filter(|file| file.extension().is_some_and(|end| end == "backup" || end == "tar"))
@@ -197,7 +196,7 @@ mod tests {
         assert!(check_recovery_keys_match(&reports, Some("1")).is_none());
         assert!(check_recovery_keys_match(&reports, None).is_none());
         let found =
-            format!("{:?}", findings_from_reports(&reports, &[], Some("2"), Timestamp::now()));
+            format!("{:?}", findings_from_reports(&reports, &[], &[], Some("2"), Timestamp::now()));
         assert!(found.contains("a uses 2, b uses 1"), "{found}");
     }
 
@@ -210,13 +209,13 @@ mod tests {
             (json!({"name": "a", "backups": made}), None, &[Ok, Warning]),
             (json!({"name": "a", "backups": made}), Some("1"), &[Ok]),
             (json!({"name": "a", "backups": made}), Some("2"), &[Ok, Warning]),
-            (json!({"name": "a", "backups": {}}), Some("1"), &[Warning]),
+            (json!({"name": "a", "backups": {}}), Some("1"), &[Ok]),
             (json!({"name": "a", "volumeBackups": {"error": "full"}}), Some("1"), &[Error]),
             (json!({"name": "b", "backups": made}), Some("1"), &[Ok, Error]),
         ] {
             let reports = [from_value(report).unwrap()];
             let events = [from_value(failure.clone()).unwrap()];
-            let found = findings_from_reports(&reports, &events, key, Timestamp::now());
+            let found = findings_from_reports(&reports, &events, &[], key, Timestamp::now());
             assert_eq!(
                 Vec::from_iter(found.iter().map(|finding| finding.level)),
                 expected,

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ContainerStatus, Node, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{
+    ContainerStatus, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ObjectMeta;
 use skiff_api::conditions;
+use skiff_api::messages::BLOCKING_CLAIM;
 use skiff_api::node::{is_hollow, is_ready};
 use skiff_apiserver::members::Group;
 use skiff_pod_network::internal_ips;
@@ -44,6 +47,7 @@ pub(super) struct ClusterState {
     pub(super) services: Vec<Service>,
     pub(super) slices: Vec<EndpointSlice>,
     pub(super) claims: Vec<PersistentVolumeClaim>,
+    pub(super) volumes: Vec<PersistentVolume>,
 }
 
 /// Checks the state of a cluster, and returns the findings.
@@ -310,11 +314,12 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<Finding> {
     }
     let scheduled = conditions::find(status.conditions.iter().flatten(), "PodScheduled");
     let unscheduled = scheduled.filter(|condition| condition.status == "False")?;
-    Some(Finding::error(
-        subject,
-        unscheduled.message.as_deref().unwrap_or("no node can run this pod"),
-        "lower the pod's requests, correct its selectors, or add a node",
-    ))
+    let message = unscheduled.message.as_deref().unwrap_or("no node can run this pod");
+    let fix = match message.contains(BLOCKING_CLAIM) {
+        true => "solve the problem of the pod's claim",
+        false => "lower the pod's requests, correct its selectors, or add a node",
+    };
+    Some(Finding::error(subject, message, fix))
 }
 
 /// Describes a container that has exited again soon after a restart, and waits for its next
@@ -438,6 +443,7 @@ mod tests {
             services: Vec::new(),
             slices: Vec::new(),
             claims: Vec::new(),
+            volumes: Vec::new(),
         }
     }
 

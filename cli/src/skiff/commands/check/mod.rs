@@ -11,9 +11,12 @@ mod finding;
 mod firewall;
 mod firewall_watch;
 mod gather;
+mod lost_volumes;
 mod machine;
+mod newest_copy;
 mod nft;
 mod running;
+mod schedules;
 mod shims;
 mod upgrade;
 
@@ -100,8 +103,15 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
     let (pods, overlaps) = check_ip_ranges(&args, family).await?;
     let flags = ProcessFlags::for_data_dir(&args.master.data_dir);
     let machine = gather::inspect_this_machine(&args, &flags, masters.first().copied(), pods);
-    let (cluster, cluster_findings) =
+    let (cluster, mut cluster_findings) =
         if is_master { check_local_cluster(&args).await } else { (None, Vec::new()) };
+    if is_master {
+        let dir = &args.master.data_dir;
+        cluster_findings.extend(backups::check_scheduled_backups(dir, cluster.as_ref()).await);
+    }
+    if let Some(cluster) = &cluster {
+        cluster_findings.extend(lost_volumes::findings(&args.master.data_dir, cluster).await);
+    }
     let mut findings = machine::check_machine_requirements(&machine);
     let nodes = match cluster {
         Some(cluster) => cluster.nodes,
@@ -134,9 +144,6 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         }
     }
     findings.extend(cluster_findings);
-    if is_master {
-        findings.extend(backups::check_scheduled_backups(&args.master.data_dir).await);
-    }
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
         None => {
@@ -384,6 +391,7 @@ async fn read_cluster_state(args: &CheckArgs, group: Group) -> anyhow::Result<Cl
         services: list_all_objects(&client).await?,
         slices: list_all_objects(&client).await?,
         claims: list_all_objects(&client).await?,
+        volumes: list_all_objects(&client).await?,
     })
 }
 

@@ -1,0 +1,238 @@
+//! Reports the volumes whose files are out of reach, each with the command that restores it.
+//!
+//! A volume's files are out of reach if its node is not ready or was deleted, or if a ready node no
+//! longer has the volume's directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use futures::future::join_all;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::{Client, ResourceExt};
+use skiff_api::node::is_ready;
+use skiff_api::volume::{class_of_volume, is_home, is_shared, was_created};
+use skiff_api::volume_transfer::blocked;
+use skiff_backup::claim::choose_node_for_volume;
+use skiff_backup::volumes;
+use skiff_observability::lost_volume::{LostVolume, has_wanted_files};
+use tokio::time::timeout;
+
+use super::cluster::ClusterState;
+use super::finding::Finding;
+use super::newest_copy::{self, BackupFile};
+use super::{CLUSTER_TIMEOUT, backups};
+use crate::skiff::access;
+use crate::skiff::certificates::format_time_between;
+
+/// The reason why a volume's files are out of reach.
+enum Loss {
+    /// The volume's node is not ready, or was deleted.
+    Node(LostVolume),
+    /// The node with this name is ready, but does not have the volume's directory.
+    Files(String),
+}
+
+/// The node on which the volume of a lost node can be restored.
+#[derive(Clone)]
+struct Target {
+    node: String,
+    /// Whether the volume's pods can run on this node.
+    suits_pods: bool,
+}
+
+/// Returns an error for each volume whose files are out of reach. `dir` is the directory of this
+/// machine's cluster.
+pub(super) async fn findings(dir: &Path, cluster: &ClusterState) -> Vec<Finding> {
+    let Ok(client) = access::admin_client(dir) else { return Vec::new() };
+    let losses = find_losses(&client, cluster).await;
+    if losses.is_empty() {
+        return Vec::new();
+    }
+    let reports = backups::fetch_reports(&client).await.unwrap_or_default();
+    let ready = cluster.nodes.iter().filter(|node| is_ready(node)).cloned().collect();
+    let mut chooser = TargetChooser { client: &client, ready, targets_of_pods: BTreeMap::new() };
+
+    let mut findings = Vec::new();
+    for (volume, loss) in losses {
+        let backup = newest_copy::find(dir, &reports, &volume.name_any()).await;
+        let target = match (&loss, &backup) {
+            (Loss::Node(_), Some(_)) => {
+                timeout(CLUSTER_TIMEOUT, chooser.choose(volume)).await.ok().flatten()
+            }
+            _ => None,
+        };
+        findings.push(describe_loss(volume, &loss, backup.as_ref(), target.as_ref(), cluster.now));
+    }
+    findings
+}
+
+async fn find_losses<'a>(
+    client: &Client,
+    cluster: &'a ClusterState,
+) -> Vec<(&'a PersistentVolume, Loss)> {
+    let mut losses = Vec::new();
+    for volume in &cluster.volumes {
+        if let Some(lost) = LostVolume::find(volume, &cluster.nodes) {
+            losses.push((volume, Loss::Node(lost)));
+        }
+    }
+    let is_reachable = |node: &&Node| !cluster.unreachable_agents.contains_key(&node.name_any());
+    let nodes = cluster.nodes.iter().filter(is_reachable);
+    let searches = nodes.map(|node| find_missing_files(client, node, &cluster.volumes));
+    losses.extend(join_all(searches).await.into_iter().flatten());
+    losses
+}
+
+/// Asks a node which of its volumes are on its disk, and returns the other volumes.
+async fn find_missing_files<'a>(
+    client: &Client,
+    node: &Node,
+    all_volumes: &'a [PersistentVolume],
+) -> Vec<(&'a PersistentVolume, Loss)> {
+    let mut expected = Vec::from_iter(all_volumes.iter().filter(|volume| is_home(volume, node)));
+    expected.retain(|volume| {
+        was_created(volume) && has_wanted_files(volume) && blocked(volume).is_none()
+    });
+    if expected.is_empty() {
+        return Vec::new();
+    }
+    let Some(names) = volumes::names(client, node).await else { return Vec::new() };
+    let on_disk = BTreeSet::from_iter(names);
+    let missing = expected.into_iter().filter(|volume| !on_disk.contains(&volume.name_any()));
+    missing.map(|volume| (volume, Loss::Files(node.name_any()))).collect()
+}
+
+/// Chooses the nodes for the restores.
+struct TargetChooser<'a> {
+    client: &'a Client,
+    ready: Vec<Node>,
+    /// The earlier choices, by the UIDs of the pods that they affect. All local volumes of a pod
+    /// must go to the same node.
+    targets_of_pods: BTreeMap<String, Target>,
+}
+
+impl TargetChooser<'_> {
+    async fn choose(&mut self, volume: &PersistentVolume) -> Option<Target> {
+        let pods = match is_shared(volume) {
+            true => Vec::new(),
+            false => volumes::pods_of(self.client, volume).await.ok()?,
+        };
+        let uids: Vec<String> = pods.iter().filter_map(ResourceExt::uid).collect();
+        let earlier = uids.iter().find_map(|uid| self.targets_of_pods.get(uid)).cloned();
+        let target = match earlier {
+            Some(target) => target,
+            None => self.choose_among_ready_nodes(volume).await?,
+        };
+        self.targets_of_pods.extend(uids.into_iter().map(|uid| (uid, target.clone())));
+        Some(target)
+    }
+
+    async fn choose_among_ready_nodes(&self, volume: &PersistentVolume) -> Option<Target> {
+        if let Ok(node) = choose_node_for_volume(self.client, volume, &self.ready).await {
+            return Some(Target { node: node.name_any(), suits_pods: true });
+        }
+        // The pods may select the lost node itself. Their files can still be restored elsewhere.
+        let classes = [class_of_volume(volume)];
+        let nodes = volumes::targets(self.client, &self.ready, &classes, &[]).await.ok()?;
+        Some(Target { node: nodes.first()?.name_any(), suits_pods: false })
+    }
+}
+
+fn describe_loss(
+    volume: &PersistentVolume,
+    loss: &Loss,
+    backup: Option<&BackupFile>,
+    target: Option<&Target>,
+    now: Timestamp,
+) -> Finding {
+    let (problem, way_back, condition) = match loss {
+        Loss::Node(lost) => (
+            lost.message(),
+            format!("the files return with the node, so {}", lost.how_to_bring_node_back()),
+            format!(
+                "If {} is lost for good, first switch it off, so that its pods cannot write any \
+                 more. Then",
+                lost.node
+            ),
+        ),
+        Loss::Files(node) => (
+            format!("its files are missing on node {node}"),
+            format!("if a disk of {node} is not mounted, mount it"),
+            "If the files are lost for good,".to_owned(),
+        ),
+    };
+    let subject = volumes::shown(volume);
+    let Some(backup) = backup else {
+        let fix = format!(
+            "{way_back}. This check knows the scheduled backups of the masters that answer, and \
+             the last manual backups of this master. If you have another backup, `skiff restore \
+             BACKUP --list` shows whether it has the files"
+        );
+        return Finding::error(subject, format!("{problem}; no backup has its files"), fix);
+    };
+
+    let age = format_time_between(backup.time, now);
+    let problem = format!("{problem}; the newest backup with its files is {age} old");
+    let node = target.map(|target| target.node.as_str());
+    let command = backup.restore_command(&volumes::argument(volume), node);
+    let master = backup.other_master.as_deref().unwrap_or("this machine");
+    let restore = match (loss, target) {
+        (Loss::Node(_), None) => format!(
+            "add or uncordon a node, because no ready node can store the volume, and repeat this \
+             check to get the command that restores {}",
+            backup.path.display()
+        ),
+        (_, Some(Target { node, suits_pods: false })) => format!(
+            "run on {master}: `{command}`. The volume's pods wait until their nodeSelector and \
+             affinity allow {node}"
+        ),
+        _ => format!("run on {master}: `{command}`"),
+    };
+    Finding::error(subject, problem, format!("{way_back}. {condition} {restore}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn text_of(loss: &Loss, backup: Option<&BackupFile>, target: Option<&Target>) -> String {
+        let spec = json!({"claimRef": {"namespace": "shop", "name": "data"}});
+        let volume = from_value(json!({"metadata": {"name": "v"}, "spec": spec})).unwrap();
+        let now = "2026-01-01T05:00:00Z".parse().unwrap();
+        let finding = describe_loss(&volume, loss, backup, target, now);
+        assert_eq!(finding.subject, "claim shop/data");
+        format!("{} → {}", finding.message, finding.cure.unwrap())
+    }
+
+    #[test]
+    fn each_loss_gets_a_command_that_works_or_none() {
+        let subject = "claim shop/data".to_owned();
+        let dead = Loss::Node(LostVolume { subject, node: "a".into(), is_node_deleted: false });
+        let backup = BackupFile {
+            path: "/b/x.tar".into(),
+            time: "2026-01-01T00:00:00Z".parse().unwrap(),
+            other_master: Some("master-2".into()),
+            data_dir: None,
+        };
+        let target = Target { node: "b".into(), suits_pods: true };
+
+        let text = text_of(&dead, Some(&backup), Some(&target));
+        let (before, command) = text.split_once("run on master-2: ").unwrap();
+        assert_eq!(command, "`skiff restore /b/x.tar --volume shop/data --node b`");
+        for part in ["only copy of claim shop/data", "5h old", "switch it off"] {
+            assert!(before.contains(part), "{text}");
+        }
+
+        let text = text_of(&Loss::Files("a".into()), Some(&backup), None);
+        assert!(text.ends_with("`skiff restore /b/x.tar --volume shop/data`"), "{text}");
+
+        let text = text_of(&dead, Some(&backup), None);
+        assert!(text.contains("no ready node") && !text.contains("--volume"), "{text}");
+
+        let text = text_of(&dead, None, None);
+        assert!(text.contains("no backup has its files") && !text.contains("--volume"), "{text}");
+    }
+}
