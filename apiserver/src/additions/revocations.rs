@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::master_reports::MasterReports;
 use crate::pki::Pki;
-use crate::pki::revocation::storage::{NAME_PREFIX, NAMESPACE};
+use crate::pki::revocation::storage::{LIST_SECRET, NAME_PREFIX, NAMESPACE};
 use crate::pki::revocation::{Revocation, Revocations};
 use crate::stored::{decode, object_keys};
 
@@ -27,7 +27,15 @@ pub(crate) fn read_from_store(store: &Store) -> Revocations {
     let snapshot = store.snapshot();
     let secrets =
         snapshot.range(&keys).filter_map(|entry| skiff_codec::decode(&decode(entry)?).ok());
-    secrets.filter_map(|secret| Revocation::from_secret(&secret)).collect()
+    let mut revocations =
+        Revocations::from_iter(secrets.filter_map(|secret| Revocation::from_secret(&secret)));
+
+    // Include the list, so that its entries also reach the master's file.
+    let list = snapshot.get(&object_keys::object("", "secrets", NAMESPACE, LIST_SECRET));
+    if let Some(list) = list.and_then(|entry| skiff_codec::decode(&decode(&entry)?).ok()) {
+        revocations.extend(Revocations::from_list_secret(&list).iter());
+    }
+    revocations
 }
 
 /// Applies the store's revocations to this master whenever `changes` reports a change. Never

@@ -19,7 +19,7 @@ use skiff_apiserver::object_keys;
 use skiff_apiserver::pki::revocation::{self as stored, Revocations, Target, storage};
 use skiff_store::{Snapshot, StoreError, Write};
 
-use super::record::{Action, LIST_SECRET, Record, Revocation, secret_field};
+use super::record::{Action, Record, Revocation, secret_field};
 use super::subjects::{BINDINGS, Binding, RBAC_GROUP, Subject};
 use super::{ACCOUNTS, TOKEN_PREFIX, USER_BINDING, USER_LABEL};
 
@@ -401,7 +401,7 @@ fn find_recreated_credential(
 
 /// Reads the revoked users and join tokens in a cluster's data.
 fn read_record(state: &Snapshot) -> Record {
-    let list = read_object(state, &secret_key(LIST_SECRET));
+    let list = read_object(state, &secret_key(storage::LIST_SECRET));
     let mut record = list.as_ref().map(Record::from_list_secret).unwrap_or_default();
     record.add_stored(&read_revocations(state));
     record

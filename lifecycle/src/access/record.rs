@@ -15,11 +15,8 @@ use jiff::Timestamp;
 use kube::Client;
 use serde_json::Value;
 use skiff_api::validation::names::dns1123_label;
+use skiff_apiserver::pki::revocation::storage::LIST_KEY;
 use skiff_apiserver::pki::revocation::{self as stored, Target};
-
-/// The name of the Secret with many lines, and the key of its data.
-pub(super) const LIST_SECRET: &str = "skiff-revocations";
-const LIST_KEY: &str = "revocations";
 
 /// A placeholder for the UID in a revocation. It is used if the user's ServiceAccount or the
 /// token's Secret was already gone at that time.

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
 use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 use skiff_client::Api;
 
-use super::{Revocation, Revocations};
+use super::{Revocation, Revocations, Target};
 use crate::pki::files::{self, Access};
 use crate::pki::{CertificateAuthority, PkiError, pin};
 
@@ -22,6 +23,11 @@ use crate::pki::{CertificateAuthority, PkiError, pin};
 pub const NAMESPACE: &str = "kube-system";
 /// The name of each Secret begins with this prefix.
 pub const NAME_PREFIX: &str = "skiff-revoked-";
+/// A cluster can also have a Secret that lists removed accounts and join tokens, one on each line.
+/// This is its name. Skiff only reads that Secret.
+pub const LIST_SECRET: &str = "skiff-revocations";
+/// The key of the list in the data of [`LIST_SECRET`].
+pub const LIST_KEY: &str = "revocations";
 const SECRET_TYPE: &str = "skiff.dev/revocation";
 const DATA_KEY: &str = "revocation";
 /// A Secret is ignored if its time is further in the future than this. New credentials are dated
@@ -72,6 +78,18 @@ impl Revocation {
 }
 
 impl Revocations {
+    /// Reads the removed accounts and join tokens in [`LIST_SECRET`].
+    pub fn from_list_secret(secret: &Secret) -> Self {
+        let list = secret.data.as_ref().and_then(|data| data.get(LIST_KEY));
+        let text = list.map(|list| String::from_utf8_lossy(&list.0)).unwrap_or_default();
+        // A restore takes the time of a removal from the line itself.
+        let removal = |line: &str| Revocation {
+            time: Timestamp::UNIX_EPOCH,
+            target: Target::Removal(line.to_owned()),
+        };
+        text.lines().map(removal).collect()
+    }
+
     /// Reads the revocations that are stored in the cluster.
     pub async fn fetch(client: &Client) -> kube::Result<Self> {
         let of_type = ListParams::default().fields(&format!("type={SECRET_TYPE}"));

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::json;
+use skiff_apiserver::pki::revocation::Revocations;
+use skiff_apiserver::pki::revocation::storage::RevocationFile;
 use skiff_apiserver::write_of;
 use skiff_store::{Draft, Key, Txn, Write};
 use tempfile::TempDir;
@@ -175,6 +177,29 @@ async fn after_a_damaged_store_the_valid_tokens_are_listed() {
     let (output, is_back) = restore_and_check_token(dir.path()).await;
     assert!(is_back && output.contains("unreadable"), "{output}");
     assert!(output.contains("`skiff token delete abcdef"), "{output}");
+}
+
+#[tokio::test]
+async fn the_masters_file_keeps_a_revocation_without_a_readable_store() {
+    for uses_etcd in [false, true] {
+        let dir = cluster_with_revoked_token().await;
+        let dir = dir.path();
+        let ca = pki::CertificateAuthority::generate(skiff_clock::now()).unwrap();
+        fs::write(dir.join("pki/ca.crt"), &ca.certificate_pem).unwrap();
+        fs::write(dir.join("pki/ca.key"), &ca.key_pem).unwrap();
+        let ca = pki::CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem).unwrap();
+        let line = BASE64_STANDARD.encode("2020-01-01T00:00:00Z 1 abcdef token-deleted");
+        let list = serde_json::from_value(json!({"data": {"revocations": line}})).unwrap();
+        RevocationFile::new(dir, &ca).add(&Revocations::from_list_secret(&list)).unwrap();
+        if uses_etcd {
+            disk::remove_durably(&store_dir(dir)).unwrap();
+            fs::write(dir.join("store.json"), r#"{"backend": "etcd"}"#).unwrap();
+        } else {
+            fs::write(dir.join("store/FORMAT"), "damaged").unwrap();
+        }
+        let (output, is_back) = restore_and_check_token(dir).await;
+        assert!(!is_back && output.contains("abcdef stays revoked"), "{output}");
+    }
 }
 
 #[tokio::test]
