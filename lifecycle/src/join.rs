@@ -149,6 +149,11 @@ pub(crate) fn save_join_answer(
     {
         former = former::move_store_to_former_dir(data_dir, replaces_keys)?;
     }
+    // The recovery key belongs to the old keys, which may have been stolen. This master gets the
+    // cluster's recovery key with its next backup.
+    if keys::would_replace_ca(&dir, &files) {
+        disk::recovery_key::forget(data_dir)?;
+    }
     skiff_store::renumber(&store, id)?;
     keys::install_keys(&dir, &files)?;
     disk::set_family(data_dir, service_cidr.family())?;

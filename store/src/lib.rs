@@ -73,7 +73,8 @@ pub use disk::backup::{
     Backup, BackupError, Contents, inspect, plain_entries, restore, restore_after,
     restore_with_keys, restore_with_writes, verify,
 };
-pub use disk::recovery::{RecoverySource, recovery_data, recovery_key_id};
+pub use disk::keyless::{encrypted_entry_names, restore_plain_entries};
+pub use disk::recovery::{ENTRY_KEY as RECOVERY_ENTRY_KEY, recovery_data, recovery_key_id};
 pub use disk::{REVISION_GAP, StoreConfig, awaits_group, renumber};
 pub use encryption::key_id;
 pub use etcd::{EtcdConfig, EtcdTls};
@@ -81,7 +82,7 @@ pub use members::{Change, Contact, MAX_VOTERS};
 pub use peers::memory::MemoryNetwork;
 pub use peers::stream::{PeerConfig, PeerError, greeting_address};
 pub use stats::{MemberStatus, SYNC_BUCKETS_MICROS, SlowSync, Stats};
-pub use store::Store;
+pub use store::{RecoverySource, Store};
 pub use types::{
     Committed, Compare, Draft, Entry, Event, Key, KeyRange, Leadership, Revision, StoreError, Txn,
     Write,

@@ -1,8 +1,8 @@
 //! The cluster's certificate authority (CA). The CA is created once. It issues leaf certificates,
 //! which are the certificates of servers and clients.
 //!
-//! Keys are ECDSA P-256. The CA's key and name are never replaced, because nodes and kubeconfigs
-//! trust them. So it is an error if `ca.crt` or `ca.key` is damaged or missing.
+//! Keys are ECDSA P-256. A master never replaces the CA's key and name, because nodes and
+//! kubeconfigs trust them. So it is an error if `ca.crt` or `ca.key` is damaged or missing.
 //!
 //! The CA's certificate is valid for ten years. If Skiff starts in the last third of this time, it
 //! appends a renewed certificate to `ca.crt`. This is needed because some clients check the dates

@@ -3,7 +3,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `ca.crt`, `ca.key` | the certificate authority (CA), which is created only once |
+//! | `ca.crt`, `ca.key` | the certificate authority (CA), which only a restore can replace |
 //! | `apiserver.crt`, `.key` | server certificate of the API server |
 //! | `apiserver-agent.crt`, `.key` | client certificate for connections to agents |
 //! | `front-proxy-client.crt`, `.key` | client certificate for aggregated API servers, see [`front_proxy`] |
@@ -27,6 +27,7 @@ pub mod front_proxy;
 pub mod kubeconfig;
 pub mod merge;
 pub(crate) mod mesh;
+mod new_keys;
 pub mod revocation;
 mod sec1;
 pub mod service_account;
@@ -51,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 pub use ca::{CertificateAuthority, Issued, Leaf};
 pub use encryption_key::{encryption_key, read_encryption_key, read_key_history};
 use files::Access;
+pub use new_keys::NewKeys;
 use revocation::storage::RevocationFile;
 use revocation::{ClientCertificate, Revocations};
 pub use service_account::ServiceAccountKey;

@@ -250,7 +250,9 @@ impl Advice {
                 }
             ),
             Self::GetKeys => format!(
-                "If another master runs, run {with_token}. If no other master is left, run {}",
+                "If another master runs, run {with_token}. If no other master is left, run {}. If \
+                 the recovery key is lost too, give --new-keys instead of --recovery-key, which \
+                 loses the Secrets",
                 local_command("restore BACKUP --recovery-key KEY --replace")
             ),
             Self::RepairEtcd => {

@@ -136,7 +136,14 @@ fn save_copy_of_master_files(data_dir: &Path, with_store: bool) -> anyhow::Resul
         let part = parent_dir.join("next.part");
         skiff_files::remove_tree(&part)?;
         create_private_dir(&parent_dir)?;
-        let files = ["pki", record::FILE, membership::FILE, PRIMARY_IPV6, recovery::KEY_FILE];
+        let files = [
+            "pki",
+            record::FILE,
+            membership::FILE,
+            PRIMARY_IPV6,
+            recovery::KEY_FILE,
+            recovery::TAKE_AWAY_FILE,
+        ];
         copy_files(data_dir, &part, &files)?;
         if with_store {
             copy_essential_store_files(&store_dir(data_dir), &store_dir(&part))?;

@@ -59,6 +59,11 @@ pub(crate) fn would_replace_secrets(dir: &Path, files: &KeyFiles) -> bool {
     })
 }
 
+/// Whether installing `files` would replace the key of another CA in `dir`.
+pub(crate) fn would_replace_ca(dir: &Path, files: &KeyFiles) -> bool {
+    std::fs::read(dir.join("ca.key")).is_ok_and(|key| Some(&key) != files.get("ca.key"))
+}
+
 /// Writes the key files into `dir`. The directory itself is kept, because it may be a symbolic link
 /// or a mount point. The caller must prevent masters from starting in the meantime.
 pub(crate) fn install_keys(dir: &Path, files: &KeyFiles) -> anyhow::Result<()> {

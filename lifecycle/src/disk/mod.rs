@@ -1,13 +1,14 @@
 //! Reads and writes a master's files in its data directory.
 //!
-//! The modules `record` and `membership` store the master's role in its cluster. The module `keys`
-//! handles the cluster's keys. The module [`former`] keeps the old states that repairs have
-//! replaced.
+//! The modules `record` and `membership` store the master's role in its cluster. The modules `keys`
+//! and [`recovery_key`] handle the cluster's keys. The module [`former`] keeps the old states that
+//! repairs have replaced.
 
 pub mod former;
 pub(crate) mod keys;
 pub(crate) mod membership;
 pub(crate) mod record;
+pub mod recovery_key;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -223,7 +223,11 @@ pub fn plain_entries(
     file: &Path,
     visit: &mut dyn FnMut(&str, &[u8]),
 ) -> Result<Contents, BackupError> {
-    let (contents, _recovery_entry) = scan_unencrypted_entries(file, visit)?;
+    let (contents, _recovery_entry) = scan_without_decrypting(file, &mut |entry| {
+        if !entry.encrypted {
+            visit(&entry.key, &entry.value);
+        }
+    })?;
     Ok(contents)
 }
 
@@ -274,7 +278,13 @@ pub fn restore_with_writes(
 ) -> Result<Contents, BackupError> {
     let choose_revision =
         |saved: Revision| first_revision_after_recovery(saved.max(used), SystemTime::now());
-    restore_at_revision(config, other_keys, file, choose_revision, plan)
+    restore_at_revision(
+        config,
+        other_keys,
+        |cipher| load_backup(file, cipher),
+        choose_revision,
+        plan,
+    )
 }
 
 /// Restores a backup like [`restore_after`], but the new store's revision is always the backup's
@@ -282,13 +292,14 @@ pub fn restore_with_writes(
 /// is safe only if the clients have seen no other restore.
 pub fn restore(config: &StoreConfig, file: &Path) -> Result<Contents, BackupError> {
     let choose_revision = |saved: Revision| Revision(saved.0 + REVISION_GAP);
-    restore_at_revision(config, &[], file, choose_revision, &mut |_| Ok(Vec::new()))
+    let load = |cipher: &Cipher| load_backup(file, cipher);
+    restore_at_revision(config, &[], load, choose_revision, &mut |_| Ok(Vec::new()))
 }
 
-fn restore_at_revision(
+pub(super) fn restore_at_revision(
     config: &StoreConfig,
     other_keys: &[[u8; 32]],
-    file: &Path,
+    load: impl FnOnce(&Cipher) -> Result<StateMachine, BackupError>,
     choose_revision: impl FnOnce(Revision) -> Revision,
     plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
 ) -> Result<Contents, BackupError> {
@@ -302,7 +313,7 @@ fn restore_at_revision(
     }
     let cipher = Cipher::with_extra_decryption_keys(&config.encryption_key, other_keys)
         .map_err(|_| BackupError::Key)?;
-    let mut machine = load_backup(file, &cipher)?;
+    let mut machine = load(&cipher)?;
     let saved_revision = machine.revision();
     apply_planned_writes(&mut machine, plan).map_err(|error| backup_disk_error(dir, &error))?;
     // Replace the store's files with the restored data. The file `RESTORING` exists during this
@@ -367,19 +378,20 @@ fn write_store_files(
         .map_err(|error| to_backup_error(&error))
 }
 
-/// Reads a backup like [`plain_entries`], and also returns its recovery entry, if it has one. The
-/// recovery entry is not passed to `visit`, and is not counted as a key.
-pub(super) fn scan_unencrypted_entries(
+/// Verifies a backup, and passes each entry to `visit`. An encrypted entry has its ciphertext as
+/// its value. The recovery entry is returned instead, and is not counted as a key.
+pub(super) fn scan_without_decrypting(
     file: &Path,
-    visit: &mut dyn FnMut(&str, &[u8]),
+    visit: &mut dyn FnMut(Entry),
 ) -> Result<(Contents, Option<Entry>), BackupError> {
     let (mut records, BackupHeader { mut contents, .. }) = RecordReader::open(file)?;
     let mut recovery = None;
     for _ in 0..contents.keys {
-        match wire::decode_plain_entry(&records.next_record()?)? {
-            Some(entry) if &*entry.key == recovery::ENTRY_KEY => recovery = Some(entry),
-            Some(entry) => visit(&entry.key, &entry.value),
-            None => {}
+        let entry = wire::decode_raw_entry(&records.next_record()?)?;
+        if &*entry.key == recovery::ENTRY_KEY {
+            recovery = Some(entry);
+        } else {
+            visit(entry);
         }
     }
     records.check_trailer()?;

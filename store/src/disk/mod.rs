@@ -19,14 +19,15 @@
 //! A damaged tree is deleted with a warning. A damaged snapshot matters only if the tree cannot be
 //! used. A damaged log is an error, because the writes that it contained are unknown.
 //!
-//! The module `config` defines the options. The modules `backup`, `force` and `advance` recover
-//! from the loss of a disk or of a quorum.
+//! The module `config` defines the options. The modules `backup`, `keyless`, `force` and `advance`
+//! recover from the loss of a disk, of a key or of a quorum.
 
 mod config;
 
 pub(crate) mod advance;
 pub(crate) mod backup;
 pub(crate) mod force;
+pub(crate) mod keyless;
 pub(crate) mod recovery;
 
 use std::fs::{File, TryLockError};

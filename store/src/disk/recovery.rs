@@ -12,16 +12,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::backup::{BackupError, scan_unencrypted_entries};
+use super::backup::{BackupError, scan_without_decrypting};
 use crate::encryption::{Cipher, EncryptionError, fingerprint_to_key_id};
 use crate::types::{Entry, Revision};
 
-pub(super) const ENTRY_KEY: &str = "/~store/recovery";
-
-/// A callback that supplies extra data for a new backup. The backup stores this data encrypted with
-/// the recovery key. The callback receives the fingerprint of the backup's encryption key. It
-/// returns the recovery key and the data, or `None` if there are none. The callback may block.
-pub type RecoverySource = dyn Fn(&str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
+/// The name of a backup's recovery entry. If a running store has an entry with this name, that
+/// entry is never part of a backup. So the caller can keep the recovery key itself there.
+pub const ENTRY_KEY: &str = "/~store/recovery";
 
 /// Returns the fingerprint of the recovery key that opens a backup, or `None` if the backup was
 /// made without a recovery key.
@@ -65,7 +62,7 @@ pub(super) fn new_recovery_entry(
 /// Returns the recovery key's fingerprint and the ciphertext from a backup's recovery entry.
 /// Returns `None` if the backup has no valid recovery entry.
 fn read_encrypted_recovery_data(file: &Path) -> Result<Option<(String, Vec<u8>)>, BackupError> {
-    let (contents, entry) = scan_unencrypted_entries(file, &mut |_, _| {})?;
+    let (contents, entry) = scan_without_decrypting(file, &mut |_| {})?;
     let entry = entry.filter(|entry| entry.modified == contents.revision);
     let parts = entry.as_ref().and_then(|entry| entry.value.split_first_chunk());
     Ok(parts
@@ -91,7 +88,7 @@ mod tests {
             store.commit(Txn::default().write(Write::Put(key.into(), draft))).await.unwrap();
         }
         for key in [None, Some([1; 32])] {
-            store.set_recovery_source(Arc::new(move |_| Some((key?, b"data".to_vec()))));
+            store.set_recovery_source(Arc::new(move |_, _| Some((key?, b"data".to_vec()))));
             let backup = store.backup().await.unwrap();
             let contents = backup.contents();
             std::fs::write(&file, Vec::from_iter(backup.flat_map(Result::unwrap))).unwrap();

@@ -29,7 +29,6 @@ use crate::core::TICK;
 use crate::core::timing::{DEFAULT_ELECTION_TIMEOUT, request_timeout, ticks_of};
 use crate::disk::StoreConfig;
 use crate::disk::backup::Backup;
-use crate::disk::recovery::RecoverySource;
 use crate::encryption::Cipher;
 use crate::etcd::{self, EtcdConfig};
 use crate::members::{Change, Members};
@@ -45,6 +44,12 @@ use crate::wire;
 use keys::{StorageBackend, encryption_to_store_error};
 use launch::{StoreStartSettings, start_store_in_memory, start_store_on_disk};
 use validate::{TxnLimits, validate_txn};
+
+/// A callback that supplies extra data for a new backup. The backup stores this data encrypted with
+/// the recovery key. The callback receives the store, and the fingerprint of the backup's
+/// encryption key. It returns the recovery key and the data, or `None` if there are none. The
+/// callback may block.
+pub type RecoverySource = dyn Fn(&Store, &str) -> Option<([u8; 32], Vec<u8>)> + Send + Sync;
 
 /// A handle to the key-value store. All clones share one store. The store closes when
 /// [`Store::close`] is called, or when the last clone is dropped.
@@ -336,9 +341,10 @@ impl Store {
         let cipher = Arc::new(self.inner.cipher.with_current_key_only());
         let recovery_source = self.inner.recovery_source.lock().clone();
         let key_id = cipher.current_key_id();
+        let store = self.clone();
         let read_recovery_data = move || {
             let source = recovery_source?;
-            source(&key_id)
+            source(&store, &key_id)
         };
         let recovery_data = tokio::task::spawn_blocking(read_recovery_data)
             .await

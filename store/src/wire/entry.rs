@@ -73,9 +73,9 @@ pub(crate) fn decode_entry(bytes: &[u8], cipher: &Cipher) -> Result<Entry, WireE
     Ok(entry)
 }
 
-/// Decodes an entry without using an encryption key. Returns `None` if the entry's value is
-/// encrypted.
-pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireError> {
+/// Decodes an entry without using an encryption key. If the entry is encrypted, the value in the
+/// result is the ciphertext.
+pub(crate) fn decode_raw_entry(bytes: &[u8]) -> Result<Entry, WireError> {
     let mut reader = verify_frame_and_read_body(Kind::Entry, bytes)?;
     let key = reader.key()?;
     let created = Revision(reader.u64()?);
@@ -83,7 +83,7 @@ pub(crate) fn decode_plain_entry(bytes: &[u8]) -> Result<Option<Entry>, WireErro
     let encrypted = reader.flag()?;
     let value = reader.bytes()?.to_vec().into();
     reader.expect_end()?;
-    Ok((!encrypted).then_some(Entry { key, value, created, modified, encrypted }))
+    Ok(Entry { key, value, created, modified, encrypted })
 }
 
 /// Encodes one event of the watch history. One revision can have several events. `count` is their

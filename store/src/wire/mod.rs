@@ -20,7 +20,7 @@ mod entry;
 mod txn;
 
 pub(crate) use entry::{
-    decode_entry, decode_etcd_value, decode_event, decode_plain_entry, encode_entry,
+    decode_entry, decode_etcd_value, decode_event, decode_raw_entry, encode_entry,
     encode_etcd_value, encode_event, entry_frame_len,
 };
 pub(crate) use frame::{

@@ -88,13 +88,18 @@ pub async fn create_token_for(
     purpose: Purpose,
     ttl: Duration,
 ) -> Result<JoinToken, kube::Error> {
-    let token = JoinToken {
-        ca_pin: ca_pin.to_owned(),
-        id: random_alphanumeric(ID_LENGTH),
-        secret: random_alphanumeric(SECRET_LENGTH),
-    };
+    let token = random_token(ca_pin);
     save_token(client, &token, purpose, ttl).await?;
     Ok(token)
+}
+
+/// Generates a token with the default lifetime, for a store on which no API server is running.
+/// The caller must store the returned Secret.
+pub fn generate_token(ca_pin: &str, purpose: Purpose) -> (JoinToken, Secret) {
+    let token = random_token(ca_pin);
+    let expires = skiff_clock::later(skiff_clock::now(), DEFAULT_TTL);
+    let secret = build_token_secret(&token, purpose, Some(expires));
+    (token, secret)
 }
 
 /// Stores a token that the caller has chosen, and replaces an existing token with the same id. With
@@ -154,6 +159,14 @@ pub fn id_of(token: &str) -> &str {
         [_, _, id, _] => id,
         [id, _] => id,
         _ => token,
+    }
+}
+
+fn random_token(ca_pin: &str) -> JoinToken {
+    JoinToken {
+        ca_pin: ca_pin.to_owned(),
+        id: random_alphanumeric(ID_LENGTH),
+        secret: random_alphanumeric(SECRET_LENGTH),
     }
 }
 

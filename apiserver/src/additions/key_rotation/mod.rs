@@ -35,6 +35,7 @@ use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::request::response::json_response;
+pub use record::KEY as RECORD_KEY;
 use record::{ObservedKeyRotation, Rotation, Step};
 
 /// The URL path for rotating the encryption key and reading its status. RBAC treats it as a

@@ -11,7 +11,7 @@ use skiff_store::{Compare, Draft, KeyRange, Revision, Store, StoreError, Txn, Wr
 
 /// The store key of the record that tracks a rotation of the encryption key. It cannot collide with
 /// the store key of an object, because no API group begins with `~`.
-pub(super) const KEY: &str = "/~store/key-rotation";
+pub const KEY: &str = "/~store/key-rotation";
 
 /// The record of a key rotation that is in progress.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -20,12 +20,18 @@ struct Flags {
     /// Set the existing store aside, and restart the installed service
     #[arg(long)]
     replace: bool,
-    /// Key file from `skiff key recovery`, which decrypts the backup's keys and settings
+    /// File with the recovery key, which decrypts the backup's keys and settings
     #[arg(long, value_name = "KEY", conflicts_with = "pki")]
     recovery_key: Option<PathBuf>,
     /// Install and start the master's service, with the settings in the backup
     #[arg(long)]
     install: bool,
+    /// Replace the CA and all other keys; without the backup's key, the Secrets are lost
+    ///
+    /// Use this flag if the key is lost, or if a master was stolen. All kubeconfigs and tokens stop
+    /// working, and each node must join again with the command that the restore prints.
+    #[arg(long)]
+    new_keys: bool,
 }
 
 pub(crate) fn extra_flags() -> Vec<Arg> {
@@ -63,7 +69,10 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
         (_, Some(key)) => KeySource::RecoveryKey(key),
         _ => KeySource::Own,
     };
-    let restore = Restore::open(&args.file, source, dir).await;
+    let restore = match flags.new_keys {
+        true => Restore::open_with_new_keys(&args.file, source, dir).await,
+        false => Restore::open(&args.file, source, dir).await,
+    };
     let mut restore = restore.with_context(|| format!("cannot restore {}", args.file.display()))?;
     restore.replaces = flags.replace;
     restore.starts = starts_service;
@@ -108,7 +117,7 @@ pub(crate) async fn run(args: &RestoreArgs, given: &ArgMatches) -> anyhow::Resul
     }
     match master {
         Some(service) if starts_service => service.start(START_TIMEOUT).await?,
-        _ if starts_service || flags.recovery_key.is_some() => {
+        _ if starts_service || flags.recovery_key.is_some() || flags.new_keys => {
             println!("skiff: start this master as usual")
         }
         _ => {}

@@ -1,6 +1,8 @@
 //! Implements `skiff restore`, which creates a Raft group with one member. The data comes from a
 //! backup file, or from an old store that an earlier repair has kept in the directory `former`.
 
+mod new_keys;
+mod old_keys;
 mod replaced;
 mod settings;
 mod source;
@@ -15,15 +17,16 @@ use skiff_apiserver::pki;
 use skiff_apiserver::recovery::RecoveryKey;
 use skiff_files::room::Thresholds;
 use skiff_ip::Family;
-use skiff_store::{Contents, Revision, StoreConfig};
+use skiff_store::{Contents, Revision, Snapshot, StoreConfig, StoreError, Write};
 
 use super::{Master, Outcome, REJOIN_OTHERS_ADVICE, leave, old_data_location_message};
 use crate::access::Plan;
 use crate::decision::{Intent, Recorded, Store};
 use crate::disk::membership::{self, FIRST_MEMBER_ID, Membership};
 use crate::disk::record::Record;
-use crate::disk::{self, former, keys, store_dir};
+use crate::disk::{self, former, keys, recovery_key, store_dir};
 use crate::survey::ObservedMasterState;
+use new_keys::KeyReplacement;
 use replaced::ReplacedState;
 pub use settings::ETCD_FLAGS;
 pub use source::KeySource;
@@ -41,6 +44,8 @@ pub struct Restore {
     /// suggest running the command again.
     pub arguments: String,
     source: RestoreSource,
+    /// The cluster's new keys, if `--new-keys` is given.
+    replacement: Option<KeyReplacement>,
 }
 
 impl Restore {
@@ -49,6 +54,28 @@ impl Restore {
     /// nothing in the data directory, except that it may finish an interrupted move of an old
     /// store.
     pub async fn open(file: &Path, keys: KeySource<'_>, data_dir: &Path) -> anyhow::Result<Self> {
+        Self::open_source(file, keys, data_dir, false).await
+    }
+
+    /// Works like [`Self::open`], but the restore replaces all keys of the cluster. If the user has
+    /// given no key, and the data directory has none that fits, the Secrets are left out.
+    pub async fn open_with_new_keys(
+        file: &Path,
+        keys: KeySource<'_>,
+        data_dir: &Path,
+    ) -> anyhow::Result<Self> {
+        let mut restore = Self::open_source(file, keys, data_dir, true).await?;
+        restore.arguments += " --new-keys";
+        restore.replacement = Some(KeyReplacement::generate(&restore.source)?);
+        Ok(restore)
+    }
+
+    async fn open_source(
+        file: &Path,
+        keys: KeySource<'_>,
+        data_dir: &Path,
+        makes_new_keys: bool,
+    ) -> anyhow::Result<Self> {
         let aside = data_dir.join(file);
         let file = if !file.exists() && file.starts_with("former") { &aside } else { file };
         let flag = match keys {
@@ -56,15 +83,19 @@ impl Restore {
             KeySource::Pki(dir) => format!(" --pki {}", quote(dir)),
             KeySource::RecoveryKey(key) => format!(" --recovery-key {}", quote(key)),
         };
-        let source = RestoreSource::open(file, keys, data_dir).await?;
-        Ok(Self { replaces: false, starts: false, arguments: quote(file) + &flag, source })
+        let source = RestoreSource::open(file, keys, data_dir, makes_new_keys).await?;
+        let arguments = quote(file) + &flag;
+        Ok(Self { replaces: false, starts: false, arguments, source, replacement: None })
     }
 
     /// Checks whether the restore is allowed. If the master is stopped, this also performs the
     /// restore.
     pub async fn run(&self, master: Master<'_>) -> anyhow::Result<Outcome> {
         let data_dir = master.data_dir;
-        let RestoreSource { backup, keys, cluster_id, .. } = &self.source;
+        let RestoreSource { backup, cluster_id, .. } = &self.source;
+        let new_keys = self.replacement.as_ref().map(|replacement| &replacement.keys);
+        let keys =
+            new_keys.or(self.source.keys.as_ref()).context("the backup's keys are missing")?;
         let own_keys = pki::dir(data_dir);
         let thresholds = Thresholds::around(data_dir);
         let replaces_keys = keys::would_replace_secrets(&own_keys, &keys.files);
@@ -78,8 +109,7 @@ impl Restore {
         ensure!(
             self.replaces || !replaces_keys || survey.facts.store == Store::Unfinished,
             "{} exists already, with other keys. To set these keys aside, run \
-             `skiff restore {} --replace`, which keeps a copy of them and installs the backup's \
-             keys",
+             `skiff restore {} --replace`, which keeps a copy of them and then replaces them",
             own_keys.display(),
             self.arguments
         );
@@ -98,11 +128,16 @@ impl Restore {
 
         // From here on, a marker file prevents any start of the master until the new store is
         // complete.
+        let replaces_recovery_key = new_keys.is_some() && recovery_key::exists(data_dir);
         let former = former::move_store_to_former_dir(
             data_dir,
-            replaces_keys || survey.facts.recorded == Recorded::Etcd,
+            replaces_keys || replaces_recovery_key || survey.facts.recorded == Recorded::Etcd,
         )?;
-        notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
+        if new_keys.is_some() {
+            new_keys::retire_recovery_keys(&self.source, data_dir)?;
+        } else {
+            notes.extend(self.restore_recovery_key(data_dir, changes_cluster && former.is_some())?);
+        }
         let highest_used_revision = before.revision.max(survey.own_record.revision);
         Record::for_restored_store(highest_used_revision, survey.own_record.address())
             .save(data_dir)?;
@@ -118,22 +153,24 @@ impl Restore {
             survey.facts.store,
         )
         .await;
-        replaced.add_saved_revocations(data_dir, keys);
+        replaced.add_saved_revocations(data_dir, &self.source);
+        let had_other_masters = before.members.len() > 1 && !changes_cluster;
+        let has_other_masters = had_other_masters || self.master_addresses_in_backup().count() > 1;
         let mut access_plan = Plan::default();
         let config = StoreConfig::new(store_dir(data_dir), keys.current);
-        let Contents { keys: count, revision } = skiff_store::restore_with_writes(
-            &config,
-            &keys.others,
-            backup.objects(),
-            Revision(highest_used_revision),
-            &mut |saved| {
+        let Contents { keys: count, revision } =
+            self.write_store(&config, Revision(highest_used_revision), &mut |saved| {
                 access_plan = Plan::new(saved, &replaced.later);
-                access_plan.writes()
-            },
-        )?;
+                let mut writes = access_plan.writes()?;
+                if let Some(replacement) = &self.replacement {
+                    writes.extend(replacement.plan_writes(saved, has_other_masters)?);
+                }
+                Ok(writes)
+            })?;
 
+        let may_have_lost_only_keys = !survey.facts.has_keys && new_keys.is_none();
         if let Some(former) =
-            former.as_ref().filter(|dir| !survey.facts.has_keys && disk::has_store(dir))
+            former.as_ref().filter(|dir| may_have_lost_only_keys && disk::has_store(dir))
         {
             notes.push(format!(
                 "if only the keys were lost, `skiff restore {} --replace` now brings back the \
@@ -141,12 +178,8 @@ impl Restore {
                 quote(former)
             ));
         }
-        let had_other_masters = before.members.len() > 1 && !changes_cluster;
-        if had_other_masters || self.master_addresses_in_backup().count() > 1 {
-            if !self.starts {
-                notes.push("stop the cluster's other masters before you start this one".to_owned());
-            }
-            notes.push(REJOIN_OTHERS_ADVICE.to_owned());
+        if has_other_masters && !self.starts {
+            notes.push("stop the cluster's other masters before you start this one".to_owned());
         }
         let can_undo = former.as_ref().is_some_and(|dir| disk::has_store(dir));
         let undo = if can_undo {
@@ -158,9 +191,38 @@ impl Restore {
             format!("restored {count} objects of revision {revision} into {}", data_dir.display());
         let mut lines = vec![done];
         lines.extend(old_data_location_message(former).map(|line| line + undo));
-        lines.extend(replaced.report_who_can_access_cluster(&access_plan, data_dir));
-        lines.extend(notes);
+        if let Some(replacement) = &self.replacement {
+            let last_address = survey.own_record.address();
+            let server = new_keys::predict_address(&self.source, last_address, data_dir);
+            lines.extend(access_plan.report_revoked(data_dir));
+            lines.extend(notes);
+            lines.extend(replacement.report_losses(&self.source, data_dir));
+            lines.extend(replacement.report_how_to_rejoin(&server, has_other_masters));
+        } else {
+            lines.extend(replaced.report_who_can_access_cluster(&access_plan, data_dir));
+            lines.extend(notes);
+            lines.extend(has_other_masters.then(|| REJOIN_OTHERS_ADVICE.to_owned()));
+        }
         Ok(Outcome::Done(lines))
+    }
+
+    /// Creates the new store from the backup's data and the writes that `plan` returns. `used` is
+    /// the highest revision that clients may have seen.
+    fn write_store(
+        &self,
+        config: &StoreConfig,
+        used: Revision,
+        plan: &mut dyn FnMut(&Snapshot) -> Result<Vec<Write>, StoreError>,
+    ) -> anyhow::Result<Contents> {
+        let objects = self.source.backup.objects();
+        let contents = match &self.source.keys {
+            Some(old_keys) => {
+                let encryption_keys = old_keys.all_encryption_keys();
+                skiff_store::restore_with_writes(config, &encryption_keys, objects, used, plan)?
+            }
+            None => skiff_store::restore_plain_entries(config, objects, used, plan)?,
+        };
+        Ok(contents)
     }
 
     async fn inspect_masters_before_restore<'a>(
@@ -198,12 +260,15 @@ impl Restore {
         survey.add_former_peer_addresses();
         survey.peer_addresses.extend(self.master_addresses_in_backup());
         let ca_key = |keys: &keys::ClusterKeys| keys.files.get("ca.key").cloned();
+        let backup_keys = self.source.keys.as_ref();
         if !returns_to_former_cluster
-            && survey.keys.as_ref().and_then(ca_key) != ca_key(&self.source.keys)
+            && survey.keys.as_ref().and_then(ca_key) != backup_keys.and_then(ca_key)
         {
             survey.query_peers(true).await;
         }
-        survey.query_peers_using_cluster_keys(&self.source.keys, true).await;
+        if let Some(backup_keys) = backup_keys {
+            survey.query_peers_using_cluster_keys(backup_keys, true).await;
+        }
         survey
     }
 
@@ -221,6 +286,13 @@ impl Restore {
         replaces: bool,
     ) -> anyhow::Result<Option<String>> {
         let Some(key) = &self.source.recovery_key else { return Ok(None) };
+        if recovery_key::is_retired(data_dir, &key.id())? {
+            return Ok(Some(
+                "this restore brings back the keys that --new-keys had replaced; if these keys \
+                 were stolen, repeat the restore with --new-keys"
+                    .to_owned(),
+            ));
+        }
         match RecoveryKey::of_master(data_dir) {
             Ok(Some(present_key)) if present_key != *key && !replaces => Ok(Some(format!(
                 "new backups need this master's recovery key {}, not {}",

@@ -75,8 +75,9 @@ impl ReplacedState {
 
     /// Adds the revocations that the master in `data_dir` has saved outside its store. An
     /// unreadable file must not prevent a restore, so it is skipped.
-    pub(super) fn add_saved_revocations(&mut self, data_dir: &Path, keys: &ClusterKeys) {
-        let Some(ca) = keys.certificate_authority() else { return };
+    pub(super) fn add_saved_revocations(&mut self, data_dir: &Path, source: &RestoreSource) {
+        let ca = source.keys.as_ref().and_then(ClusterKeys::certificate_authority);
+        let Some(ca) = ca else { return };
         let saved = RevocationFile::new(data_dir, &ca).read().unwrap_or_default();
         self.later.add_revocations(&saved);
     }
@@ -117,8 +118,9 @@ async fn read_former_state(
 ) -> anyhow::Result<Option<Snapshot>> {
     // To decrypt the old store, use the backup's keys as well as the keys that were kept with that
     // store. Its own keys may already have been lost when it was replaced.
-    let mut keys = source.keys.clone();
     let former_keys = ClusterKeys::read(&pki::dir(aside)).ok().flatten();
+    let keys = source.keys.as_ref().or(former_keys.as_ref());
+    let mut keys = keys.context("its keys are missing")?.clone();
     keys.others.extend(former_keys.iter().flat_map(ClusterKeys::all_encryption_keys));
 
     // Opening a store changes its files, so this opens a copy.

@@ -23,8 +23,8 @@ impl Restore {
         }
     }
 
-    /// Returns the flags of the backed-up master as pairs of name and value. The list is empty
-    /// unless the backup was opened with a recovery key.
+    /// Returns the flags of the backed-up master as pairs of name and value. Most flags are known
+    /// only if the backup was opened with a recovery key.
     ///
     /// This also creates the files and directories that a start with these flags needs.
     pub fn flags(&self, data_dir: &Path) -> anyhow::Result<Vec<(String, String)>> {

@@ -6,17 +6,20 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use serde_json::Value;
 use skiff_api::cluster_settings::{self, ClusterSettings};
+use skiff_api::untyped::items;
 use skiff_apiserver::recovery::{self, RecoveryKey};
 use skiff_apiserver::{object_keys, pki};
 use skiff_backup::Verified;
 use skiff_store::BackupError;
 use tempfile::TempDir;
 
+use super::old_keys::{OldKeys, can_decrypt, merge_keys, missing_key_advice};
 use crate::disk::keys::ClusterKeys;
 use crate::disk::{self, former, store_dir};
+use crate::join::DEFAULT_PORT;
 
 /// To restore an old store that a repair has kept, Skiff first writes a backup of that store into a
 /// temporary directory. This is the backup's path inside that directory. The backup stays private,
@@ -38,10 +41,11 @@ pub enum KeySource<'a> {
 /// A verified backup with its keys.
 pub(super) struct RestoreSource {
     pub(super) backup: Verified,
-    pub(super) keys: ClusterKeys,
+    /// The keys that decrypt the backup. They can be missing only if the restore makes new keys.
+    pub(super) keys: Option<ClusterKeys>,
     pub(super) recovery_key: Option<RecoveryKey>,
     /// The settings of the master that has made the backup. `None` unless the backup was opened
-    /// with a recovery key.
+    /// with a recovery key, or the restore makes new keys.
     pub(super) settings: Option<recovery::Settings>,
     pub(super) cluster_id: Option<String>,
     pub(super) cluster: Option<ClusterSettings>,
@@ -57,6 +61,7 @@ impl RestoreSource {
         file: &Path,
         source: KeySource<'_>,
         data_dir: &Path,
+        makes_new_keys: bool,
     ) -> anyhow::Result<Self> {
         let dir = match source {
             KeySource::Pki(dir) => dir.to_owned(),
@@ -76,49 +81,24 @@ impl RestoreSource {
         )?;
         let objects = backup.objects();
 
-        let key_advice = match skiff_store::recovery_key_id(objects)? {
-            Some(id) => format!(
-                "give the recovery key {id} with --recovery-key KEY, or a copy of that \
-                 cluster's pki directory with --pki"
-            ),
-            None => "give a copy of that cluster's pki directory with --pki; the copy must have \
-                 been made after the last key rotation before the backup"
-                .into(),
-        };
-        let (keys, settings, recovery_key) = match source {
+        let old_keys = match source {
+            KeySource::Own if makes_new_keys && scratch.is_none() => {
+                OldKeys::search(objects, data_dir)?
+            }
             KeySource::RecoveryKey(key) if scratch.is_none() => {
-                let key = RecoveryKey::read(key)?;
-                let bundle = key.open(objects)?;
-                let others = bundle.sealing_keys()?;
-                let current = *others.first().context(
-                    "the backup has no sealing key (the key that encrypts the cluster's Secrets)",
-                )?;
-                (
-                    Some(ClusterKeys { files: bundle.pki, current, others }),
-                    Some(bundle.settings),
-                    Some(key),
-                )
+                Some(read_given_keys(objects, Some(key), &dir, data_dir)?)
             }
-            _ => (ClusterKeys::read(&dir)?, None, RecoveryKey::of_master(file).ok().flatten()),
+            _ => Some(read_given_keys(objects, None, &dir, data_dir)?),
         };
-        let dir = dir.display();
-        let keys = keys.with_context(|| {
-            format!(
-                "{dir} holds no sealing.key, and a backup opens only with the sealing key of \
-                 its cluster; {key_advice}"
-            )
-        })?;
-        let keys = merge_keys(keys, ClusterKeys::read(&pki::dir(data_dir)).ok().flatten());
-        match skiff_store::verify(objects, &keys.all_encryption_keys()) {
-            Err(BackupError::Key) => {
-                bail!(
-                    "the backup was made with another sealing key than {dir}/sealing.key; \
-                     {key_advice}"
-                )
-            }
-            verified => verified?,
+        let (keys, recovery_key, mut settings) = match old_keys {
+            Some(OldKeys { keys, recovery_key, settings }) => (Some(keys), recovery_key, settings),
+            None => (None, None, None),
         };
+        let recovery_key = recovery_key.or_else(|| RecoveryKey::of_master(file).ok().flatten());
         let (cluster_id, cluster) = read_cluster_id_and_settings(objects)?;
+        if makes_new_keys && settings.is_none() {
+            settings = infer_settings(objects, cluster.as_ref())?;
+        }
         Ok(Self { backup, keys, recovery_key, settings, cluster_id, cluster, scratch })
     }
 
@@ -131,26 +111,57 @@ impl RestoreSource {
     }
 }
 
-/// Merges the keys given for the restore with the keys in the data directory. The keys are merged
-/// only if both sets belong to the same cluster.
-///
-/// The newer set of keys is preferred, so that a restore does not undo a key rotation. The older
-/// set supplies files that are missing or truncated. The result can decrypt everything that either
-/// set can decrypt.
-fn merge_keys(given: ClusterKeys, local: Option<ClusterKeys>) -> ClusterKeys {
-    let is_same_cluster =
-        |local: &ClusterKeys| local.files.get("ca.key") == given.files.get("ca.key");
-    let Some(local) = local.filter(is_same_cluster) else { return given };
-    let others = [local.all_encryption_keys(), given.all_encryption_keys()].concat();
-    let is_local_older = !local.all_encryption_keys().contains(&given.current)
-        && given.others.contains(&local.current);
-    let (mut later, mut earlier) = if is_local_older { (given, local) } else { (local, given) };
-    for name in ["ca.crt", "sa.key"] {
-        if !later.files.get(name).is_some_and(|pem| pem.trim_ascii_end().ends_with(b"-----")) {
-            later.files.extend(earlier.files.remove_entry(name));
+/// Reads the keys that the user has chosen, and checks that they decrypt the backup `objects`. Without
+/// a recovery key, the keys are in the directory `dir`.
+fn read_given_keys(
+    objects: &Path,
+    recovery_key_file: Option<&Path>,
+    dir: &Path,
+    data_dir: &Path,
+) -> anyhow::Result<OldKeys> {
+    let advice = missing_key_advice(objects, data_dir)?;
+    let shown = dir.display();
+    let mut given = match recovery_key_file {
+        Some(file) => OldKeys::from_backup(objects, RecoveryKey::read(file)?)?,
+        None => {
+            let keys = ClusterKeys::read(dir)?.with_context(|| {
+                format!(
+                    "{shown} holds no sealing.key, and a backup opens only with the sealing key of \
+                     its cluster; {advice}"
+                )
+            })?;
+            OldKeys { keys, recovery_key: None, settings: None }
         }
+    };
+    given.keys = merge_keys(given.keys, ClusterKeys::read(&pki::dir(data_dir)).ok().flatten());
+    ensure!(
+        can_decrypt(objects, &given.keys)?,
+        "the backup was made with another sealing key than {shown}/sealing.key; {advice}"
+    );
+    Ok(given)
+}
+
+/// Concludes the settings of a cluster's only master from the unencrypted objects. The restored
+/// master needs the name of the old master's node, because that node's volumes belong to the name.
+fn infer_settings(
+    objects: &Path,
+    cluster: Option<&ClusterSettings>,
+) -> Result<Option<recovery::Settings>, BackupError> {
+    let Some([master]) = cluster.map(|cluster| cluster.masters.as_slice()) else { return Ok(None) };
+    let mut settings = recovery::Settings::default();
+    if master.port() != DEFAULT_PORT {
+        settings.variables.push(("SKIFF_API_PORT".to_owned(), master.port().to_string()));
     }
-    ClusterKeys { others, ..later }
+    let master_ip = Value::from(master.ip().to_string());
+    skiff_store::plain_entries(objects, &mut |key, value| {
+        let Some(("", "nodes", _, name)) = object_keys::split(key) else { return };
+        let node = serde_json::from_slice::<Value>(value).unwrap_or_default();
+        let addresses = node.pointer("/status/addresses").map_or(&[][..], items);
+        if addresses.iter().any(|address| address.get("address") == Some(&master_ip)) {
+            settings.node_name = Some(name.to_owned());
+        }
+    })?;
+    Ok(Some(settings))
 }
 
 /// Reads the cluster's id and the cluster's settings from a plain backup.

@@ -2,6 +2,7 @@
 //! backups.
 
 mod paths;
+pub(crate) mod take_away;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +14,8 @@ use kube::Client;
 use skiff_advice::quote;
 use skiff_apiserver::key_rotation::{KeyStatus, PATH};
 use skiff_apiserver::pki;
-use skiff_apiserver::recovery::{KEY_FILE, RecoveryError, RecoveryKey};
+use skiff_apiserver::recovery::{self, KEY_FILE, RecoveryError, RecoveryKey};
+use skiff_lifecycle::disk::recovery_key::is_retired;
 
 use crate::skiff::access;
 use crate::skiff::args::MasterArgs;
@@ -45,12 +47,13 @@ enum KeyCommand {
     },
     /// Print the encryption key's fingerprint; fails if a rotation is unfinished
     Status,
-    /// Put the cluster's keys into this master's backups, encrypted with a recovery key
+    /// Write the recovery key of the backups to a file, or replace that key
     Recovery {
         /// File with the recovery key; if the file name is new, a new key is created
         ///
         /// A file name is new if the file does not exist, and you have never given this name to
-        /// `skiff key recovery` before.
+        /// `skiff key recovery` before. If Skiff has created the current key by itself, the file
+        /// gets that key instead of a new one.
         #[arg(value_name = "KEY")]
         file: PathBuf,
         /// Create a new key if the file does not exist, even if its name was used before
@@ -70,20 +73,12 @@ pub(crate) async fn run(args: KeyArgs) -> anyhow::Result<()> {
             send_key_request(&access::admin_client(dir)?, Method::GET, "").await?
         }
         KeyCommand::Rotate { masters } => {
-            let has_key = |dir: &PathBuf| matches!(RecoveryKey::of_master(dir), Ok(Some(_)));
             let client = access::admin_client(dir)?;
-            let backups = match master_dirs(dir)?.iter().all(has_key) {
-                true => "new backups contain it, encrypted with the recovery key".to_owned(),
-                false => {
-                    format!(
-                        "copy {} again, because new backups need the new key",
-                        pki::dir(dir).display()
-                    )
-                }
-            };
             let query = masters.map(|count| format!("?masters={count}")).unwrap_or_default();
             let key = send_key_request(&client, Method::POST, &query).await?.key;
-            println!("skiff: the new key is {key}; {backups}");
+            println!(
+                "skiff: the new key is {key}; new backups contain it, encrypted with the recovery key"
+            );
             send_key_request(&client, Method::GET, "?wait").await?
         }
     };
@@ -115,12 +110,26 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
                 "{shown} is the master's own copy of the key, which a purge erases; name \
                  another file"
             );
-            if !replace && keep_key_if_file_was_moved(&masters, file)? {
+            if !replace && let Some(key) = find_key_to_hand_over(&masters, file)? {
+                key.export(file)?;
+                take_away::remove_files(&masters, &key, file)?;
+                (key, "saved")
+            } else if !replace && keep_key_if_file_was_moved(&masters, file)? {
                 return Ok(());
+            } else {
+                (RecoveryKey::create(file)?, "created")
             }
-            (RecoveryKey::create(file)?, "created")
         }
     };
+    for master in &masters {
+        ensure!(
+            !is_retired(master, &key.id())?,
+            "{shown} contains the recovery key {}, which `skiff restore --new-keys` has replaced \
+             because it was lost or stolen; for the cluster's new key, name a file that does not \
+             exist",
+            key.id()
+        );
+    }
     let is_present_key = |master: &PathBuf| {
         RecoveryKey::of_master(master).is_ok_and(|saved| saved.as_ref() == Some(&key))
     };
@@ -142,11 +151,16 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
         replaced.extend(former.filter(|former| *former != key && !replaced.contains(former)));
     }
     println!("skiff: {verb} the recovery key {} in {shown}", key.id());
+    if verb == "saved" {
+        println!(
+            "skiff: the masters already use this key, so it also opens their earlier backups; if \
+             it has leaked, repeat this command with another file name"
+        );
+    }
     let is_further_master = masters == [dir] && skiff_lifecycle::disk::has_joined(dir);
     if verb == "created" && replaced.is_empty() && is_further_master {
         eprintln!(
-            "warning: each master stores its own recovery key. So if another master already has \
-             a recovery key, this master's backups now need a different key. To use one key for \
+            "warning: if you have given another master a recovery key, this master's backups now need a different key. To use one key for \
              all, copy the other master's key file to {shown}, and repeat this command"
         );
     }
@@ -156,19 +170,28 @@ fn set_recovery_key(dir: &Path, file: &Path, replace: bool) -> anyhow::Result<()
             former.id()
         );
     }
-    let (whose, others) = match access::find_lab(dir)? {
-        Some(_) => ("the lab's masters", "After you add a master, repeat this command"),
-        None => (
-            "this master",
-            "Other masters do not get it: copy the file to each, and repeat this command there",
-        ),
-    };
     println!(
-        "New backups of {whose} can be restored with this key alone.\n\
+        "New backups can be restored with this key alone.\n\
          Keep the file on another machine, apart from the backups: with both, anybody controls the cluster.\n\
-         {others}, with the same file."
+         Other masters adopt the key after this master's next backup, unless you have run this command there."
     );
     Ok(())
+}
+
+/// Returns the recovery key that Skiff has created by itself, because the user should get that key
+/// rather than a second one. Returns `None` if the user only repeats a command with `file`.
+fn find_key_to_hand_over(masters: &[PathBuf], file: &Path) -> anyhow::Result<Option<RecoveryKey>> {
+    for master in masters {
+        if Paths::read(master)?.contains(file) {
+            return Ok(None);
+        }
+    }
+    let has_user_key =
+        |master: &PathBuf| master.join(KEY_FILE).exists() && !recovery::is_automatic(master);
+    if masters.iter().any(has_user_key) {
+        return Ok(None);
+    }
+    Ok(masters.iter().find_map(|master| RecoveryKey::of_master(master).ok().flatten()))
 }
 
 /// Decides what to do if the key file `file` does not exist. Users move that file to a safe place,
@@ -240,7 +263,7 @@ fn read_existing_recovery_key(file: &Path, keys: &Path) -> anyhow::Result<Recove
 
 /// Returns the data directories of the lab's masters if `dir` is a lab. Otherwise returns only
 /// `dir`.
-fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn master_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let Some(lab) = access::find_lab(dir)? else { return Ok(vec![dir.to_owned()]) };
     Ok(lab
         .plan
@@ -310,6 +333,28 @@ mod tests {
                 .iter()
                 .all(|master| RecoveryKey::of_master(master).unwrap() == key)
         );
+    }
+
+    #[tokio::test]
+    async fn the_automatic_key_is_handed_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let [master, file] = ["master", "key"].map(|name| dir.path().join(name));
+        pki::encryption_key(&master).unwrap();
+        std::fs::write(master.join("pki/ca.key"), "other").unwrap();
+        let store = skiff_store::Store::memory().await.unwrap();
+        recovery::attach(&store, &master, recovery::Settings::default());
+        store.backup().await.unwrap();
+        let automatic_key = RecoveryKey::of_master(&master).unwrap();
+        assert_eq!(take_away::reminders(&master).len(), 1);
+
+        set_recovery_key(&master, &file, false).unwrap();
+        assert!(Some(RecoveryKey::read(&file).unwrap()) == automatic_key);
+        assert!(RecoveryKey::of_master(&master).unwrap() == automatic_key);
+        assert!(take_away::reminders(&master).is_empty());
+
+        let retired = RecoveryKey::create(&dir.path().join("stolen")).unwrap();
+        std::fs::write(master.join("recovery.retired"), retired.id()).unwrap();
+        assert!(set_recovery_key(&master, &dir.path().join("stolen"), false).is_err());
     }
 
     #[test]

@@ -17,8 +17,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use skiff_apiserver::recovery::RecoveryKey;
 use skiff_files::Access;
-
-const RECORD_FILE: &str = "recovery.paths";
+use skiff_lifecycle::disk::recovery_key::PATHS_FILE;
 
 /// The maximum number of key file paths that a master remembers. Each run of `skiff key recovery`
 /// adds up to three spellings of one path.
@@ -38,7 +37,7 @@ impl Paths {
     /// Reads the file `recovery.paths` in `data_dir`, which lists the key files that were passed to
     /// `skiff key recovery`. A missing or damaged file is treated as an empty list.
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Self> {
-        let file = data_dir.join(RECORD_FILE);
+        let file = data_dir.join(PATHS_FILE);
         match std::fs::read(&file) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
@@ -75,7 +74,7 @@ impl Paths {
         }
         record.paths.drain(..record.paths.len().saturating_sub(MAX_PATHS));
 
-        let path = data_dir.join(RECORD_FILE);
+        let path = data_dir.join(PATHS_FILE);
         skiff_files::ensure(&path, &serde_json::to_vec_pretty(&record)?, Access::Private)
             .with_context(|| format!("cannot write {}", path.display()))
     }

@@ -179,7 +179,7 @@ mod tests {
             (json!({"token": token(&other)}), "no certificate or token of this cluster"),
             (json!({"client-certificate": "lost.crt"}), "lost.crt"),
             (json!({"client-certificate-data": "DATA+OMITTED?"}), "Base64"),
-            (embedded(certificate(&ours, pki::PEER_USER, "none")), "create a new cluster"),
+            (embedded(certificate(&ours, pki::PEER_USER, "none")), "--new-keys"),
         ] {
             let error = format!("{:#}", read(json!([user])).unwrap_err());
             assert!(error.contains(cause), "{error}");

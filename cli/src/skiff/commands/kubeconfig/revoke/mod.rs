@@ -161,7 +161,7 @@ fn require_revocable(user: &str) -> anyhow::Result<()> {
     ensure!(
         !is_used_by_masters(user),
         "the masters themselves use the name {user}, so it cannot be revoked; if a master's keys \
-         have leaked, create a new cluster"
+         have leaked, replace them with `skiff restore BACKUP --new-keys --replace`"
     );
     Ok(())
 }

@@ -57,8 +57,8 @@ pub(super) async fn require_known(
 impl StolenNode {
     pub(super) async fn inspect(client: &Client, dir: &Path, name: &str) -> anyhow::Result<Self> {
         let group = member::fetch_raft_group(dir).await?;
-        let of_master =
-            "its thief has the key of the cluster's CA, and you must create a new cluster";
+        let of_master = "its thief has the key of the cluster's CA, and you must replace all keys with \
+             `skiff restore BACKUP --new-keys --replace`";
         let is_master = group.members.iter().any(|master| master.name == name);
         ensure!(!is_master, "{name} is a master, so {of_master}");
         // Masters that use etcd have no names.

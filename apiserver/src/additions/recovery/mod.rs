@@ -1,14 +1,15 @@
 //! Manages the recovery key. The recovery key is a long-lived secret. With this key and a backup
 //! file, an administrator can restore a cluster.
 //!
-//! If a master has the recovery key, it adds its other keys and its settings to each backup. The
-//! recovery key encrypts them. The master reads all keys from disk again for each backup. So the
-//! master needs no restart after it gets a new recovery key, or after a key rotation.
+//! A master adds its other keys and its settings to each backup. The recovery key encrypts them.
+//! The master reads all keys from disk again for each backup. So the master needs no restart after
+//! it gets a new recovery key, or after a key rotation.
 //!
-//! The master keeps the recovery key outside the `pki` directory and outside the store. Otherwise,
-//! an old copy of `pki` or of the store could decrypt new backups, even after a key rotation. As a
-//! result, masters do not share the recovery key automatically. The administrator must give it to
-//! each master.
+//! The master keeps the recovery key outside the `pki` directory, and no backup contains it.
+//! Otherwise, an old copy of `pki` could decrypt new backups, even after a key rotation. The module
+//! `automatic` creates the key, and shares it among the masters.
+
+mod automatic;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,11 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skiff_store::{BackupError, Store, key_id};
+use tokio::runtime::Handle;
 
 use super::members::{is_shared_key_file, read_shared_keys};
 use crate::pki::encryption_key::{self, decode_base64_key};
+pub use automatic::{TAKE_AWAY_FILE, file_to_take_away, is_automatic};
 
 /// The name of the file in the data directory that contains the master's copy of the recovery key.
 pub const KEY_FILE: &str = "recovery.key";
@@ -103,13 +107,20 @@ struct Saved {
 pub struct RecoveryKey([u8; 32]);
 
 /// Makes `store` add the master's keys and its `settings` to each backup. The keys are read from
-/// `data_dir`. Nothing is added while that directory has no recovery key.
+/// `data_dir`. The first backup creates the recovery key if the cluster has none.
 pub fn attach(store: &Store, data_dir: &Path, settings: Settings) {
     let data_dir = data_dir.to_owned();
-    store.set_recovery_source(Arc::new(move |needed| {
+    let one_at_a_time = Mutex::new(());
+    store.set_recovery_source(Arc::new(move |store: &Store, needed: &str| {
+        let _turn = one_at_a_time.lock();
+        let key = Handle::current().block_on(automatic::ensure_key(store, &data_dir));
+        let collected = key.map_err(io::Error::other).and_then(|key| {
+            let data = collect_recovery_data(&data_dir, &settings, needed)?;
+            Ok(Some((key.0, data)))
+        });
         // If the keys cannot be added, log the error and continue. A backup that contains only the
         // objects is better than no backup.
-        collect_recovery_data(&data_dir, &settings, needed).unwrap_or_else(|error| {
+        collected.unwrap_or_else(|error| {
             tracing::error!(
                 error = skiff_client::chain(&error),
                 "cannot add the master's keys to this backup"
@@ -123,17 +134,22 @@ impl RecoveryKey {
     /// Creates a random recovery key, and writes it to `file`. Fails if the file already exists.
     pub fn create(file: &Path) -> Result<Self, RecoveryError> {
         let key = Self(rand::random());
+        key.export(file)?;
+        Ok(key)
+    }
+
+    /// Writes this key to `file`. Fails if the file already exists.
+    pub fn export(&self, file: &Path) -> Result<(), RecoveryError> {
         let create = || {
             let mut new_file =
                 File::options().write(true).create_new(true).mode(0o600).open(file)?;
             let written = new_file
-                .write_all(key.to_file_content().as_bytes())
+                .write_all(self.to_file_content().as_bytes())
                 .and_then(|()| new_file.sync_all());
             written.inspect_err(|_| drop(std::fs::remove_file(file)))?;
             skiff_files::sync_parent(file)
         };
-        create().map_err(|error| RecoveryError::Write(file.into(), error))?;
-        Ok(key)
+        create().map_err(|error| RecoveryError::Write(file.into(), error))
     }
 
     /// Reads a key file in UTF-8 or UTF-16. White space and comments after `#` are ignored.
@@ -159,13 +175,20 @@ impl RecoveryKey {
 
     /// Saves this key as the recovery key of the master whose data directory is `data_dir`.
     pub fn save(&self, data_dir: &Path) -> Result<(), RecoveryError> {
-        let file = data_dir.join(KEY_FILE);
+        self.write_in_data_dir(data_dir, KEY_FILE, "")
+    }
+
+    /// Writes `comment` and this key to the file `name` in a master's data directory.
+    fn write_in_data_dir(
+        &self,
+        data_dir: &Path,
+        name: &str,
+        comment: &str,
+    ) -> Result<(), RecoveryError> {
+        let file = data_dir.join(name);
+        let content = format!("{comment}{}", self.to_file_content());
         let save = || {
-            skiff_files::replace(
-                &file,
-                self.to_file_content().as_bytes(),
-                skiff_files::Access::Private,
-            )?;
+            skiff_files::replace(&file, content.as_bytes(), skiff_files::Access::Private)?;
             // Give the file the same owner as the `pki` directory. The reason is that root may save
             // the key, while the master runs as another user.
             let owner = crate::pki::dir(data_dir).metadata().ok().map(|metadata| metadata.uid());
@@ -216,8 +239,7 @@ impl Saved {
 }
 
 /// Collects the data that a backup needs for restoring a master: the master's key files and its
-/// settings. Returns the recovery key, which will encrypt this data, and the data as JSON. Returns
-/// `None` if the master has no recovery key.
+/// settings. Returns the data as JSON.
 ///
 /// `needed` is the fingerprint of the key that encrypts the Secrets in the backup. The function
 /// fails if the key files do not contain that key.
@@ -225,10 +247,7 @@ fn collect_recovery_data(
     data_dir: &Path,
     settings: &Settings,
     needed: &str,
-) -> io::Result<Option<([u8; 32], Vec<u8>)>> {
-    let Some(key) = RecoveryKey::of_master(data_dir).map_err(io::Error::other)? else {
-        return Ok(None);
-    };
+) -> io::Result<Vec<u8>> {
     let pki =
         read_shared_keys(data_dir).map_err(|error| io::Error::other(error.message.clone()))?;
     let saved = Saved { pki, settings: settings.clone() };
@@ -239,7 +258,7 @@ fn collect_recovery_data(
             "the pki directory lacks the encryption key {needed}, which the store uses"
         )));
     }
-    Ok(Some((key.0, data)))
+    Ok(data)
 }
 
 fn unreadable_keys_error() -> RecoveryError {
@@ -298,7 +317,9 @@ mod tests {
             assert_eq!(bundle.settings, settings);
             Ok(bundle.pki.len())
         };
-        assert!(matches!(round_trip().await, Err(RecoveryError::Keyless)));
+        assert!(matches!(round_trip().await, Err(RecoveryError::OtherKey { .. })));
+        let created = RecoveryKey::read(&file_to_take_away(data).unwrap()).unwrap();
+        assert!(created.open(&file).is_ok());
         key.save(data).unwrap();
         assert_eq!(round_trip().await.unwrap(), 4);
         encryption_key::add_key_to_history(&keys, &new).unwrap();
@@ -308,6 +329,7 @@ mod tests {
         store.use_key(&new).await.unwrap();
         assert_eq!(round_trip().await.unwrap(), 5);
         assert!(memchr::memmem::find(&std::fs::read(&file).unwrap(), b"PRIVATE").is_none());
+        assert!(skiff_store::encrypted_entry_names(&file).unwrap().is_empty(), "the shared key");
 
         let refusal = other.open(&file).err().unwrap().to_string();
         assert!(refusal.contains(&key.id()) && refusal.contains(&other.id()), "{refusal}");
