@@ -92,7 +92,10 @@ fn plan_start(flags: Flags, facts: Facts) -> Result<Plan, Problem> {
 
 fn plan_member_rejoin_command(facts: Facts) -> Result<Plan, Problem> {
     match (facts.store, facts.peers) {
-        _ if facts.recorded == Recorded::Etcd => Err(Problem::JoinOnEtcd),
+        // A restore moves a cluster from etcd to the built-in store. Its other masters can follow.
+        (_, peers) if facts.recorded == Recorded::Etcd && peers != Peers::Successor => {
+            Err(Problem::JoinOnEtcd)
+        }
         _ if facts.is_copy => Err(Problem::Copy),
         (_, Peers::Successor | Peers::Foreign) => Ok(Plan::Join),
         (Store::Serving, _) => Ok(Plan::Resume),

@@ -186,3 +186,11 @@ fn messages_have_one_line_and_move_or_erase_nothing() {
         }
     }
 }
+
+#[test]
+fn a_master_leaves_etcd_only_for_a_restore_of_its_cluster() {
+    for facts in all_facts().into_iter().filter(|facts| facts.recorded == Recorded::Etcd) {
+        let may_rejoin = facts.peers == Peers::Successor && !facts.is_copy;
+        assert_eq!(decide(Intent::Rejoin, facts).is_ok(), may_rejoin, "{facts:?}");
+    }
+}

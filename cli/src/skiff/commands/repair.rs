@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 use skiff_ip::{Family, Ips};
-use skiff_lifecycle::repair::{self, Master, Outcome, Rejoin};
+use skiff_lifecycle::repair::{self, ETCD_FLAGS, Master, Outcome, Rejoin};
 
 use super::install::{InstalledService, START_TIMEOUT};
 use crate::skiff::{access, cluster_dir, preflight};
@@ -86,6 +86,8 @@ pub(crate) async fn run(member: &ArgMatches) -> anyhow::Result<()> {
             rejoin.ip = ip.filter(|ip| !ip.is_unspecified());
             rejoin.port = flag("api-port").and_then(|port| port.parse().ok());
             changes.extend(InstalledService::REMOVE_JOIN_FLAGS);
+            // A master that has rejoined always uses the built-in store.
+            changes.extend(ETCD_FLAGS.map(|name| (name, None)));
             changes.extend(node_ip.map(|ips| ("node-ip", Some(ips.to_string()))));
             apply_master_repair(dir, installed, async |master| rejoin.run(master).await).await?
         }
