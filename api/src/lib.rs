@@ -44,6 +44,7 @@ pub mod shared_volume;
 pub mod source_ranges;
 pub mod table;
 pub mod untyped;
+pub mod upgrade;
 pub mod validation;
 mod versions;
 pub mod volume;

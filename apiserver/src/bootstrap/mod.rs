@@ -28,12 +28,12 @@ use kube::Client;
 use serde_json::{Value, json};
 use skiff_api::gateway::NGINX_DEFAULTS;
 use skiff_api::meta;
+use skiff_api::upgrade::VALIDATED_SINCE;
 
 use crate::config::{Config, ServerMode};
 use crate::extensions::aggregation;
 use crate::pki::Pki;
 use crate::request::in_process::send_json_request;
-use crate::stored::workload::VALIDATED_SINCE;
 
 /// The namespace of the Leases that nodes renew as heartbeats. It is the only system namespace that
 /// users can delete.

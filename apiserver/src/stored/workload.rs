@@ -7,12 +7,9 @@
 use serde_json::Value;
 use skiff_api::meta;
 use skiff_api::untyped::{items, text};
+use skiff_api::upgrade::VALIDATED_SINCE;
 
 use super::Objects;
-
-/// An annotation on the namespace `kube-system`. Older versions of Skiff did not validate pods
-/// after admission. The annotation records since when this cluster does.
-pub(crate) const VALIDATED_SINCE: &str = "skiff.dev/pods-validated-since";
 
 /// Returns whether the pod's workload was created before this cluster began to validate pods after
 /// admission. That time is saved in the annotation [`VALIDATED_SINCE`]. The workload is the pod's
