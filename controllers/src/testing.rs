@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use kube::Client;
 use kube::client::Body;
 use serde_json::{Value, json};
+use skiff_api::upgrade::VALIDATED_SINCE;
 
 use crate::Config;
 use crate::framework::context::{Caches, Context};
@@ -62,6 +63,15 @@ pub(crate) fn context(client: Client) -> Context {
     let caches = Arc::new(Caches::new());
     let config = Arc::new(Config::default());
     Context { client, caches, events: Recorder::silent(), config, watched: Default::default() }
+}
+
+/// Records in the cache that the cluster was upgraded from Skiff 0.1.0 at `time`.
+pub(crate) fn record_upgrade(context: &Context, time: Timestamp) {
+    let annotations = json!({ VALIDATED_SINCE: time.to_string() });
+    let metadata = json!({
+        "name": "kube-system", "uid": "system", "resourceVersion": "1", "annotations": annotations,
+    });
+    context.caches.namespaces.apply(typed(json!({ "metadata": metadata })));
 }
 
 /// Runs passes for `key` on a paused clock, until a pass requests no further pass. Returns the

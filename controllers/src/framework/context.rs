@@ -77,6 +77,12 @@ impl Context {
         self.events.record(component, &reference, severity, reason, message);
     }
 
+    /// Returns whether the object dates from Skiff 0.1.0. See [`skiff_api::upgrade`].
+    pub(crate) fn is_inherited(&self, object: &ObjectMeta) -> bool {
+        let system = self.caches.namespaces.get(&Key::new("", "kube-system"));
+        system.is_none_or(|system| skiff_api::upgrade::is_inherited(object, &system.metadata))
+    }
+
     /// Returns the API client for a cluster-scoped kind.
     pub(crate) fn api<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
         Api::all(self.client.clone())

@@ -199,9 +199,33 @@ impl GarbageCollector {
                 if is_in_other_namespace {
                     self.report_invalid_owner(object, owner);
                 }
-                OwnerState::Gone
+                let is_lower_case = owner.kind != served.resource.kind;
+                if is_lower_case && !was_deleted && self.is_inherited(uid, object).await? {
+                    // Skiff 0.1.0 ignores such a reference. The owner may have been deleted long
+                    // ago, and the user may rely on the object that has stayed.
+                    self.report_ignored_owner(uid, object, owner);
+                    OwnerState::Alive
+                } else {
+                    OwnerState::Gone
+                }
             }
         })
+    }
+
+    /// Returns whether the object still exists, and dates from Skiff 0.1.0.
+    async fn is_inherited(&self, uid: &str, object: &TrackedObject) -> Result<bool, Error> {
+        let live = self.fetch_live_object(uid, object).await?;
+        Ok(live.is_some_and(|live| self.context.is_inherited(&live.meta)))
+    }
+
+    fn report_ignored_owner(&self, uid: &str, object: &TrackedObject, owner: &OwnerReference) {
+        let message = format!(
+            "the owner {} {} does not exist, but Skiff keeps this object, because it dates from \
+             Skiff 0.1.0, which ignores owner kinds in lower case; delete the object, or remove \
+             its owner reference",
+            owner.kind, owner.name
+        );
+        self.record_warning(object, Some(uid), "OwnerRefIgnored", message);
     }
 
     fn report_invalid_owner(&self, object: &TrackedObject, owner: &OwnerReference) {

@@ -10,6 +10,9 @@
 //!
 //! Unlike in Kubernetes, a change of `tolerationSeconds` also affects a countdown that is already
 //! running.
+//!
+//! A finished pod that dates from Skiff 0.1.0 is never deleted. That release keeps such pods, so
+//! users may still need their logs and files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,6 +110,8 @@ impl Controller for TaintEvictionController {
 
     async fn pass(&self, key: &Key) -> Result<NextReconcile, Error> {
         let pod = self.context.caches.pods.get(key).filter(|pod| !meta::is_deleting(&pod.metadata));
+        let pod =
+            pod.filter(|pod| !(pods::is_terminal(pod) && self.context.is_inherited(&pod.metadata)));
         let node = pod
             .as_ref()
             .and_then(|pod| self.context.caches.nodes.get(&Key::new("", pods::node_name(pod))));
@@ -247,6 +252,26 @@ mod tests {
             context.caches.pods.apply(pod);
             context.caches.nodes.apply(node);
             assert_eq!(testing::run_passes_until_idle(&*controller, &key).await, seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_finished_pod_from_before_the_upgrade_is_kept() {
+        let cases = [("Succeeded", 9, false), ("Succeeded", 10, true), ("Running", 9, true)];
+        for (phase, created, is_evicted) in cases {
+            let (client, requests) = testing::fake_server([200]);
+            let context = testing::context(client);
+            testing::record_upgrade(&context, testing::at(10));
+            let (controller, _queue) = TaintEvictionController::new(&context);
+            let mut pod = testing::ready_pod("p", Timestamp::UNIX_EPOCH);
+            pod.metadata.creation_timestamp = Some(meta::time(testing::at(created)));
+            pod.status.as_mut().unwrap().phase = Some(phase.into());
+            let key = Key::of(&pod.metadata);
+            context.caches.pods.apply(pod);
+            context.caches.nodes.apply(testing::node(vec![no_execute_taint("a")]));
+
+            testing::run_passes_until_idle(&*controller, &key).await;
+            assert_eq!(!requests.lock().is_empty(), is_evicted, "{phase}, created at {created}");
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Tests of garbage collection: deleting owners and their dependents, and deleting namespaces.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, ServiceAccount};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
+use skiff_api::upgrade::VALIDATED_SINCE;
 
 use crate::workloads::deployment;
 use crate::{Cluster, eventually, hollow, typed};
@@ -157,5 +158,48 @@ async fn a_namespace_is_deleted_after_its_content() {
     })
     .await;
     nodes.abort();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_inherited_object_outlives_a_missing_owner_with_a_lower_case_kind() {
+    let cluster = Cluster::start().await;
+    let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
+    let create = async |name: &str, kind: &str, owner: &str, owner_uid: &str| {
+        let owner = json!({ "apiVersion": "v1", "kind": kind, "name": owner, "uid": owner_uid });
+        let map: ConfigMap =
+            typed(json!({ "metadata": { "name": name, "ownerReferences": [owner] } }));
+        maps.create(&PostParams::default(), &map).await.unwrap();
+    };
+    let wait_until_deleted = async |name: &str| {
+        eventually(name, || async { maps.get_opt(name).await.unwrap().is_none().then_some(()) })
+            .await;
+    };
+    create("new", "configmap", "missing", "1").await;
+    wait_until_deleted("new").await;
+
+    // Move the upgrade into the future, so that all objects count as inherited. The controllers
+    // have seen this change when they have filled a namespace that was created after it.
+    let namespaces: Api<Namespace> = Api::all(cluster.client.clone());
+    let upgrade =
+        json!({ "metadata": { "annotations": { VALIDATED_SINCE: "9000-01-01T00:00:00Z" } } });
+    namespaces.patch("kube-system", &PatchParams::default(), &Patch::Merge(upgrade)).await.unwrap();
+    let later: Namespace = typed(json!({ "metadata": { "name": "later" } }));
+    namespaces.create(&PostParams::default(), &later).await.unwrap();
+    let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client.clone(), "later");
+    eventually("the default account", || async { accounts.get_opt("default").await.unwrap() })
+        .await;
+
+    let owner: ConfigMap = typed(json!({ "metadata": { "name": "owner" } }));
+    let owner = maps.create(&PostParams::default(), &owner).await.unwrap();
+    create("inherited", "configmap", "missing", "1").await;
+    create("owned", "configmap", "owner", &owner.uid().unwrap()).await;
+    create("well-spelled", "ConfigMap", "missing", "1").await;
+    wait_until_deleted("well-spelled").await;
+
+    // An owner that is deleted after the upgrade takes its dependents along.
+    maps.delete("owner", &DeleteParams::background()).await.unwrap();
+    wait_until_deleted("owned").await;
+    assert!(maps.get_opt("inherited").await.unwrap().is_some());
     cluster.stop().await;
 }

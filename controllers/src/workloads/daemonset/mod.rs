@@ -177,11 +177,9 @@ impl Controller for DaemonSets {
         }
         // Make sure that the newest ControllerRevision contains the current pod template.
         let history = self.revisions.adopt_and_release_revisions(key, &set, &selector).await?;
-        let hash =
+        let revision =
             match self.revisions.ensure_newest_revision_has_template(key, &set, &history).await? {
-                NewestRevision::Current(revision) => {
-                    template_hash_of(&revision.metadata).to_owned()
-                }
+                NewestRevision::Current(revision) => revision,
                 NewestRevision::JustWritten => return Ok(NextReconcile::OnChange),
                 NewestRevision::Collision(count) => {
                     let stored_status = set.status.clone().unwrap_or_default();
@@ -190,6 +188,7 @@ impl Controller for DaemonSets {
                     return Ok(NextReconcile::OnChange);
                 }
             };
+        let hash = template_hash_of(&revision.metadata).to_owned();
 
         // Decide which pods to create and delete.
         let nodes = caches.nodes.all();
@@ -198,6 +197,12 @@ impl Controller for DaemonSets {
         };
         let (mut plan, status, next_pass_in) =
             plan_pods_and_status(&set, &nodes, &owned_pods, &hash, remaining_back_off, meta::now());
+        if self.context.is_inherited(&revision.metadata) {
+            // Skiff 0.1.0 leaves the pods on tainted nodes alone. They would get no replacement, so
+            // they stay until the user changes the pod template.
+            let is_inherited = |pod: &Pod| self.context.is_inherited(&pod.metadata);
+            plan.keep_pods_on_tainted_nodes(&set, &nodes, is_inherited);
+        }
         let is_plan_empty = plan == DaemonSetPlan::default();
         let desired = status.desired_number_scheduled;
         let creates_pods = !plan.create.is_empty();

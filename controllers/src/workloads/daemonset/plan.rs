@@ -25,6 +25,28 @@ pub(super) struct DaemonSetPlan {
     pub(super) retried_nodes: Vec<String>,
 }
 
+impl DaemonSetPlan {
+    /// Cancels the deletion of each pod that `is_protected` selects, if the pod's node has a
+    /// `NoSchedule` taint that the DaemonSet does not tolerate.
+    pub(super) fn keep_pods_on_tainted_nodes(
+        &mut self,
+        set: &DaemonSet,
+        nodes: &[Arc<Node>],
+        is_protected: impl Fn(&Pod) -> bool,
+    ) {
+        let is_tainted = |name: &str| {
+            let node = nodes.iter().find(|node| meta::name(&node.metadata) == name);
+            node.is_some_and(|node| node_eligibility(set, node) == NodeEligibility::KeepExistingPod)
+        };
+        self.delete.retain(|pod| !(is_protected(pod) && is_tainted(pods::node_name(pod))));
+
+        // A node is retried only if its failed pod is deleted.
+        let deleted = &self.delete;
+        self.retried_nodes
+            .retain(|node| deleted.iter().any(|pod| target_node_name(pod) == Some(node.as_str())));
+    }
+}
+
 /// Compares the nodes that should run the DaemonSet's pod with the `observed` pods. Returns three
 /// values:
 ///

@@ -255,3 +255,19 @@ fn the_largest_numbers_do_not_overflow() {
         assert!(next > Some(Duration::from_secs(1 << 30)), "a pod is available in 68 years");
     }
 }
+
+#[test]
+fn a_protected_pod_is_kept_only_on_a_tainted_node() {
+    let taint = Taint { key: "reserved".into(), effect: "NoSchedule".into(), ..Taint::default() };
+    let mut nodes = numbered_nodes(2);
+    nodes[0] = Arc::new(testing::node(vec![taint]));
+    let set = daemon_set(1);
+    let observed = [pod_on_node(1, "old", false), pod_on_node(2, "old", false)].map(Arc::new);
+    for (is_protected, expected) in [(true, "log-2"), (false, "log-1log-2")] {
+        let (mut plan, _, _) =
+            plan_pods_and_status(&set, &nodes, &observed, "new", |_| None, at(100));
+        plan.keep_pods_on_tainted_nodes(&set, &nodes, |_| is_protected);
+        let deleted: String = plan.delete.iter().map(|pod| meta::name(&pod.metadata)).collect();
+        assert_eq!(deleted, expected);
+    }
+}
