@@ -2,11 +2,17 @@
 //!
 //! A *set-up marker* is a symbolic link in `DATA/pods/UID/set-up/` that points to a volume. The
 //! agent creates one for each of the pod's volumes outside the pod's directory.
+//!
+//! The empty file `DATA/pods/UID/temporary-volumes` allows the agent to remove the pod's `emptyDir`
+//! volumes when the pod finishes. Skiff 0.1.0 keeps these volumes until the pod is deleted, so a
+//! pod that has finished under that release lacks the file.
 
 use std::path::{Path, PathBuf};
 
 use super::{mounts, shared};
 use crate::error::ignore_error_kind;
+
+const TEMPORARY_VOLUMES: &str = "temporary-volumes";
 
 /// Returns the path of a volume's set-up marker, which is a symbolic link to the volume. After a
 /// restart, the marker tells the agent that the volume is already set up for the pod.
@@ -42,9 +48,22 @@ pub(super) fn is_set_up_for_any_pod(path: &Path, pod_dirs: &[PathBuf]) -> bool {
     targets.any(|target| target == path || target.ends_with(&shared_mount))
 }
 
+/// Allows the agent to remove the volumes in the pod's directory when the pod finishes.
+pub(super) fn mark_volumes_as_temporary(pod_dir: &Path) -> std::io::Result<()> {
+    if are_volumes_temporary(pod_dir) {
+        return Ok(());
+    }
+    std::fs::write(pod_dir.join(TEMPORARY_VOLUMES), "")
+}
+
+pub(super) fn are_volumes_temporary(pod_dir: &Path) -> bool {
+    pod_dir.join(TEMPORARY_VOLUMES).exists()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volume::{ensure_pod_dirs, remove_volumes_of_finished_pod, volume_path};
 
     #[test]
     fn a_shared_volume_is_known_by_its_mount() {
@@ -57,5 +76,21 @@ mod tests {
         .unwrap();
         let is_used = |path: &str| is_set_up_for_any_pod(Path::new(path), &[pod.path().to_owned()]);
         assert!(is_used("/data/volumes/a") && !is_used("/data/volumes/b"));
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_has_finished_before_the_upgrade_keeps_its_files() {
+        let data_dir = tempfile::tempdir().unwrap();
+        for (uid, has_run_since_upgrade) in [("inherited", false), ("new", true)] {
+            let pod_dir = data_dir.path().join("pods").join(uid);
+            let scratch = volume_path(&pod_dir, "scratch");
+            std::fs::create_dir_all(&scratch).unwrap();
+            std::fs::write(scratch.join("result"), "42").unwrap();
+            if has_run_since_upgrade {
+                ensure_pod_dirs(&pod_dir).unwrap();
+            }
+            remove_volumes_of_finished_pod(&pod_dir).await.unwrap();
+            assert_eq!(scratch.join("result").exists(), !has_run_since_upgrade, "{uid}");
+        }
     }
 }

@@ -42,6 +42,7 @@ mod ownership;
 pub mod payload;
 pub mod persistent;
 mod record;
+pub(crate) mod rescue;
 pub mod shared;
 mod subpath;
 pub(crate) mod transfer;
@@ -137,6 +138,10 @@ pub trait Lookup: Send + Sync {
     }
     /// Returns whether the files of volumes need SELinux labels on this node.
     async fn needs_labels(&self) -> Result<bool, String> {
+        Ok(false)
+    }
+    /// Returns whether the PersistentVolume dates from Skiff 0.1.0. See [`skiff_api::upgrade`].
+    async fn is_inherited(&self, _volume: &PersistentVolume) -> Result<bool, kube::Error> {
         Ok(false)
     }
     /// Records a warning Event for the pod.
@@ -399,8 +404,11 @@ fn data_dir_of(pod_dir: &Path) -> &Path {
 /// directory, where add-ons look for pods.
 pub(crate) fn ensure_pod_dirs(pod_dir: &Path) -> std::io::Result<()> {
     mounts::ensure_dir(pod_dir, 0o700)?;
-    // A failure is only logged, because the agent must adopt a running pod even if the disk is
+    // Failures are only logged, because the agent must adopt a running pod even if the disk is
     // full.
+    if let Err(error) = marks::mark_volumes_as_temporary(pod_dir) {
+        tracing::warn!(%error, "cannot mark the pod's volumes, so they stay until it is deleted");
+    }
     if let Err(error) = mounts::ensure_dir(&record::kubelet_pod_dir(pod_dir), 0o750) {
         tracing::warn!(
             %error,
@@ -447,10 +455,14 @@ pub(crate) async fn remove_files_except_teardown_info(pod_dir: &Path) -> std::io
 }
 
 /// Removes the volumes in the directory of a finished pod. The containers' termination messages are
-/// kept.
+/// kept. So are the `emptyDir` volumes of a pod that has finished under Skiff 0.1.0.
 pub(crate) async fn remove_volumes_of_finished_pod(pod_dir: &Path) -> std::io::Result<()> {
-    let parts = ["subpaths", "volumes", "set-up"].map(|part| pod_dir.join(part));
-    for part in parts.into_iter().chain([record::kubelet_pod_dir(pod_dir)]) {
+    let mut parts = vec![pod_dir.join("subpaths")];
+    if marks::are_volumes_temporary(pod_dir) {
+        parts.push(pod_dir.join("volumes"));
+    }
+    parts.extend([pod_dir.join("set-up"), record::kubelet_pod_dir(pod_dir)]);
+    for part in parts {
         run_blocking(move || mounts::unmount_and_remove_tree(&part)).await?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use skiff_api::mount_options;
 
 use super::driver::{Driver, MountedVolume, SetUpRequest, VolumeSource};
 use super::mounts::{self, RESPONSE_TIMEOUT, run_on_host, run_with_hang_timeout};
-use super::persistent;
+use super::{Lookup, persistent};
 use crate::error::AgentStepError;
 
 /// The timeout for slow work on a disk, such as creating a file system or replaying its journal.
@@ -107,7 +107,7 @@ async fn mount_disk(
     request: &SetUpRequest<'_>,
     device: &str,
     kind: Option<&str>,
-) -> io::Result<()> {
+) -> Result<(), AgentStepError> {
     // Without this lock, two pods could both see a blank disk, and both would format it.
     static FORMATTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let target = &request.place.dir;
@@ -119,6 +119,7 @@ async fn mount_disk(
     // disk from a disk that it cannot open.
     let signatures = run_on_host("wipefs", &["--no-act", "--", device], RESPONSE_TIMEOUT).await?;
     if signatures.trim().is_empty() && !request.read_only {
+        check_formatting_is_allowed(request.source, request.lookup, device).await?;
         let mkfs = format!("mkfs.{}", kind.unwrap_or("ext4"));
         run_on_host(&mkfs, &["--", device], DISK_OPERATION_TIMEOUT).await?;
     } else if !request.read_only
@@ -139,5 +140,78 @@ async fn mount_disk(
         target,
         DISK_OPERATION_TIMEOUT,
     )
-    .await
+    .await?;
+    Ok(())
+}
+
+/// Fails if the volume dates from Skiff 0.1.0. That release never writes to a disk, so the author
+/// of the volume has not asked for a file system. A disk without a signature can still contain
+/// data, for example if it is encrypted.
+async fn check_formatting_is_allowed(
+    source: VolumeSource<'_>,
+    lookup: &dyn Lookup,
+    device: &str,
+) -> Result<(), AgentStepError> {
+    let VolumeSource::Persistent(volume) = source else { return Ok(()) };
+    if !lookup.is_inherited(volume).await? {
+        return Ok(());
+    }
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    Err(format!(
+        "the disk {device} has no file system, and Skiff does not format it, because \
+         PersistentVolume {name} dates from Skiff 0.1.0, which does not format disks; if you need \
+         no data from the disk, create a file system on it yourself"
+    )
+    .into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use k8s_openapi::api::core::v1::{
+        ConfigMap, ImageVolumeSource, PersistentVolume, Secret, ServiceAccountTokenProjection,
+    };
+
+    use super::*;
+    use crate::runtime::Tar;
+    use crate::volume::{NoImage, Token};
+
+    /// A cluster in which either all volumes date from Skiff 0.1.0, or none.
+    struct Cluster {
+        has_inherited_volumes: bool,
+    }
+
+    #[async_trait]
+    impl Lookup for Cluster {
+        async fn config_map(&self, _: &str) -> Result<Option<Arc<ConfigMap>>, String> {
+            unreachable!()
+        }
+        async fn secret(&self, _: &str) -> Result<Option<Arc<Secret>>, String> {
+            unreachable!()
+        }
+        async fn token(&self, _: &ServiceAccountTokenProjection) -> Result<Token, String> {
+            unreachable!()
+        }
+        async fn claimed_volume(&self, _: &str, _: bool) -> Result<PersistentVolume, String> {
+            unreachable!()
+        }
+        async fn image(&self, _: &ImageVolumeSource) -> Result<Tar, NoImage> {
+            unreachable!()
+        }
+        async fn is_inherited(&self, _: &PersistentVolume) -> Result<bool, kube::Error> {
+            Ok(self.has_inherited_volumes)
+        }
+    }
+
+    #[tokio::test]
+    async fn the_disk_of_an_inherited_volume_is_not_formatted() {
+        let volume = PersistentVolume::default();
+        let source = VolumeSource::Persistent(&volume);
+        for has_inherited_volumes in [false, true] {
+            let cluster = Cluster { has_inherited_volumes };
+            let checked = check_formatting_is_allowed(source, &cluster, "/dev/example").await;
+            assert_eq!(checked.is_err(), has_inherited_volumes, "{checked:?}");
+        }
+    }
 }

@@ -122,6 +122,23 @@ pub(crate) fn node_affinity_error(volume: &PersistentVolume, node: NodeView<'_>)
     })
 }
 
+/// Explains a refused volume if this node has a directory for it nevertheless. Skiff 0.1.0 creates
+/// such a directory for a pod whose `nodeName` is not the volume's node.
+pub(crate) fn stranded_files_error(
+    volume: &PersistentVolume,
+    node: NodeView<'_>,
+    volumes_dir: &Path,
+) -> Option<String> {
+    let refusal = node_affinity_error(volume, node)?;
+    let stored = StoredVolume::from_object(volume, volumes_dir).ok()?;
+    fs::read_dir(stored.path()).ok()?.next()?.ok()?;
+    let dir = stored.path().display();
+    Some(format!(
+        "{refusal}; that pod will not see the files that this node has for the volume in {dir}, so \
+         copy the files that you need from there"
+    ))
+}
+
 /// Returns where `volume` is stored on this node. Fails if the volume is not a directory of this
 /// node.
 pub(super) fn locate_on_node(
@@ -320,5 +337,23 @@ mod tests {
             let result = ensure_volume_exists(NodeVolumeSource::Local(path)).await;
             assert_eq!(result.is_ok(), is_accepted, "{name:?}: {result:?}");
         }
+    }
+
+    #[test]
+    fn a_refusal_names_the_files_that_the_wrong_node_has() {
+        let dir = tempfile::tempdir().unwrap();
+        let term = json!({"matchExpressions": [{"key": "home", "operator": "Exists"}]});
+        let spec = json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}});
+        let volume = persistent_volume("v", Some(LOCAL_PROVISIONER), spec);
+        let labels = std::collections::BTreeMap::new();
+        let explain = || {
+            stranded_files_error(&volume, NodeView { name: "other", labels: &labels }, dir.path())
+        };
+        assert_eq!(explain(), None);
+
+        let files = dir.path().join("v");
+        fs::create_dir(&files).unwrap();
+        fs::write(files.join("table"), "rows").unwrap();
+        assert!(explain().unwrap().contains(files.to_str().unwrap()));
     }
 }
