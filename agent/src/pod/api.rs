@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use jiff::SignedDuration;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, ImageVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, PodStatus, Secret,
-    ServiceAccount, ServiceAccountTokenProjection,
+    ConfigMap, ImageVolumeSource, Namespace, PersistentVolume, PersistentVolumeClaim, Pod,
+    PodStatus, Secret, ServiceAccount, ServiceAccountTokenProjection,
 };
 use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -229,9 +229,11 @@ impl Lookup for VolumeSourceLookup<'_> {
         // Check that the volume can be used now, and on this node.
         let labels = self.ctx.node.borrow().labels.clone();
         let node = NodeView { name: &self.ctx.config.node_name, labels: &labels };
+        let volumes_dir = persistent::volumes_dir(&self.ctx.config.data_dir);
         let refusal = persistent::refused_volume(&volume, &claim_object)
             .or_else(|| skiff_api::volume_transfer::blocked(&volume))
             .or_else(|| skiff_api::restore::obstacle(&claim_object, &volume))
+            .or_else(|| persistent::stranded_files_error(&volume, node, &volumes_dir))
             .or_else(|| persistent::node_affinity_error(&volume, node));
         if let Some(reason) = refusal {
             return Err(reason);
@@ -240,6 +242,12 @@ impl Lookup for VolumeSourceLookup<'_> {
             self.ctx.single_pod_claims.take(self.pod, claim, &self.ctx.pods.pods())?;
         }
         Ok(volume)
+    }
+
+    async fn is_inherited(&self, volume: &PersistentVolume) -> Result<bool, kube::Error> {
+        let namespaces: Api<Namespace> = Api::all(self.ctx.client.clone());
+        let system = namespaces.get("kube-system").await?;
+        Ok(skiff_api::upgrade::is_inherited(&volume.metadata, &system.metadata))
     }
 
     async fn needs_labels(&self) -> Result<bool, String> {

@@ -35,6 +35,8 @@ const SLOW_SYNC_MAX_AGE: Duration = Duration::from_secs(300);
 pub struct Report {
     /// The master's name, or its address if the cluster uses etcd.
     pub name: String,
+    /// The absolute path of the master's data directory, which commands on that master need.
+    pub data_dir: Option<String>,
     /// The master's latest slow disk sync, if there was one in the last five minutes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_sync: Option<SlowSync>,
@@ -132,9 +134,11 @@ impl MasterReports {
         let slow_sync =
             self.store.slow_sync().filter(|sync| sync.ended.elapsed() < SLOW_SYNC_MAX_AGE);
         let [backups, volume_backups] = self.backups.lock().clone();
+        let data_dir = std::path::absolute(self.pki.data_dir()).ok();
         Report {
             name: member
                 .map_or_else(|| self.local_address.to_string(), |member| member.contact.name),
+            data_dir: data_dir.map(|dir| dir.display().to_string()),
             slow_sync: slow_sync.map(|sync| SlowSync {
                 seconds: sync.took.as_secs_f32(),
                 seconds_ago: sync.ended.elapsed().as_secs() as u32,

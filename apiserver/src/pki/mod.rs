@@ -215,6 +215,10 @@ impl Pki {
         });
     }
 
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.config.data_dir
+    }
+
     pub(crate) fn revocation_file(&self) -> RevocationFile {
         RevocationFile::new(&self.config.data_dir, &self.ca)
     }

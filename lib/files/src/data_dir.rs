@@ -45,12 +45,13 @@ pki/admin.crt pki/admin.key pki/peer.crt pki/peer.key
 pki/apiserver.crt pki/apiserver.key pki/apiserver-agent.crt pki/apiserver-agent.key
 pki/front-proxy-client.crt pki/front-proxy-client.key
 api-url recovery.key recovery.paths former store/former audit-policy.yaml.restored
-revoked-????????????????
+revoked-???????????????? recovery-take-away.key recovery.retired
 admin.kubeconfig cluster.json master.json master.new primary-ipv6 store.json store.new store.known
+backup.paths
 ";
 
 /// The files and directories that a master needs in order to start with its existing store.
-const NEEDED_BY_STORE: [&str; 9] = [
+const NEEDED_BY_STORE: [&str; 11] = [
     "pki",
     "store.json",
     "store.known",
@@ -59,6 +60,8 @@ const NEEDED_BY_STORE: [&str; 9] = [
     "primary-ipv6",
     "recovery.key",
     "recovery.paths",
+    "recovery-take-away.key",
+    "recovery.retired",
     "former",
 ];
 

@@ -21,6 +21,7 @@ mod trim;
 mod writer;
 
 pub mod claim;
+pub mod copies;
 pub mod deliver;
 mod stage;
 

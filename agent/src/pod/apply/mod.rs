@@ -13,11 +13,13 @@
 //! - `image.rs` finds or pulls the image of a container.
 //! - `start.rs` creates and starts a container.
 //! - `stop.rs` stops a container, and removes a pod from the node.
+//! - `rescue.rs` saves files that would otherwise be deleted with a container.
 //! - `stop_record.rs` remembers on disk that a container was stopped for a restart.
 
 mod cgroup;
 mod declared_volumes;
 mod image;
+mod rescue;
 mod sandbox;
 mod start;
 mod stop;

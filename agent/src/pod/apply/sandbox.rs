@@ -502,6 +502,8 @@ pub async fn release_sandbox(
 
     // Remove the volumes before the sandbox. If this fails, the sandbox still exists, and so the
     // next plan tries again.
+    let saved = Box::pin(super::rescue::save_files_of_pod(ctx, pod)).await;
+    saved.map_err(|error| error.to_string())?;
     tear_down_volumes(ctx, pod).await?;
     let released = volume::remove_volumes_of_finished_pod(&ctx.config.pod_dir(uid(pod))).await;
     released.map_err(|error| format!("cannot remove the pod's volumes: {error}"))?;

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::super::context::Context;
 use super::super::hooks;
 use super::super::model::Attempt;
+use super::rescue::{save_files_of_container, save_files_of_pod};
 use super::sandbox::{kill_sandbox, tear_down_volumes};
 use super::stop_record::write_stop_record;
 use super::{lift_cpu_limit, pod_container_labels, termination_message_path};
@@ -32,6 +33,7 @@ use crate::error::ignore_error_kind;
 use crate::events::Severity;
 use crate::runtime::{Container, LogOptions, Output, Runtime, RuntimeError};
 use crate::volume;
+use crate::volume::rescue::Destination;
 
 /// The maximum size of a termination message that a container writes to its file.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -107,6 +109,7 @@ pub async fn discard(
     name: &str,
     attempt: &Attempt,
 ) -> Result<(), RuntimeError> {
+    Box::pin(save_files_of_container(ctx, pod, &attempt.container, Destination::Beside)).await?;
     ctx.runtime.remove(attempt.id()).await?;
 
     let message_path = termination_message_path(ctx, pod, name, attempt.number);
@@ -292,6 +295,8 @@ pub async fn clean_up(ctx: &Context, pod: &Pod, sandbox: Option<Attempt>) -> Res
     if let Err(error) = ctx.notify_add_ons(pod, SandboxStep::Ending).await {
         failures.push(error.to_string());
     }
+
+    Box::pin(save_files_of_pod(ctx, pod)).await.map_err(|error| error.to_string())?;
 
     // Remove all of the pod's containers concurrently.
     if let Some(sandbox) = sandbox {

@@ -35,7 +35,20 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
         backup.write(&thresholds).await
     };
     let written = written.await.with_context(|| format!("{file} was not written"))?;
+    if let Some(path) = &written.file
+        && let Some(master_dir) = access::find_master_dir(dir)
+        && let Err(error) = skiff_backup::copies::record_manual_backup(&master_dir, path)
+    {
+        (messages.warn)(&format!(
+            "`skiff check` will not find this backup, because its path cannot be recorded in {}: \
+             {error}",
+            master_dir.display()
+        ));
+    }
     let Written { contents: Contents { keys, revision }, bytes, failures, .. } = written;
+    for reminder in super::key::take_away::reminders(dir) {
+        eprintln!("skiff: {}; {}", reminder.problem, reminder.fix);
+    }
     if !failures.is_empty() {
         failures.iter().for_each(|error| eprintln!("skiff: {error:#}"));
         let result = match written.file {
@@ -59,12 +72,12 @@ pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
     ));
     match written.recovery_key {
         Some(id) => eprintln!(
-            "skiff: to restore this backup on a new machine, you need the recovery key {id}"
+            "skiff: to restore this backup on a new machine, you need the recovery key {id}; \
+             without the key, the Secrets are lost"
         ),
         None => eprintln!(
-            "skiff: to restore this backup on a new machine, you need a copy of {}; if you run \
-             `skiff key recovery KEY`, Skiff writes a recovery key to the file KEY, and that \
-             one key opens all later backups",
+            "skiff: to restore this backup on a new machine, you need a copy of {}, because the \
+             master has not added its keys; its log says why",
             access::find_keys_dir(dir)
                 .map_or("the master's pki".into(), |keys| keys.display().to_string())
         ),

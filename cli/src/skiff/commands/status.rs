@@ -25,6 +25,10 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<()> {
             .iter()
             .map(|dir| format!("set aside {} ({})\n", dir.display(), former::describe(dir))),
     );
+    let key_lines = super::key::take_away::reminders(&args.master.data_dir)
+        .into_iter()
+        .map(|reminder| format!("warning   {}; {}\n", reminder.problem, reminder.fix));
+    let set_aside_lines = String::from_iter(key_lines) + &set_aside_lines;
     let fetch_status = async {
         let client = access::admin_client(&args.master.data_dir)?;
         anyhow::Ok((peers::members(&client, "GET", "").await?, client))

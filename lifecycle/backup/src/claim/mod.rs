@@ -32,6 +32,7 @@ use crate::volumes::replacement::{Facts, Plan, plan_replacement};
 use crate::volumes::{Agent, Endangered, argument, attempt, relocate, unmark, update};
 use objects::ClaimObjects;
 use place::VolumePlacement;
+pub use place::choose_node_for_volume;
 
 /// The longest time to wait for a controller or a node to react to a change.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(60);

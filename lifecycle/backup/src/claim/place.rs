@@ -207,7 +207,7 @@ impl VolumePlacement {
 /// Chooses a ready node for a volume. The first choice is the node that has the other local volumes
 /// of the volume's pods. The second choice is the volume's node in the backup. Otherwise any node
 /// that accepts the pods is used.
-async fn choose_node_for_volume<'a>(
+pub async fn choose_node_for_volume<'a>(
     client: &Client,
     volume: &PersistentVolume,
     ready: &'a [Node],

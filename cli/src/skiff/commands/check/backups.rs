@@ -47,7 +47,9 @@ pub(super) async fn check_scheduled_backups(
     }
     let claims = cluster.map(|cluster| schedules::bound_claims(&cluster.volumes, &cluster.claims));
     let claims = claims.unwrap_or_default();
-    let key = RecoveryKey::of_master(dir).ok().flatten().map(|key| key.id());
+    let masters = crate::skiff::commands::key::master_dirs(dir).unwrap_or_default();
+    let key = masters.iter().find_map(|master| RecoveryKey::of_master(master).ok().flatten());
+    let key = key.map(|key| key.id());
     findings_from_reports(&reports, &events, &claims, key.as_deref(), Timestamp::now())
 }
 
@@ -102,7 +104,6 @@ fn findings_from_reports(
             "no running master has a schedule for backups",
             fix,
         ));
-        masters_without_key.extend(key.is_none().then_some("this master"));
     }
     for name in masters_without_key {
         let problem = format!(
@@ -205,7 +206,7 @@ mod tests {
         let made = json!({"time": "2020-01-01T00:00:00Z", "recoveryKey": "1"});
         let failure = json!({"metadata": {}, "involvedObject": {"name": "a"}, "message": "full"});
         for (report, key, expected) in [
-            (json!({"name": "a"}), None, &[Warning, Warning][..]),
+            (json!({"name": "a"}), None, &[Warning][..]),
             (json!({"name": "a", "backups": made}), None, &[Ok, Warning]),
             (json!({"name": "a", "backups": made}), Some("1"), &[Ok]),
             (json!({"name": "a", "backups": made}), Some("2"), &[Ok, Warning]),

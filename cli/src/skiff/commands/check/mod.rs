@@ -144,6 +144,9 @@ pub(crate) async fn run(args: CheckArgs) -> anyhow::Result<ExitCode> {
         }
     }
     findings.extend(cluster_findings);
+    for reminder in super::key::take_away::reminders(&args.master.data_dir) {
+        findings.push(Finding::warning("recovery key", reminder.problem, reminder.fix));
+    }
     match args.output {
         Some(_) => println!("{:#}", serde_json::json!({"findings": findings})),
         None => {
