@@ -12,6 +12,7 @@
 //! [`lab_paths`] decides which of the computer's files the pods of a lab can reach. [`trusted`]
 //! refuses a directory that another account could control.
 
+pub mod backups;
 pub mod data_dir;
 pub mod lab_paths;
 pub mod output;

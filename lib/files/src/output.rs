@@ -90,11 +90,14 @@ pub fn is_stdout(path: &Path) -> bool {
     crate::is_same_place(path, Path::new("/proc/self/fd/1"))
 }
 
+/// Whether `name` is the name of a temporary file that [`Output::part`] creates.
+pub(crate) fn is_part(name: &str) -> bool {
+    name.starts_with(TEMP_FILE_PREFIX) && name.ends_with(TEMP_FILE_SUFFIX)
+}
+
 fn remove_if_abandoned(entry: &fs::DirEntry) -> io::Result<()> {
-    let is_temp_file =
-        |name: &str| name.starts_with(TEMP_FILE_PREFIX) && name.ends_with(TEMP_FILE_SUFFIX);
     // Keep empty files, because another run may have just created the file and not yet locked it.
-    if entry.file_name().to_str().is_some_and(is_temp_file)
+    if entry.file_name().to_str().is_some_and(is_part)
         && entry.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
         && File::options().read(true).write(true).open(entry.path())?.try_lock().is_ok()
     {

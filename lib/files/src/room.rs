@@ -3,6 +3,9 @@
 //! A threshold is the free space that a disk must keep. A disk has a threshold only if a node or a
 //! store uses it. A write may fill any other disk completely. It may fill a tmpfs as long as enough
 //! memory is available.
+//!
+//! Scheduled backups run without a user, so they stop earlier: on a disk with a threshold, they
+//! take at most half of the free space.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -24,10 +27,20 @@ const MAX_MARGIN_BYTES: u64 = 256 << 20;
 /// threshold for memory.
 const RESERVED_MEMORY_BYTES: u64 = 200 << 20;
 
-/// The number of bytes that must remain free on each of this machine's disks. Each entry has a
-/// directory on the disk, and the threshold in bytes, or `None` for the default threshold.
+const EVICTION_REASON: &str = "for the store and so that no pod is evicted";
+const HALF_REASON: &str = "because scheduled backups take at most half of the free space, unless \
+                           --backup-dir names a separate disk";
+
+/// The number of bytes that must remain free on each of this machine's disks.
 #[derive(Debug, Clone, Default)]
-pub struct Thresholds(Vec<(PathBuf, Option<u64>)>);
+pub struct Thresholds {
+    /// Each entry has a directory on the disk, and the threshold in bytes, or `None` for the
+    /// default threshold.
+    disks: Vec<(PathBuf, Option<u64>)>,
+    /// The directory of scheduled backups, and the half of the free space that they must leave on
+    /// its disk.
+    other_half: Option<(PathBuf, u64)>,
+}
 
 impl Thresholds {
     /// Creates the free space limits that keep a large write from causing pod evictions. The disks
@@ -36,7 +49,7 @@ impl Thresholds {
     pub fn around(data_dir: &Path) -> Self {
         let docker = Some(PathBuf::from("/var/lib/docker")).filter(|dir| dir.exists());
         let dirs = [data_dir.to_owned(), data_dir.join("store")].into_iter().chain(docker);
-        Self(dirs.map(|dir| (dir, None)).collect())
+        Self { disks: dirs.map(|dir| (dir, None)).collect(), other_half: None }
     }
 
     /// Returns these limits with one more: the disk that contains `dir` must keep `bytes` free.
@@ -44,14 +57,39 @@ impl Thresholds {
     /// a disk has several configured values, the highest applies.
     #[must_use]
     pub fn with(mut self, dir: &Path, bytes: u64) -> Self {
-        self.0.push((dir.to_owned(), Some(bytes)));
+        self.disks.push((dir.to_owned(), Some(bytes)));
         self
+    }
+
+    /// Returns the bytes that the scheduled backups in `dir` may take: half of the space that would
+    /// be free without them. They now take `taken_bytes`. Returns `None` if they may fill the disk,
+    /// because it has no threshold.
+    pub fn half_of_free_space(&self, dir: &Path, taken_bytes: u64) -> io::Result<Option<u64>> {
+        let disk = DiskSpace::measure_disk_of_path(dir)?;
+        let has_threshold = self.disks.iter().any(|(used_dir, _)| disk.contains(used_dir));
+        let is_size_known = disk.total > 0;
+        Ok((has_threshold && is_size_known).then(|| disk.free.midpoint(taken_bytes)))
+    }
+
+    /// Makes [`Self::room`] keep the scheduled backups in `dir` within
+    /// [`Self::half_of_free_space`]. The limit is a floor on the free space, so temporary copies on
+    /// that disk count too, and deleting a backup makes room.
+    pub fn limit_to_half(&mut self, dir: &Path, taken_bytes: u64) -> io::Result<()> {
+        let half = self.half_of_free_space(dir, taken_bytes)?;
+        self.other_half = half.map(|bytes| (dir.to_owned(), bytes));
+        Ok(())
     }
 
     /// Returns the disk space that a write to `path` may use. The path does not have to exist yet.
     pub fn room(&self, path: &Path) -> io::Result<Room> {
-        self.writable_space_keeping_reserve(path, |free, threshold| {
+        let room = self.writable_space_keeping_reserve(path, |free, threshold| {
             bytes_to_keep_free(free, threshold).max(threshold)
+        })?;
+        Ok(match &self.other_half {
+            Some((dir, half)) if *half > room.floor && is_same_disk(dir, path) => {
+                Room { floor: *half, floor_reason: HALF_REASON, ..room }
+            }
+            _ => room,
         })
     }
 
@@ -68,11 +106,8 @@ impl Thresholds {
         floor_for: fn(u64, u64) -> u64,
     ) -> io::Result<Room> {
         let disk = DiskSpace::measure_disk_of_path(path)?;
-        let is_on_disk = |dir: &Path| {
-            DiskSpace::measure_disk_of_path(dir).is_ok_and(|other| other.shares_space_with(&disk))
-        };
-        let highest =
-            self.0.iter().filter(|(dir, _)| is_on_disk(dir)).map(|(_, bytes)| *bytes).max();
+        let on_disk = self.disks.iter().filter(|(dir, _)| disk.contains(dir));
+        let highest = on_disk.map(|(_, bytes)| *bytes).max();
         let threshold = match highest {
             Some(Some(configured)) => configured,
             // By default, 10% of the disk must stay free, but not more than 5 GiB.
@@ -85,8 +120,13 @@ impl Thresholds {
         let beyond_memory =
             disk.usable_tmpfs_memory().map_or(0, |spare| disk.free.saturating_sub(spare));
         let floor = floor_for(disk.free, threshold).max(beyond_memory);
-        Ok(Room { disk: disk.handle, floor, unchecked_bytes: 0 })
+        Ok(Room { disk: disk.handle, floor, floor_reason: EVICTION_REASON, unchecked_bytes: 0 })
     }
+}
+
+/// Whether two paths share their free space. The paths do not have to exist yet.
+pub fn is_same_disk(first: &Path, second: &Path) -> bool {
+    DiskSpace::measure_disk_of_path(first).is_ok_and(|disk| disk.contains(second))
 }
 
 /// Limits the disk space for writing a large file, such as a backup. This keeps the disk from
@@ -96,6 +136,8 @@ pub struct Room {
     disk: File,
     /// The number of bytes that must remain free on the disk.
     floor: u64,
+    /// The end of the sentence that tells the user why these bytes must remain free.
+    floor_reason: &'static str,
     /// The number of bytes written since the last check of the disk's free space, as reported to
     /// `take`.
     unchecked_bytes: u64,
@@ -124,12 +166,7 @@ impl Room {
         }
         let reserve_note = match self.floor {
             0 => String::new(),
-            floor => {
-                format!(
-                    ", and Skiff keeps {} free for the store and so that no pod is evicted",
-                    size(floor)
-                )
-            }
+            floor => format!(", and Skiff keeps {} free {}", size(floor), self.floor_reason),
         };
         let message = format!("no space: the disk has only {} free{reserve_note}", size(free));
         Err(io::Error::new(ErrorKind::StorageFull, message))
@@ -218,6 +255,10 @@ impl DiskSpace {
         Ok(Self { handle, device, total, free })
     }
 
+    fn contains(&self, path: &Path) -> bool {
+        Self::measure_disk_of_path(path).is_ok_and(|other| other.shares_space_with(self))
+    }
+
     /// Returns true if both values describe the same disk. Nearly equal free space also counts as
     /// the same disk. The reason is that subvolumes, datasets and overlays share their free space
     /// but have separate device numbers.
@@ -253,6 +294,23 @@ mod tests {
         ] {
             assert_eq!(bytes_to_keep_free(free << 20, threshold << 20) >> 20, expected, "{case}");
         }
+    }
+
+    #[test]
+    fn scheduled_backups_take_half_of_a_shared_disk_and_all_of_their_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let free = DiskSpace::measure_disk_of_path(dir.path()).unwrap().free;
+        let room = |mut thresholds: Thresholds, taken_bytes| {
+            thresholds.limit_to_half(dir.path(), taken_bytes).unwrap();
+            thresholds.room(dir.path()).unwrap()
+        };
+        let shared = Thresholds::default().with(dir.path(), 0);
+        // Other programs write to the disk during the test.
+        assert!(room(shared.clone(), 0).floor >= free / 3);
+        assert_eq!(room(shared.clone(), 2 * free).left().unwrap(), 0);
+        let error = room(shared, 2 * free).check(CHECK_INTERVAL_BYTES).unwrap_err();
+        assert!(error.to_string().contains("--backup-dir"), "{error}");
+        assert_eq!(room(Thresholds::default(), 2 * free).floor_reason, EVICTION_REASON);
     }
 
     #[test]
