@@ -11,7 +11,7 @@
 //! If the runtime's disk is short of space, the evictor tries other steps before it evicts a pod.
 //! It removes exited containers that are kept only for their logs, and unused images that Skiff
 //! pulled. Images that the user loaded are never removed, so the messages tell the user how to
-//! remove them.
+//! remove them. Old scheduled backups go even earlier, when the module `node` measures the disks.
 
 mod claim_monitor;
 mod dead_containers;

@@ -20,6 +20,7 @@ mod reconcile;
 mod register;
 mod runtime_facts;
 mod runtime_outage;
+mod spare_backups;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -201,7 +202,7 @@ impl NodeAgent {
     /// that evictions continue while the API server is unavailable.
     fn measure_pressures(&self, facts: &RuntimeVersionAndImages) -> Pressures {
         let root = facts.version.as_ref().map(|version| Path::new(&version.root_dir));
-        let readings = pressure::measure_eviction_signals(&self.config.data_dir, root);
+        let readings = spare_backups::make_room_and_measure(&self.config, root);
         let mut tracker = self.pressure_tracker.lock();
         let pressures = tracker.update(&readings, Instant::now());
         drop(tracker);
