@@ -41,3 +41,18 @@ async fn only_administrators_get_a_complete_backup() {
     }
     server.post(PATH, json!({})).await.expect(405);
 }
+
+#[tokio::test]
+async fn only_masters_get_the_volumes_of_a_scheduled_backup() {
+    let server = crate::common::start().await;
+    let path = "/skiff/v1/backup/volumes";
+    let master = || UserInfo::new(skiff_apiserver::pki::PEER_USER, ["system:authenticated"]);
+    let administrator = UserInfo::new("jane", ["system:masters", "system:authenticated"]);
+    for (user, query, code) in
+        [(master(), "", 200), (master(), "?volume=db", 404), (administrator, "", 403)]
+    {
+        let uri = format!("{path}{query}");
+        let answer = server.send_as(user, Method::GET, &uri, &[], Body::empty()).await;
+        assert_eq!(answer.code, code, "{answer:?}");
+    }
+}

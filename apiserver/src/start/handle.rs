@@ -8,7 +8,7 @@ use skiff_api::cluster_settings::ClusterSettings;
 use skiff_panics::keep_running;
 
 use super::ApiServer;
-use crate::additions::scheduled_backups::{self, Nodes, Settings};
+use crate::additions::scheduled_backups::{self, Master, Nodes, Settings};
 use crate::additions::scheduling::Explain;
 use crate::additions::slow_motion::{ComponentPauser, CurrentPass};
 use crate::bootstrap;
@@ -40,12 +40,17 @@ impl ApiServer {
         store_dir: PathBuf,
         nodes: Option<&dyn Nodes>,
     ) {
-        let client = self.unreviewed_client(UserInfo::loopback());
         let ServerState { registry, additions, config, .. } = &*self.service.0;
-        let reports = &additions.reports;
+        let master = Master {
+            name,
+            store: &registry.store,
+            client: self.unreviewed_client(UserInfo::loopback()),
+            reports: &additions.reports,
+            offers: &additions.volume_offers,
+            ca_pem: self.pki.ca_pem().to_owned(),
+        };
         let own_dirs = [config.data_dir.clone(), store_dir];
-        scheduled_backups::run(settings, own_dirs, name, &registry.store, reports, client, nodes)
-            .await;
+        scheduled_backups::run(settings, own_dirs, master, nodes).await;
     }
 
     /// Returns the store's size limit in bytes, but only if this cluster has saved its own default

@@ -5,6 +5,7 @@
 //! the last copy of a volume, it is kept under another name.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,8 +41,8 @@ pub struct Backup {
     /// The temporary tar file, and the names of the volumes to skip. `None` if the backup contains
     /// only objects.
     volumes: Option<(NamedTempFile, Vec<String>)>,
-    /// For a scheduled backup, how many more backup files are needed to reach the configured
-    /// number. `None` for a backup that a user has started.
+    /// For a scheduled backup, the number of further backup files for which room must remain.
+    /// `None` for a backup that a user has started.
     missing_generations: Option<u64>,
     messages: Messages,
 }
@@ -96,6 +97,26 @@ impl Backup {
     /// Writes and verifies the backup. This function blocks its thread during file operations.
     pub async fn write(self, thresholds: &Thresholds) -> anyhow::Result<Written> {
         let filled = self.write_temporary_files(thresholds).await;
+        self.verify_and_publish(filled)
+    }
+
+    /// Like [`Self::write`], but asks no node for its volumes. Instead, `fill` receives the empty
+    /// tar file and the API objects. It writes all members, and returns one error for each missing
+    /// volume.
+    pub(crate) async fn write_with(
+        self,
+        thresholds: &Thresholds,
+        fill: impl AsyncFnOnce(&NamedTempFile, File) -> anyhow::Result<Vec<anyhow::Error>>,
+    ) -> anyhow::Result<Written> {
+        let (tar, _) = self.volumes.as_ref().context("the backup includes no volumes")?;
+        let written = self.download_objects(thresholds).await?;
+        let failures = fill(tar, self.objects.reopen()?).await;
+        self.verify_and_publish(failures.map(|failures| Written { failures, ..written }))
+    }
+
+    /// Verifies the temporary files, and gives the backup its name. `filled` is the result of
+    /// writing these files.
+    fn verify_and_publish(self, filled: anyhow::Result<Written>) -> anyhow::Result<Written> {
         let mut written = filled.map_err(|error| self.add_full_disk_advice(error))?;
         let Self { mut output, objects, volumes, messages, .. } = self;
         let part = volumes.as_ref().map_or(&objects, |(tar, _)| tar);
@@ -219,10 +240,8 @@ impl Backup {
 /// These are the eviction thresholds of the nodes on this machine. If the machine runs no node,
 /// only a fixed reserve for the store is left free.
 pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let request_if_on_this_machine = |node: Node| {
-        let info = node.status.as_ref()?.node_info.as_ref()?;
-        let is_here = info.boot_id == boot_id.trim() && is_ready(&node) && !is_hollow(&node);
+        let is_here = is_on_this_machine(&node) && is_ready(&node) && !is_hollow(&node);
         let path = format!("/api/v1/nodes/{}/proxy/diskThresholds", node.name_any());
         let request = http::Request::get(path).body(Vec::new()).ok()?;
         is_here.then(|| tokio::time::timeout(THRESHOLDS_TIMEOUT, client.request_text(request)))
@@ -245,6 +264,13 @@ pub async fn thresholds(client: &Client, data_dir: &Path) -> Thresholds {
         }
     }
     disk_thresholds
+}
+
+/// Whether the node runs on this machine's kernel. This is true for all machines of a lab.
+pub(crate) fn is_on_this_machine(node: &Node) -> bool {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    info.is_some_and(|info| info.boot_id == boot_id.trim())
 }
 
 pub(crate) fn io_error_kind(error: &anyhow::Error) -> ErrorKind {

@@ -7,10 +7,11 @@
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use kube::ResourceExt;
 use skiff_api::restore::is_leap;
+use skiff_files::backups::is_read_by_restore;
 use skiff_files::room::Thresholds;
 use tracing::{info, warn};
 
@@ -28,6 +29,8 @@ pub(crate) struct OldBackupPruner<'a> {
     /// The path of the backup file that has just been written and verified, if there is one.
     pub(crate) verified: Option<&'a Path>,
     pub(crate) thresholds: &'a Thresholds,
+    /// The master's data directory, in which a restore records the backup that it still reads.
+    pub(crate) data_dir: &'a Path,
 }
 
 impl OldBackupPruner<'_> {
@@ -40,10 +43,22 @@ impl OldBackupPruner<'_> {
     ///
     /// Returns one sentence for each old backup that is kept for this reason.
     pub(crate) fn prune_backups(&self, files: &mut Vec<PathBuf>) -> Vec<String> {
-        let keep = usize::from(self.keep);
-        if files.len() <= keep {
+        self.prune_to_fewer_backups(files, self.keep.into(), Duration::ZERO)
+    }
+
+    /// Like [`Self::prune_backups`], but leaves only the newest `whole` backups unchanged, in order
+    /// to free disk space. The last copy of a deleted volume stays for as long as it would with
+    /// enough space. `period` is the time between two backups.
+    pub(crate) fn prune_to_fewer_backups(
+        &self,
+        files: &mut Vec<PathBuf>,
+        whole: usize,
+        period: Duration,
+    ) -> Vec<String> {
+        if files.len() <= whole {
             return Vec::new();
         }
+        let normal_lifetime = period.saturating_mul(self.keep.into());
 
         // The volumes and claims that still need a copy. The loop has found none in the newer
         // backups so far.
@@ -51,6 +66,8 @@ impl OldBackupPruner<'_> {
         let mut restores = ClusterRestoreDetector::new(self.verified.is_some());
         let mut notes = Vec::new();
         for (position, mut path) in std::mem::take(files).into_iter().enumerate() {
+            // Ask before opening the catalog, because an open catalog counts as a restore.
+            let stays_whole = position < whole || is_read_by_restore(&path, self.data_dir);
             let catalog = Catalog::open(&path).ok();
 
             let known = catalog.iter().flat_map(|catalog| &catalog.volumes);
@@ -67,7 +84,8 @@ impl OldBackupPruner<'_> {
             let precedes_restore =
                 restores.was_cluster_restored_after_backup(&path, catalog.as_ref());
             let records_dropped_volumes = precedes_restore && !vanished_volumes.is_empty();
-            if position < keep || precedes_restore {
+            let is_recent = position < whole || age(&path) < normal_lifetime;
+            if is_recent || precedes_restore {
                 unsaved.extend(vanished_volumes);
             }
 
@@ -84,7 +102,7 @@ impl OldBackupPruner<'_> {
                         continue;
                     }
                 };
-            if position < keep {
+            if stays_whole {
                 files.push(path);
             } else if last_copies.is_empty() && !records_dropped_volumes {
                 if let Err(error) = std::fs::remove_file(&path) {
@@ -181,6 +199,12 @@ impl ClusterRestoreDetector {
     }
 }
 
+/// Returns the time since the backup at `path` was written, or zero if that time is unknown.
+fn age(path: &Path) -> Duration {
+    let written = path.metadata().and_then(|file| file.modified());
+    written.ok().and_then(|time| time.elapsed().ok()).unwrap_or_default()
+}
+
 /// Returns the name that `skiff restore --volume` takes for a volume in this backup:
 /// `NAMESPACE/CLAIM` or `pv/NAME`.
 fn volume_name_for_restore_command(volume: &str, catalog: Option<&Catalog>) -> String {
@@ -221,8 +245,43 @@ mod tests {
             existing: &existing,
             verified: Some(&verified),
             thresholds: &thresholds,
+            data_dir: Path::new("/nonexistent"),
         }
         .prune_backups(files)
+    }
+
+    #[tokio::test]
+    async fn making_room_spares_last_copies_and_the_backup_that_a_restore_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let with_db = || TestBackup::default().with_volume("db", 10);
+        let days = ["friday", "thursday", "wednesday", "tuesday", "monday"];
+        let mut files = days.map(|day| dir.path().join(day)).to_vec();
+        for file in &files[..3] {
+            with_db().write(file).await;
+        }
+        with_db().with_volume("deleted", 10).write(&files[3]).await;
+        with_db().with_volume("unsaved", 10).write(&files[4]).await;
+        let _restore = skiff_files::backups::protect(&files[2]).unwrap();
+        let newest = files[0].clone();
+        let pruner = OldBackupPruner {
+            keep: 5,
+            existing: &HashSet::from(["db", "unsaved"].map(str::to_owned)),
+            verified: Some(&newest),
+            thresholds: &Thresholds::default(),
+            data_dir: dir.path(),
+        };
+
+        pruner.prune_to_fewer_backups(&mut files, 1, Duration::from_secs(3600));
+
+        let remaining = ["friday", "wednesday", "tuesday.incomplete", "monday.incomplete"];
+        assert_eq!(files, remaining.map(|name| dir.path().join(name)));
+        assert_eq!(volume_names(&files[2]), ["deleted"]);
+        assert_eq!(volume_names(&files[3]), ["unsaved"]);
+
+        // The copy of a deleted volume does not take space for ever.
+        pruner.prune_to_fewer_backups(&mut files, 1, Duration::ZERO);
+        assert!(!dir.path().join("tuesday.incomplete").exists());
+        assert!(dir.path().join("monday.incomplete").exists());
     }
 
     #[tokio::test]

@@ -61,11 +61,13 @@ pub fn policy() -> (Vec<RoleSpec>, Vec<BindingSpec>) {
         role("skiff:mesh-tap", vec![rule("get", "core", "pods/tap")]),
         role("skiff:join-master", vec![path_rule("post", crate::masters::JOIN_PATH)]),
         // This role lets a master ask the leading master for the scheduler's explanation for a pod.
+        // It also lets masters exchange their reports and their copies of the volumes.
         role(
             "skiff:master",
             vec![
                 rule("get", "core", "pods/scheduling"),
                 path_rule("get", crate::masters::OWN_REPORT_PATH),
+                path_rule("get", "/skiff/v1/backup/volumes"),
             ],
         ),
         role(

@@ -17,6 +17,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 
 use super::{ServerState, is_stream_request};
+use crate::additions::scheduled_backups::OFFER_PATH;
 use crate::additions::scheduling::SchedulingExplainer;
 use crate::additions::{backup, key_rotation, master_reports, members, mesh_certificates};
 use crate::admission::Recorder;
@@ -244,7 +245,8 @@ impl ServerState {
             recorder.warn(warning);
         }
 
-        // A webhook must not be able to block a revocation. Its pod may have run on the stolen node.
+        // A webhook must not be able to block a revocation. Its pod may have run on the stolen
+        // node.
         let is_revocation = info.resource == "secrets"
             && is_revocation_secret(&info.namespace, &info.name)
             && user.in_group(MASTERS);
@@ -300,6 +302,7 @@ impl ServerState {
                 return Ok(self.metrics.metrics_response(store, quota, aggregated, backups));
             }
             backup::PATH => return backup::stream_backup(&self.registry.store).await,
+            OFFER_PATH => return self.additions.volume_offers.handle_request(user, query).await,
             master_reports::PATH => {
                 return ok_json_response(
                     &self.additions.reports.collect_reports_from_all_masters().await,
