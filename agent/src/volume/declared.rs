@@ -6,6 +6,9 @@
 //! volume. Docker would delete that volume with the container. So the container gets one more
 //! mount, which works like a `subPath` of the claim.
 //!
+//! Here, a *claim* also stands for the other volumes that store the user's files: `nfs`, `hostPath`
+//! and inline `csi` volumes. [`storage_mount_at`] has the exact rule.
+//!
 //! A `VOLUME` may lead to the claim only through a symbolic link in the image. Skiff does not
 //! notice this case until the container has started.
 
@@ -56,14 +59,49 @@ pub(crate) fn claim_mount_at<'a>(
     container: &'a Container,
     path: &Path,
 ) -> Option<&'a VolumeMount> {
+    let (mount, volume) = innermost_mount(pod, container, path)?;
+    is_claim(volume).then_some(mount)
+}
+
+/// Finds the container's innermost mount at or above `path`. Returns the mount only if its volume
+/// should store the files of an image's `VOLUME` at `path`.
+///
+/// That is true for every claim, and for most `hostPath` and inline `csi` volumes. A pod that
+/// mounts such a volume read-only, or that mounts the node's `/`, wants to look at the node. It
+/// does not want to store its files there.
+pub(crate) fn storage_mount_at<'a>(
+    pod: &Pod,
+    container: &'a Container,
+    path: &Path,
+) -> Option<&'a VolumeMount> {
+    let (mount, volume) = innermost_mount(pod, container, path)?;
+    if is_claim(volume) {
+        return Some(mount);
+    }
+    let is_root = |path: &str| normalize_container_path(path) == Path::new("/");
+    let has_sub_path =
+        mount.sub_path.iter().chain(&mount.sub_path_expr).any(|sub_path| !is_root(sub_path));
+    let is_node_root =
+        !has_sub_path && volume.host_path.as_ref().is_some_and(|host| is_root(&host.path));
+    let is_read_only = mount.read_only == Some(true)
+        || volume.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
+    let is_left_out = is_read_only || is_node_root || is_root(&mount.mount_path);
+    (is_persistent_storage(volume) && !is_left_out).then_some(mount)
+}
+
+/// Returns the container's innermost mount at or above `path`, and the pod's volume that it mounts.
+fn innermost_mount<'c, 'p>(
+    pod: &'p Pod,
+    container: &'c Container,
+    path: &Path,
+) -> Option<(&'c VolumeMount, &'p Volume)> {
     let mounts = container.volume_mounts.as_ref()?;
     let mount_at = |dir: &Path| {
         mounts.iter().rfind(|mount| normalize_container_path(&mount.mount_path) == dir)
     };
     let mount = path.ancestors().find_map(mount_at)?;
-    let mut volumes = spec(pod).volumes.iter().flatten();
-    let is_claim_mount = volumes.any(|volume| volume.name == mount.name && is_claim(volume));
-    is_claim_mount.then_some(mount)
+    let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == mount.name)?;
+    Some((mount, volume))
 }
 
 /// Returns whether the volume stores the user's files beyond the life of a container. This is true
@@ -111,7 +149,7 @@ impl ContainerMountTable {
         let mut table = BTreeMap::new();
         for mount in mounts {
             let point = normalize_container_path(&mount.target);
-            let claim_mount = claim_mount_at(pod, container, &point)
+            let claim_mount = storage_mount_at(pod, container, &point)
                 .filter(|claim_mount| normalize_container_path(&claim_mount.mount_path) == point);
             let volume_name = claim_mount.map(|claim_mount| claim_mount.name.clone());
             table.insert(point, (mount.clone(), volume_name));
@@ -290,6 +328,39 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn writable_host_paths_and_csi_volumes_store_an_images_volume() {
+        let host_path = |path: &str| json!({"name": "v", "hostPath": {"path": path}});
+        let csi =
+            |read_only: bool| json!({"name": "v", "csi": {"driver": "d", "readOnly": read_only}});
+        let claim = json!({"name": "v", "persistentVolumeClaim": {"claimName": "v"}});
+        let cases = [
+            ("a host path", host_path("/srv/db"), false, "", true),
+            ("a read-only host path", host_path("/srv/db"), true, "", false),
+            ("the node's root", host_path("//"), false, "", false),
+            ("a part of the node's root", host_path("/"), false, "srv/db", true),
+            ("a CSI volume", csi(false), false, "", true),
+            ("a read-only CSI volume", csi(true), false, "", false),
+            ("a read-only claim", claim, true, "", true),
+            ("an emptyDir", json!({"name": "v", "emptyDir": {}}), false, "", false),
+        ];
+        for (name, volume, read_only, sub_path, expected) in cases {
+            let mount = json!({
+                "name": "v", "mountPath": "/db", "readOnly": read_only, "subPath": sub_path,
+            });
+            let pod = crate::pod::testing::pod(json!({
+                "containers": [{"name": "c", "volumeMounts": [mount]}],
+                "volumes": [volume],
+            }));
+            let mounts = [Mount::without_propagation(Path::new("/v"), "/db".into(), read_only)];
+            let table =
+                ContainerMountTable::for_container(&pod, &spec(&pod).containers[0], &mounts);
+            let is_stored =
+                table.is_some_and(|table| table.is_inside_mounted_claim(Path::new("/db/data")));
+            assert_eq!(is_stored, expected, "{name}");
+        }
+    }
 
     #[tokio::test]
     async fn the_innermost_mount_and_links_on_the_claim_decide() {

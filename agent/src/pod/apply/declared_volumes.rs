@@ -7,6 +7,8 @@
 //! So before a container starts, this file adds a mount that puts a directory of the claim at
 //! exactly that path. A new directory first gets the files that the container would have seen
 //! there. If a `VOLUME` cannot be kept on the claim, a warning Event can tell the user what to do.
+//!
+//! `nfs`, `hostPath` and inline `csi` volumes are treated like claims.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,8 +22,8 @@ use super::{Start, containers_of, create_container};
 use crate::events::Severity;
 use crate::runtime::{Container, ContainerSpec, Mount, State, labels};
 use crate::volume::declared::{
-    ClaimDirectory, ContainerMountTable, CopySource, claim_mount_at, is_persistent_storage,
-    normalize_container_path, volume_name_at,
+    ClaimDirectory, ContainerMountTable, CopySource, is_persistent_storage,
+    normalize_container_path, storage_mount_at, volume_name_at,
 };
 
 /// The reason of a warning Event about a directory that the image declares as `VOLUME`. The Event
@@ -88,7 +90,7 @@ pub(super) async fn prepare_mounts(
 
 /// Returns the text that precedes an error about the image's `VOLUME` at `path`.
 fn error_context(path: &Path) -> String {
-    format!("cannot keep the image's VOLUME {path:?} on its claim")
+    format!("cannot keep the image's VOLUME {path:?} on the pod's volume")
 }
 
 /// A container that is about to be created. Its image declares directories as `VOLUME`. Their files
@@ -118,8 +120,8 @@ impl NewContainer<'_> {
             mount_table.resolve_claim_directory(path).await.with_context(|| error_context(path))?;
         let Some(directory) = directory else {
             let message = format!(
-                "a symbolic link leads the image's VOLUME {path:?} off its claim, so files there \
-                 are deleted with the container; replace the link by a directory"
+                "a symbolic link leads the image's VOLUME {path:?} off the pod's volume, so files \
+                 there are deleted with the container; replace the link by a directory"
             );
             self.record_warning(NOT_ON_CLAIM, message);
             return Ok(None);
@@ -207,8 +209,9 @@ impl NewContainer<'_> {
                 continue;
             }
             let message = format!(
-                "the claim may lack the previous container's files in {path:?}; copy them from \
-                 {host_dir:?} on the node before the container restarts again or the pod is deleted"
+                "the pod's volume may lack the previous container's files in {path:?}; copy them \
+                 from {host_dir:?} on the node before the container restarts again or the pod is \
+                 deleted"
             );
             self.record_warning(NOT_ON_CLAIM, message);
         }
@@ -324,14 +327,14 @@ fn storage_volume_names(pod: &Pod) -> impl Iterator<Item = &String> {
 }
 
 /// Returns the names of the pod's containers that share the files at `path` with the container
-/// `desired`. These containers mount the same PersistentVolumeClaim in the same way. Main
+/// `desired`. These containers mount the same volume in the same way. Main
 /// containers come before init containers.
 fn containers_sharing_directory<'a>(pod: &'a Pod, desired: &Spec, path: &Path) -> Vec<&'a str> {
     // This closure describes how a container mounts the claim that contains `path`. Two containers
     // see the same files at `path` if their volume name, mount point, subpath and read-only flag
     // are equal.
     let mount_key = |container: &Spec| {
-        let mount = claim_mount_at(pod, container, path)?.clone();
+        let mount = storage_mount_at(pod, container, path)?.clone();
         let mount_point = normalize_container_path(&mount.mount_path);
         let is_read_only = mount.read_only == Some(true);
         Some((mount.name, mount_point, mount.sub_path, mount.sub_path_expr, is_read_only))
