@@ -35,6 +35,10 @@ const LOG_MAX_FILES: &str = "5";
 /// agent stops a container, because the agent passes the whole grace period.
 const MAX_STOP_SECONDS: i64 = 80;
 
+/// The shortest stop timeout. Docker also waits this long before it gives up on a container whose
+/// exit it has missed. The agent needs that delay to tell Docker's guess from a real exit.
+const MIN_STOP_SECONDS: i64 = 5;
+
 pub(super) fn create_container_body(
     spec: &ContainerSpec,
     open_files: Option<ResourcesUlimits>,
@@ -67,7 +71,7 @@ pub(super) fn create_container_body(
         working_dir: spec.working_dir.clone(),
         labels: Some(labels),
         // A sandbox has no stop timeout, because it exits on the first signal.
-        stop_timeout: stop_seconds.map(|seconds| seconds.min(MAX_STOP_SECONDS)),
+        stop_timeout: stop_seconds.map(limit_stop_timeout),
         stop_signal: spec.stop_signal.clone(),
         // Disable the image's own health check, because it would run in addition to the pod's
         // probes.
@@ -281,6 +285,11 @@ pub(super) fn container_from_inspect(response: ContainerInspectResponse) -> Cont
 fn configured_user(user: &str, config: &HostConfig) -> Option<User> {
     let groups = config.group_add.iter().flatten().map(|group| group.parse().ok());
     User::told(user, &groups.collect::<Option<Vec<i64>>>()?)
+}
+
+/// Returns Docker's stop timeout for a container whose grace period is `seconds`.
+pub(super) fn limit_stop_timeout(seconds: i64) -> i64 {
+    seconds.clamp(MIN_STOP_SECONDS, MAX_STOP_SECONDS)
 }
 
 /// Reads a container's limits from its configuration. Docker uses 0 or -1 to mean that there is no
@@ -614,7 +623,7 @@ mod tests {
 
     #[test]
     fn dockers_own_stop_ends_before_systemd_kills_it() {
-        for (grace, expected) in [("30", 30), ("3600", 80)] {
+        for (grace, expected) in [("2", 5), ("30", 30), ("3600", 80)] {
             let labels = [(STOP_TIMEOUT.to_owned(), grace.to_owned())].into();
             let body = create_container_body(&ContainerSpec { labels, ..Default::default() }, None);
             assert_eq!(body.stop_timeout, Some(expected));

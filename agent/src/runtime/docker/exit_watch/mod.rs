@@ -12,6 +12,8 @@
 //! these two cases apart, and a wrong guess would turn a successful Job into a failed one. So the
 //! agent asks Docker for the container's processes, which makes Docker ask containerd.
 
+mod guessed_exit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -50,6 +52,9 @@ pub(super) struct Watchlist {
     pids: Mutex<BTreeMap<String, i32>>,
     /// The IDs of the containers in `pids` that are marked as lost.
     lost_ids: watch::Sender<BTreeSet<String>>,
+    /// When the first process of a container had gone, by the container's ID. An entry exists only
+    /// if the agent noticed the exit before Docker reported it, and lasts as long as the container.
+    gone_at: Mutex<BTreeMap<String, Timestamp>>,
     /// The processes that [`Docker::watch_for_missed_exits`] does not watch yet.
     new_processes: Mutex<Vec<Process>>,
     process_added: Notify,
@@ -72,9 +77,23 @@ impl Watchlist {
         }
     }
 
-    pub(super) fn remove(&self, container_id: &str) {
+    /// Forgets a container that no longer exists.
+    pub(super) fn forget(&self, container_id: &str) {
+        self.remove(container_id);
+        self.gone_at.lock().remove(container_id);
+    }
+
+    fn remove(&self, container_id: &str) {
         self.pids.lock().remove(container_id);
         self.lost_ids.send_if_modified(|ids| ids.remove(container_id));
+    }
+
+    fn record_exit(&self, process: &Process) {
+        // Keep the lock, so that the container cannot be forgotten before it gets its entry.
+        let pids = self.pids.lock();
+        if pids.get(&process.container_id) == Some(&process.pid) {
+            self.gone_at.lock().insert(process.container_id.clone(), Timestamp::now());
+        }
     }
 
     fn contains(&self, process: &Process) -> bool {
@@ -115,6 +134,9 @@ impl Docker {
         if is_alive && let Err(error) = processes::wait_for_exit(process.pid).await {
             debug!(%error, id, "cannot watch the container's process, so only Docker will");
             return;
+        }
+        if is_alive || !processes::process_exists(process.pid) {
+            self.watchlist.record_exit(&process);
         }
 
         let mut wait = FIRST_WAIT;
@@ -230,13 +252,35 @@ impl Docker {
             "the container's process has gone, but Docker missed its exit; the container now counts \
              as killed"
         );
-        let name = lost::marked_name(container, Timestamp::now());
-        let options = query::RenameContainerOptionsBuilder::new().name(&name).build();
-        let client = self.client().await?;
-        client.rename_container(&container.id, options).await.map_err(to_runtime_error)?;
+        self.rename(&container.id, &lost::marked_name(container, Timestamp::now())).await?;
 
         // The inspection enters the mark in the watchlist.
         self.inspect(&container.id).await.map(drop)
+    }
+
+    /// Marks an inspected container as lost if Docker has given up on it, and reports a success.
+    pub(super) async fn mark_if_success_is_guessed(&self, container: &mut Container) {
+        let gone_at = self.watchlist.gone_at.lock().get(&container.id).copied();
+        let Some(gone_at) = gone_at else { return };
+        let is_marked = lost::lost_since(container).is_some();
+        if is_marked || !guessed_exit::is_guessed_success(container, gone_at) {
+            return;
+        }
+        warn!(
+            container = container.name,
+            "Docker missed the container's exit, so its exit code 0 is a guess; the container \
+             counts as killed"
+        );
+        // The caller sees the mark even if the rename fails. The next inspection then tries again.
+        container.name = lost::marked_name(container, gone_at);
+        if let Err(error) = self.rename(&container.id, &container.name).await {
+            debug!(%error, id = container.id, "cannot save the mark of a lost container");
+        }
+    }
+
+    async fn rename(&self, id: &str, name: &str) -> Result<()> {
+        let options = query::RenameContainerOptionsBuilder::new().name(name).build();
+        self.client().await?.rename_container(id, options).await.map_err(to_runtime_error)
     }
 }
 

@@ -137,6 +137,20 @@ async fn a_lost_container_counts_as_killed_although_docker_reports_success() {
 }
 
 #[tokio::test]
+async fn a_success_counts_only_if_it_has_the_time_of_the_exit() {
+    for (delay_seconds, expected) in [(0, 0), (30, 137)] {
+        let mut fixture = Fixture::new((503, json!({"message": "unavailable"}))).await;
+        let finished = Timestamp::now() + Duration::from_secs(delay_seconds);
+        fixture.end_process();
+        fixture.wait_for_call("top").await;
+        fixture.mock.lock().state =
+            json!({"Status": "exited", "ExitCode": 0, "FinishedAt": finished.to_string()});
+        assert_eq!(fixture.exit_code().await, Some(expected));
+        assert_eq!(fixture.mock.lock().name.contains("LOST-"), expected == 137);
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_decided_while_containerd_is_down() {
     let mut fixture = Fixture::new((503, json!({"message": "unavailable"}))).await;
     fixture.end_process();
